@@ -1,1 +1,1 @@
-"""The clients of a vault: one for workers, one for the agent."""
+"""Vault clients for the agent, for workers, and for readers of other ranks' snapshots."""

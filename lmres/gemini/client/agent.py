@@ -1,11 +1,9 @@
-"""The agent's client for its vault process: start or adopt it, send requests, receive events.
+"""The agent's client for its vault: start or adopt the process, send commands and receive events.
 
-Rules:
-
-1. If a vault of the same run and node still runs, it is adopted with everything it holds. A vault of another run or
-   node is left alone.
-2. Every call returns in bounded time, with an answer or a ``VaultError``. If the vault is dead, it fails at once.
-3. The vault's events (``vault_events``) are passed to ``on_event``, from a thread of this module.
+1. A running vault of the same run and node is adopted with all its snapshots. A vault of another run or node is left
+   untouched.
+2. Every call returns or raises ``VaultError`` within a bounded time. Calls to a dead vault fail immediately.
+3. A background thread passes the vault's events (see ``vault_events``) to ``on_event``.
 """
 
 from __future__ import annotations
@@ -51,7 +49,19 @@ EventHandler = Callable[[vault_events.VaultEvent], None]
 
 
 class Vault:
-    """The agent's connection to its running vault. Calls may come from any thread."""
+    """The agent's thread-safe connection to its vault process. Use ``Vault.start`` to create one.
+
+    Args:
+        path: The vault's Unix socket.
+        options: The settings to send to the vault.
+        process: The vault process if this agent spawned it, or None when adopting a running vault.
+        on_event: Called on the reader thread with each vault event.
+        timeout_s: The timeout for connecting and for the handshake.
+
+    Raises:
+        OSError: If the connection fails.
+        RecordError: If the handshake fails, for example because the vault belongs to another run or node.
+    """
 
     def __init__(
         self,
@@ -61,7 +71,6 @@ class Vault:
         on_event: EventHandler,
         timeout_s: float,
     ) -> None:
-        """Connect to the vault at this path. Raises OSError or RecordError if none of this run and node is there."""
         self._sock = unix.connect(path, timeout_s)
         self._reader = MessageReader(self._sock)
         try:
@@ -73,7 +82,7 @@ class Vault:
             self._sock.close()
             raise
 
-        # The reading thread may wait forever, but a writer must not. So only sending has a timeout.
+        # The reader thread may block indefinitely, but callers must not, so only sends have a timeout.
         self._sock.settimeout(None)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(REQUEST_TIMEOUT_S), 0))
 
@@ -82,7 +91,7 @@ class Vault:
         self.port = welcome.port
         self.adopted = process is None
         self.last_inventory = messages.FrozenInventory(copies=(), ever=False, problem="")
-        """The last answer to ``freeze`` or ``snapshots``."""
+        """The vault's full response to the latest ``freeze`` or ``snapshots`` call."""
 
         self._process = process
         self._on_event = on_event
@@ -99,7 +108,7 @@ class Vault:
 
     @classmethod
     def start(cls, options: VaultOptions, *, state_dir: Path, on_event: EventHandler) -> Vault:
-        """Adopt the running vault, or start a new one. Raises VaultError if neither works."""
+        """Adopt the vault whose socket is in ``state_dir``, or spawn a new vault. Raise VaultError if both fail."""
         path = state_dir / SOCKET_NAME
         with contextlib.suppress(OSError, RecordError):
             return cls(path, options, None, on_event, REQUEST_TIMEOUT_S)
@@ -115,18 +124,18 @@ class Vault:
             raise VaultError(f"the vault did not start ({error}); the last line of its log: {last_line}") from error
 
     def assign(self, assignment: Assignment) -> None:
-        """Set the task of a generation. If there is something to restore, ``prepare`` comes first."""
+        """Give the vault its role in a generation. If the generation restores a snapshot, call ``prepare`` first."""
         self._call(messages.Assign(assignment))
 
     def freeze(self, generation: int, *, lists_all: bool = True) -> tuple[SnapshotInfo, ...]:
-        """Stop captures until the next ``assign``. Return all snapshots in memory and in files.
+        """Stop captures until the next ``assign``, and return the vault's snapshots and checkpoints.
 
-        Without ``lists_all``, only the newest files of the vault's own ranks are among them.
+        If ``lists_all`` is False, the checkpoints are limited to the newest ones of the vault's local ranks.
         """
         return self._record_inventory(self._call(messages.FreezeSnapshots(generation, lists_all), FREEZE_TIMEOUT_S))
 
     def snapshots(self) -> tuple[SnapshotInfo, ...]:
-        """Return all snapshots in memory, and in files as far as they are listed."""
+        """Return the snapshots in memory and the checkpoints that the vault has found so far, without freezing it."""
         return self._record_inventory(self._call(messages.GetSnapshots()))
 
     def _record_inventory(self, result: messages.CommandResult) -> tuple[SnapshotInfo, ...]:
@@ -136,25 +145,31 @@ class Vault:
         return result.copies
 
     def prepare(self, request: RestoreRequest) -> None:
-        """Start to load the snapshots to restore, and return at once. Events report the result."""
+        """Start loading the snapshots that the workers will restore. The result is reported later, through events."""
         self._call(messages.Load(request))
 
     def save(self, command: messages.SaveSnapshots) -> None:
-        """Start to write snapshots to files, or to wait for copies on other hosts. ``SaveFinished`` follows."""
+        """Start saving snapshots before this node exits. A ``SaveFinished`` event reports the result.
+
+        The vault writes a checkpoint, or waits for peer copies if there is no checkpoint directory.
+        """
         self._call(command)
 
     def set_aside(self, command: messages.SetAside | messages.Rescue) -> None:
-        """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""
+        """Start writing a checkpoint of a state that the run is about to discard.
+
+        Call this method before ``prepare`` and ``assign``, which drop that state from memory.
+        """
         self._call(command)
 
     def set_memory_limit(self, fraction: float) -> None:
-        """Change how much of the host's memory the vault may use. This applies from the next request for memory on."""
+        """Set the fraction of host memory that the vault may use, starting with its next allocation."""
         self._call(messages.SetMemoryLimit(fraction))
 
     def status(self) -> dict[str, Any]:
-        """Return the vault's status. Raises VaultError if the process does not work.
+        """Return the vault's status fields, or raise VaultError if the vault is dead or unresponsive.
 
-        It is asked twice: if the whole host was frozen, the first timeout has passed when the host wakes up.
+        The request is retried once. If the whole host was suspended, the first attempt times out as soon as it resumes.
         """
         try:
             status = self._call(messages.GetStatus(), STATUS_TIMEOUT_S)
@@ -169,15 +184,15 @@ class Vault:
         return not self._disconnect_reason
 
     def kill(self, reason: str) -> None:
-        """Kill a process that hangs or is stopped. ``VaultDied`` follows as usual, with ``why`` as the reason."""
-        if self.alive:  # connected, so the process id still belongs to the vault
+        """Kill a hung or suspended vault process. The usual ``VaultDied`` event follows and includes ``reason``."""
+        if self.alive:  # while the connection is open, the pid still belongs to the vault
             self._kill_reason = reason
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
         self._thread.join(REQUEST_TIMEOUT_S)
 
     def shutdown(self, timeout_s: float = SHUTDOWN_TIMEOUT_S) -> None:
-        """End the process and wait for it. Kill it if it does not end in time."""
+        """Ask the vault process to exit and wait for it. Kill the process if it does not exit in time."""
         self._is_closing = True
         try:
             self._call(messages.EndVault(), timeout_s)
@@ -190,12 +205,12 @@ class Vault:
                 self._process.wait(timeout_s)
             except subprocess.TimeoutExpired:
                 self._process.kill()
-                with contextlib.suppress(subprocess.TimeoutExpired):  # it may wait for a disk that does not answer
+                with contextlib.suppress(subprocess.TimeoutExpired):  # the vault may be stuck on an unresponsive disk
                     self._process.wait(timeout_s)
         self.disconnect()
 
     def disconnect(self) -> None:
-        """Disconnect without ending the vault. It runs on until an agent connects again or its linger time is over."""
+        """Close the connection but leave the vault running, so that an agent can adopt it within its linger time."""
         self._is_closing = True
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
@@ -204,6 +219,7 @@ class Vault:
         self._reader.close()
 
     def _call(self, command: messages.VaultCommand, timeout_s: float = REQUEST_TIMEOUT_S) -> messages.CommandResult:
+        """Send a command and wait for its result. Raise VaultError on a refusal, a timeout or a lost connection."""
         request_name = type(command).__name__
         with self._changed:
             self._last_request_id += 1
@@ -216,7 +232,7 @@ class Vault:
                 self._sock.sendall(pack(messages.Request(id=request_id, order=command)))
         except OSError as error:
             if isinstance(error, ConnectionError):
-                self._thread.join(1.0)  # it sees the same error and marks the vault as gone
+                self._thread.join(1.0)  # let the reader thread see the error and mark the vault as dead
                 problem = "is gone"
             else:
                 problem = "is not reading its messages"
@@ -237,6 +253,7 @@ class Vault:
         return result
 
     def _read_messages(self) -> None:
+        """Dispatch responses and events on the reader thread. Emit ``VaultDied`` after an unexpected disconnect."""
         reason = "it closed the connection"
         try:
             while (received := self._reader.read()) is not None:
@@ -259,20 +276,20 @@ class Vault:
         killed_externally = False
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(1.0)  # so that no zombie is left
+                self._process.wait(1.0)  # reap the zombie
             killed_externally = self._process.returncode == -signal.SIGKILL and not self._kill_reason
         self._emit(vault_events.VaultDied(reason=self._disconnect_reason, pid=self.pid, killed=killed_externally))
 
     def _receive_event(self, message: messages.Event) -> None:
         try:
             event = vault_events.from_message(message)
-        except RecordError as error:  # closing the connection would cost the snapshots of a working vault
+        except RecordError as error:  # disconnecting would lose the snapshots of a healthy vault
             log.warning("%s; the event is ignored", error)
         else:
             self._emit(event)
 
     def _emit(self, event: vault_events.VaultEvent) -> None:
-        with contextlib.suppress(Exception):  # an error in the listener must not end this thread
+        with contextlib.suppress(Exception):  # a failing handler must not kill the reader thread
             self._on_event(event)
 
 
@@ -286,11 +303,11 @@ def _last_log_line(path: Path) -> str:
 
 
 def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
-    """Start the process. The socket is bound here, so that early connections wait in the listen queue."""
+    """Spawn a detached vault process. Its socket is bound first, so that early clients wait in the listen queue."""
     try:
         listener = unix.listen(path)
         log_path = path.parent / LOG_NAME
-    except OSError as error:  # its folder was removed, or the disk is full
+    except OSError as error:  # the directory was deleted, or the disk is full
         try:
             listener = unix.listen_abstract(path)
             log_path = Path(os.devnull)

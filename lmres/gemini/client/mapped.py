@@ -1,7 +1,7 @@
-"""The vault's memory, mapped into a worker, and returned to the system if the vault has died.
+"""Map the vault's shared memory into a worker, and release it if the vault dies.
 
-A program may close all its descriptors and then get the same numbers for its own files. So each kept descriptor
-remembers its file (``GuardedFd``). It is neither used nor closed if its number refers to another file.
+A program may close all file descriptors and then reuse their numbers for other files. Long-lived descriptors are
+therefore wrapped in ``GuardedFd``, and are neither used nor closed once their number refers to a different file.
 """
 
 from __future__ import annotations
@@ -30,10 +30,15 @@ _EMPTY_VIEW = memoryview(bytearray())
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Grant:
-    """A buffer to write. ``shared`` and ``own`` are writable and at least as long as requested.
+    """A buffer into which the worker may write one snapshot.
 
-    If not ``stores_shared``, a replica on this host stores the shared part, and ``shared`` is empty.
-    ``wants_checksum``: the seal must have a checksum of the shared part, by which such replicas are compared.
+    Attributes:
+        buffer: The index of the buffer.
+        number: Identifies this grant to the vault.
+        shared: Writable memory for the shared part, at least as large as reserved. Empty unless ``stores_shared``.
+        own: Writable memory for the rank-local part, at least as large as reserved.
+        stores_shared: False if a replica on this host stores the shared part instead.
+        wants_checksum: Whether the seal must include a checksum of the shared part, for comparing local replicas.
     """
 
     buffer: int
@@ -46,16 +51,22 @@ class Grant:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class RestoredSnapshot:
-    """The snapshot to continue from. Its views are read-only and stay valid until this worker seals its first grant.
+    """The snapshot from which a worker resumes, mapped read-only.
 
-    ``source``: local, peer, replica or durable. ``bytes``: its size. ``fetch_ms``: the time the vault took to load and
-    check it.
+    The views and ``reshard_source`` stay valid until the worker seals its first grant.
 
-    ``other``: set if another number of ranks has captured this step. This snapshot is then that of the
-    rank's donor (``inventory.donor_rank``), and ``other`` reads the snapshots of all old ranks, until the same moment. It
-    raises StateError if a part is lost, and another VaultError if a later attempt may work.
-
-    ``rest``: set if only the own part has arrived. It continues ``WorkerVault.await_restore``, and takes ``on_wait``.
+    Attributes:
+        origin: The generation in which the snapshot was captured.
+        source: Where the vault found the snapshot: ``local``, ``peer``, ``replica`` or ``durable``.
+        shared: The shared part.
+        own: The rank-local part.
+        bytes: The total size of both parts.
+        fetch_ms: How long the vault took to load and check the snapshot.
+        reshard_source: Reads the snapshots of all old ranks. Set only if the step was captured with a different world
+            size, in which case this snapshot is that of ``inventory.donor_rank``. Reads raise StateError if a part is
+            lost, and another VaultError if a retry may succeed.
+        await_remainder: Set if only the rank-local part has arrived so far. Takes an ``on_wait`` callback, and
+            continues ``WorkerVault.await_restore`` to return the whole snapshot.
     """
 
     step: int
@@ -70,6 +81,7 @@ class RestoredSnapshot:
 
     @staticmethod
     def from_message(message: messages.SnapshotFound, fds: list[int]) -> RestoredSnapshot:
+        """Map a whole snapshot from the file descriptors of its shared and rank-local parts."""
         shared = _map_readonly(fds[0], message.shared_length)
         own = _map_readonly(fds[1], message.own_length)
         size = len(shared) + len(own)
@@ -86,6 +98,7 @@ class RestoredSnapshot:
 
     @staticmethod
     def from_local_part(message: messages.OwnPartFound, fd: int) -> RestoredSnapshot:
+        """Map a rank-local part that the vault sent in advance, leaving ``shared`` empty."""
         own = _map_readonly(fd, message.own_length)
         step, origin = message.key
         return RestoredSnapshot(
@@ -99,18 +112,21 @@ class _MappedPart(NamedTuple):
 
 
 class MappedBuffers:
-    """The buffers that the present vault has sent. The client's thread changes them, and the program's reads them."""
+    """A worker's mappings of the current vault's snapshot buffers.
+
+    The client's background thread updates the mappings, and the training thread reads them.
+    """
 
     def __init__(self) -> None:
         self.grant: Grant | None = None
         self.is_being_written = False
-        """Whether the worker may be writing to a granted buffer. It stays set if the vault dies."""
+        """Whether the worker may be writing to a granted buffer. Stays set if the vault dies."""
         self.granted_views: tuple[memoryview, ...] = ()
-        """The mapped memory that has been granted. A buffer that is never granted need not be pinned."""
+        """The mappings that were granted at least once. A buffer that is never granted need not be pinned."""
         self._parts: dict[tuple[int, str], _MappedPart] = {}  # by buffer index and part name
 
     def map(self, message: messages.BufferMemory, fds: list[int]) -> None:
-        """Map the parts of a buffer. Memory that is mapped already stays so, since it may be pinned."""
+        """Map the parts of a buffer. Existing mappings of the same memory are reused, because they may be pinned."""
         parts = {(buffer, name): part for (buffer, name), part in self._parts.items() if buffer != message.buffer}
         lengths = {"shared": message.shared_bytes, "own": message.own_bytes}
         nonempty_names = [name for name in lengths if lengths[name]]
@@ -124,6 +140,7 @@ class MappedBuffers:
         self._update_granted_views()
 
     def on_grant(self, message: messages.GrantBuffer) -> None:
+        """Publish the buffer that the vault has granted as ``self.grant``."""
         grant = Grant(
             buffer=message.buffer,
             number=message.number,
@@ -140,7 +157,7 @@ class MappedBuffers:
         self.granted_views = tuple(part.view for part in self._parts.values() if id(part.view) in granted_ids)
 
     def clear(self) -> tuple[memoryview, ...]:
-        """Forget all buffers, and return their memory."""
+        """Forget all buffers and the current grant, and return the views that were mapped."""
         parts = self._parts
         self.granted_views = ()
         self.grant = None
@@ -148,10 +165,16 @@ class MappedBuffers:
         return tuple(part.view for part in parts.values())
 
     def release_pages(self, views: tuple[memoryview, ...], vault_pid: int, stop_event: threading.Event) -> None:
-        """Release this memory once the worker no longer writes to it, and its ``owner`` has had time to end.
+        """Release the memory pages of a disconnected vault's buffers.
 
-        The kernel does not free shared memory when the owner ends. So its pages are freed here, although they are still
-        mapped. ``ending`` ends the wait.
+        The kernel keeps shared memory while any process maps it, so a dead vault's pages must be freed explicitly. This
+        method first waits, for a bounded time, until the worker stops writing and the vault exits. If the worker is
+        still writing then, nothing is released. If the vault is still alive, its data is left intact.
+
+        Args:
+            views: The mappings to release.
+            vault_pid: The process id of the vault that owned the memory.
+            stop_event: Ends the wait early when set.
         """
         deadline_s = time.monotonic() + _RELEASE_TIMEOUT_S
         while views and (self.is_being_written or not has_exited(vault_pid)) and time.monotonic() < deadline_s:
@@ -161,52 +184,58 @@ class MappedBuffers:
         if self.is_being_written:
             return
         for view in views:
-            with contextlib.suppress(OSError):  # then the memory is freed with the last mapping
+            with contextlib.suppress(OSError):  # on failure, the memory is freed with its last mapping
                 advise(view, REMOVE if has_exited(vault_pid) else DONTNEED)
 
 
 class GuardedFd:
-    """A descriptor that this process keeps open."""
+    """A file descriptor that remembers its file, to detect if the program closes it or reuses its number."""
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
         self._file_id = _file_id(fd)
 
     def is_same_file(self, fd: int) -> bool:
-        """Return whether ``fd`` refers to the same file."""
+        """Return whether ``fd`` is open and refers to the file that this object was created with."""
         try:
             return _file_id(fd) == self._file_id
         except OSError:
             return False
 
     def close(self) -> None:
+        """Close the descriptor if it still refers to the original file."""
         if self.is_same_file(self.fd):
             os.close(self.fd)
 
 
 def map_writable(fd: int, length: int, *, prefault: bool = True) -> memoryview:
+    """Map shared memory for writing. With ``prefault``, populate the page tables to speed up the first write."""
     view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED))
     if prefault:
-        with contextlib.suppress(OSError):  # then only the first copy is slower
+        with contextlib.suppress(OSError):  # a failure only slows down the first capture
             advise(view, POPULATE_WRITE)
     return view[:length]
 
 
 def _map_readonly(fd: int, length: int) -> memoryview:
-    """Map a part to restore. Its page faults take nearly as long as its copy, so a thread takes them beforehand."""
+    """Map a snapshot part read-only.
+
+    Page faults take almost as long as copying the data, so a background thread prefaults large parts.
+    """
     view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))
 
     def read_ahead() -> None:
-        with contextlib.suppress(OSError):  # then only the copy is slower
+        with contextlib.suppress(OSError):  # a failure only slows down the restore
             advise(view, POPULATE_READ)
 
     if length >= _MIN_READ_AHEAD_BYTES:
-        with contextlib.suppress(RuntimeError):  # no more threads: likewise
+        with contextlib.suppress(RuntimeError):  # skip the read-ahead if no thread can be started
             threading.Thread(target=read_ahead, name="lmres-read-ahead", daemon=True).start()
     return view[:length]
 
 
 def has_exited(pid: int) -> bool:
+    """Return whether a process is gone or a zombie. Return False if its state cannot be determined."""
     try:
         os.kill(pid, 0)
         _, _, after_command = Path(f"/proc/{pid}/stat").read_text().rpartition(")")
@@ -214,7 +243,7 @@ def has_exited(pid: int) -> bool:
         return process_state in "ZX"
     except ProcessLookupError:
         return True
-    except (OSError, IndexError):  # unknown
+    except (OSError, IndexError):
         return False
 
 

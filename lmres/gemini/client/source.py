@@ -1,13 +1,14 @@
-"""Read the snapshots of one key from the vaults of a run, and have them keep a step meanwhile (``ReaderHolds``).
+"""Read any rank's snapshot from the vaults of a run, for resharding or for an export.
 
-Rules:
+``VaultSource`` reads byte ranges, and ``StepHold`` makes the vaults retain the step while training continues.
 
-1. A vault is asked what it has only when it is needed: first the likely holders of a rank, then the others, a few at a
-   time, until one has what is wanted. Each answer describes all ranks of that vault.
-2. A part is identified by its digest. So any vault serves it that has it in a snapshot of this key: as a copy, or as
-   the shared part of a replica.
-3. If a holder fails, the next one is tried, and the fallback last. Every wait has a limit.
-4. A range is not checked here, and a vault may reuse its memory during a read. ``reading.CheckedReader`` notices that.
+1. Vaults are queried lazily: first the likely holders of a rank, then the remaining vaults in batches, until the data
+   is found. Each response describes all ranks that the vault holds.
+2. Parts are identified by digest. Any vault that has the part in a snapshot of the key can serve it, whether as a peer
+   copy or as a replica's shared part.
+3. If a holder fails, the next holder is tried, and finally the fallback source. Every wait has a timeout.
+4. This module does not check digests, although a vault may overwrite its memory during a read.
+   ``reading.CheckedReader`` detects that case.
 """
 
 import threading
@@ -30,16 +31,24 @@ QUERY_TIMEOUT_S = 10.0
 _PING_INTERVAL_S = 2.0
 _MAX_CONCURRENT_QUERIES = 32
 _MAX_PULLERS = 4
-"""A vault serves a limited number of connections, so a reader keeps few of them open."""
+"""Maximum number of vaults to which a reader keeps idle connections. Vaults accept only a limited number."""
 _MAX_REPORTED_PROBLEMS = 3
 _MAX_INDIVIDUAL_RANK_SCANS = 64
-"""A worker needs fewer old ranks than this, unless the group has shrunk to a small part."""
+"""Limit on per-rank scans of a checkpoint. A worker needs fewer old ranks unless the group has shrunk drastically."""
 _Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultContents:
-    """What a vault has in memory. ``kept``: see ``messages.Snapshots``. ``problem``: why it has not answered."""
+    """The result of asking one vault which snapshots it has in memory.
+
+    Attributes:
+        parts_port: The port on which the vault serves parts.
+        copy_address: The vault's address in the copy network, if it has one.
+        copies: The snapshots in the vault, including peer copies.
+        kept: The keys that all vaults of the group retain, as far as this vault knows.
+        problem: Why the query failed, or an empty string on success.
+    """
 
     peer: VaultPeer
     parts_port: int = 0
@@ -57,7 +66,18 @@ def query_vaults(
     secret: Secret | None,
     timeout_s: float = QUERY_TIMEOUT_S,
 ) -> list[VaultContents]:
-    """Return what these vaults have of a key (None: of all keys), in their order."""
+    """Ask several vaults concurrently which snapshots they have in memory.
+
+    Args:
+        vaults: The vaults to query.
+        key: The snapshot key to list, or None for all keys.
+        run_id: The run to which the vaults must belong.
+        secret: The shared secret for authentication, if any.
+        timeout_s: The socket timeout for each vault.
+
+    Returns:
+        One result per vault, in the order of ``vaults``. A failed query has ``problem`` set.
+    """
 
     def query(peer: VaultPeer) -> VaultContents:
         try:
@@ -79,14 +99,20 @@ def query_vaults(
 
 @dataclass(eq=False)
 class VaultSource(AbstractContextManager["VaultSource"]):
-    """A ``StepSource`` for the memory of these vaults. It is thread-safe, until ``close``.
+    """A ``StepSource`` that reads the snapshots of one key from the memory of vaults. Thread-safe until ``close``.
 
-    ``likely``: returns the ids of the nodes that probably have a rank's snapshot, the best first. ``fallback``: serves
-    what no vault has. ``timeout_s``: how long a vault may be silent. ``has_copy_network``: this host has the network
-    for copies.
+    ``snapshot_info`` and ``read`` raise StateError if no source has the data, and TransferError if a source that failed
+    may still have it.
 
-    ``copy`` and ``read`` raise StateError if no source has what is wanted. They raise TransferError if a vault that
-    has failed may still have it.
+    Args:
+        vaults: The vaults to search.
+        run_id: The run to which the vaults must belong.
+        key: The snapshot key to read.
+        secret: The shared secret for authentication, if any.
+        preferred_nodes: Maps a rank to the ids of the nodes that probably hold its snapshot, best first.
+        fallback: The source for data that no vault can provide.
+        timeout_s: How long to wait for a vault that sends nothing.
+        has_copy_network: Whether this host is connected to the copy network.
     """
 
     vaults: Iterable[VaultPeer]
@@ -104,11 +130,11 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         self._unqueried_peers = {peer.node_id: peer for peer in self.vaults}
         self._copies: dict[int, SnapshotInfo] = {}
         self._holders: dict[StatePart, list[VaultContents]] = {}
-        self._failures: dict[str, str] = {}  # by node id, why its vault is not used any more
-        self._pullers: dict[str, Puller] = {}  # the last one was used last
+        self._failures: dict[str, str] = {}  # node id -> the error that excluded its vault
+        self._pullers: dict[str, Puller] = {}  # least recently used first
 
     def snapshot_info(self, rank: int) -> SnapshotInfo:
-        """Return the description of this rank's snapshot."""
+        """Return the metadata of a rank's snapshot, from a vault or else from the fallback source."""
         snapshot = self._search(rank, lambda: self._copies.get(rank))
         if snapshot is not None:
             return snapshot
@@ -117,7 +143,14 @@ class VaultSource(AbstractContextManager["VaultSource"]):
             return self._copies.setdefault(rank, snapshot)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
-        """Fill ``into`` with the bytes from ``offset`` on of the named part of this rank's snapshot."""
+        """Read a byte range of a rank's snapshot.
+
+        Args:
+            rank: The rank that captured the snapshot.
+            part: The name of the part, ``shared`` or ``own``.
+            offset: The start of the range within the part.
+            into: The destination, which is filled completely.
+        """
         state_part = self.snapshot_info(rank).part(part)
         if into.nbytes:
             into = into.cast("B")
@@ -141,6 +174,7 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         self._use_fallback(description, read_fallback)
 
     def file_path(self, rank: int, part: str) -> str:
+        """Return the file from which the fallback source reads a part, or an empty string if no file is used."""
         is_in_memory = self._find_holder(self.snapshot_info(rank).part(part)) is not None
         if is_in_memory or self.fallback is None:
             return ""
@@ -157,7 +191,7 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         self.close()
 
     def _search(self, rank: int, find: Callable[[], _Result | None]) -> _Result | None:
-        """Ask more vaults until ``find`` returns something, or all have been asked."""
+        """Query more vaults, starting with the likely holders of ``rank``, until ``find`` succeeds or none are left."""
         with self._lock:
             result = find()
             while result is None and self._unqueried_peers:
@@ -194,9 +228,19 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         return None
 
     def _read_from(self, holder: VaultContents, part: StatePart, offset: int, into: memoryview) -> bool:
-        """Read a range. Return False if this holder fails; it is then not chosen again."""
+        """Try to read a byte range of a part from one vault.
+
+        Args:
+            holder: The vault to read from.
+            part: The digest and length of the part.
+            offset: The start of the range within the part.
+            into: The destination, which is filled completely.
+
+        Returns:
+            Whether the read succeeded. After a failure, the vault is not tried again for this part.
+        """
         node_id = holder.peer.node_id
-        with self._lock:  # a puller is taken out while it is used, so that no other thread closes it
+        with self._lock:  # remove the puller from the cache while in use, so that no other thread closes it
             puller = self._pullers.pop(node_id, None)
         if puller is None:
             puller = Puller(
@@ -228,6 +272,7 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         return True
 
     def _use_fallback(self, description: str, operation: Callable[[StepSource], _Result]) -> _Result:
+        """Run ``operation`` on the fallback source, or raise an error that explains why the data is unavailable."""
         problems = list(self._failures.values())[:_MAX_REPORTED_PROBLEMS]
         is_permanent = not self._failures
         if self.fallback is not None:
@@ -247,14 +292,20 @@ class VaultSource(AbstractContextManager["VaultSource"]):
 def open_reshard_source(
     old_group: OldGroup, key: SnapshotKey, options: VaultOptions, *, reader_rank: int
 ) -> VaultSource:
-    """Return the snapshots of all ranks of a group of another size, from the vaults and else from files.
+    """Create a reader for the snapshots of all old ranks after the world size has changed.
 
-    ``reader``: the rank of the worker that reads. The source connects to a vault only when it reads.
+    The reader connects to vaults lazily, and falls back to checkpoint files.
+
+    Args:
+        old_group: The group that captured the snapshots, with the vaults that hold them.
+        key: The snapshot key to read.
+        options: The settings of the local vault.
+        reader_rank: The rank of the calling worker, which determines the peer to try first.
     """
 
     def preferred_nodes(rank: int) -> list[str]:
         holders = old_group.holders.get(rank // old_group.local_world_size, ())
-        first = reader_rank % max(1, len(holders))  # so that the holders share the load
+        first = reader_rank % max(1, len(holders))  # spread the readers across the holders
         return [options.node_id, *holders[first:], *holders[:first]]
 
     secret = read_secret(options.secret_file)
@@ -275,10 +326,21 @@ def open_reshard_source(
 
 
 class StepHold(AbstractContextManager["StepHold"]):
-    """Holds a step (None: the newest that all ranks have in memory) until ``close``. Raises VaultAway.
+    """Keeps the vaults from overwriting or deleting a step until ``close``. ``ReaderHolds`` is the server side.
 
-    ``coordinator``: the vault of slot 0. ``in_memory``: else only its files are held. ``key``: what stays in memory, if
-    anything. ``directory``: where the vaults write files.
+    Args:
+        coordinator: The coordinator, which is the vault of slot 0.
+        step: The step to retain, or None for the newest safe step.
+        run_id: The run to which the vault must belong.
+        secret: The shared secret for authentication, if any.
+        in_memory: Whether to retain the snapshots in memory as well as the checkpoint files.
+
+    Attributes:
+        key: The key that is retained in memory, if any.
+        directory: The run's checkpoint directory, if any.
+
+    Raises:
+        VaultAway: If the coordinator is unreachable or refuses the request.
     """
 
     def __init__(
@@ -299,7 +361,7 @@ class StepHold(AbstractContextManager["StepHold"]):
         threading.Thread(target=self._keep_alive, name="lmres-hold", daemon=True).start()
 
     def check_lost(self) -> str:
-        """Ask the coordinator, and return why the hold has ended; "" if it has not."""
+        """Renew the hold by pinging the coordinator. Return why the hold was lost, or an empty string if it was not."""
         with self._lock:
             if not self._loss_reason and not self._closed.is_set():
                 try:

@@ -1,15 +1,14 @@
-"""A worker's client for the vault: it writes snapshots into buffers that the vault grants.
+"""The worker's client for its vault, through which it stores snapshots and receives the snapshot to resume from.
 
-Rules:
-
-1. Training never waits here. ``poll_grant`` reads a field. Sealing sends one small message and does not wait for an
-   answer. A thread connects, reads the vault's messages and maps memory. Only ``connect`` and ``await_restore`` wait,
-   with a time limit. That of a restore begins again whenever the vault reports progress.
-2. A grant is used once: it is sealed or discarded. Its memory is not written again before the next grant.
-3. If the vault dies, hangs or sends invalid data, only the current capture is lost (``VaultAway``). The thread connects
-   to the next vault, which the agent starts at the same path. Any other ``VaultError`` is final: this worker is no
-   longer protected, and training continues.
-4. A forked child (such as a data loader's worker) has no vault.
+1. The client does not block training. ``poll_grant`` reads a field, and ``seal`` sends one small message without
+   waiting for a reply. A background thread connects, reads messages and maps memory. Only ``connect`` and
+   ``await_restore`` wait for the vault, both with a timeout. The restore timeout resets whenever the vault reports
+   progress.
+2. Each grant is sealed or discarded exactly once. Its memory is not written again until it is granted again.
+3. If the vault dies, hangs or sends invalid data, calls raise ``VaultAway`` and only the current capture is lost. The
+   thread reconnects to the replacement vault, which the agent starts at the same path. Any other ``VaultError`` is
+   permanent: training continues, but the worker is no longer protected.
+4. The client is disabled in forked children, such as DataLoader workers.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ _TICK_S = 1.0
 
 
 class _ForcePhase(IntEnum):
-    """How far a forced snapshot has come. It only goes forward."""
+    """The phases of a forced snapshot, in order. A snapshot never returns to an earlier phase."""
 
     REQUESTED = auto()
     ACCEPTED = auto()
@@ -65,7 +64,11 @@ class _ForcedSnapshot:
 
 @dataclass(slots=True)
 class _StandingRequests:
-    """What the worker has asked for and a new vault must hear again. ``replays``: see ``WorkerVault.set_can_replay``."""
+    """The worker's latest requests, which are sent again after each reconnect.
+
+    Attributes:
+        can_replay: The value from ``WorkerVault.set_can_replay``, which is sent as part of ``sizes``.
+    """
 
     sizes: messages.Reserve | None = None
     intervals: messages.IntervalRequest | None = None
@@ -75,7 +78,14 @@ class _StandingRequests:
 
 @dataclass(slots=True)
 class _RestoreProgress:
-    """What the vault has said of the snapshot to continue from. ``loadings``: its reports of progress."""
+    """The vault's responses so far to the worker's request for the snapshot to resume from.
+
+    Attributes:
+        answer: The final response, or None while the snapshot is loading.
+        local_part: The rank-local part, if the vault sent it in advance.
+        progress_reports: The number of ``Loading`` messages that the waiting thread has not seen yet.
+        sources: The open reshard sources, which are closed when the snapshot is released.
+    """
 
     answer: messages.SnapshotFound | messages.SnapshotNotFound | None = None
     snapshot: RestoredSnapshot | None = None
@@ -85,25 +95,35 @@ class _RestoreProgress:
 
 
 class WorkerVault:
-    """The worker's connection to its vault, also across restarts of the vault. Not thread-safe."""
+    """A worker's connection to its vault, which survives vault restarts. Not thread-safe.
+
+    Create the client with ``connect``, and declare the snapshot size with ``reserve``. For each snapshot, get a buffer
+    from ``poll_grant``, fill it, and pass it to ``seal``.
+
+    Args:
+        path: The vault's Unix socket.
+        rank: The worker's global rank.
+        generation: The generation to which the worker belongs.
+        run_id: The run to which the vault must belong, or an empty string to skip that check.
+    """
 
     def __init__(self, path: Path, *, rank: int, generation: int, run_id: str) -> None:
         self.rank = rank
         self.pid = 0
         """The process id of the vault."""
         self.agreed_steps = GroupSchedule()
-        """The steps that all ranks capture. Another object replaces it when they change."""
+        """The capture schedule that all ranks follow. An update replaces the object instead of mutating it."""
         self.snapshot_timeout_s = 0.0
-        """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
+        """The time allowed for a snapshot to become safe after its capture, or to be restored. Never decreases."""
         self.safe_after_s = 0.0
-        """How long that has taken for the newest safe step."""
+        """How long the newest safe snapshot took to become safe after its capture."""
 
         self._path = path
         self._hello = messages.WorkerHello(rank=rank, generation=generation, run_id=run_id)
         self._changed = threading.Condition()
         self._stop_event = threading.Event()
         self._disconnect_reason = f"no vault has answered at {path} yet"  # empty while connected
-        self._disabled_reason = ""  # why this worker will have no vault any more
+        self._disabled_reason = ""  # set once the client has stopped reconnecting for good
         self._connection: _VaultConnection | None = None
 
         self._buffers = MappedBuffers()
@@ -119,7 +139,18 @@ class WorkerVault:
     def connect(
         cls, path: str | Path, *, rank: int, generation: int, run_id: str = "", timeout_s: float = _CONNECT_TIMEOUT_S
     ) -> WorkerVault:
-        """Connect to the vault's socket at ``path``. Raises VaultError if no vault accepts this worker in time."""
+        """Create a client, and block until a vault accepts it.
+
+        Args:
+            path: The vault's Unix socket.
+            rank: The worker's global rank.
+            generation: The generation to which the worker belongs.
+            run_id: The run to which the vault must belong, or an empty string to skip that check.
+            timeout_s: How long to wait for the handshake.
+
+        Raises:
+            VaultError: If the vault refuses the worker or the timeout expires.
+        """
         vault = cls(Path(path), rank=rank, generation=generation, run_id=run_id)
         vault._thread.start()
         try:
@@ -144,16 +175,22 @@ class WorkerVault:
             self._hashes_file.close()
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str = "") -> None:
-        """Ask this vault and later ones for buffers of this size. Call it again if a part has grown.
+        """Request snapshot buffers from the vault and from any replacement. Call again when a part grows.
 
-        ``layout``: as in ``messages.Seal``. A worker that names it agrees to compute checksums, so that replicas on
-        this host can store their shared part once (``Grant``).
+        Args:
+            shared_bytes: The size of the shared part.
+            own_bytes: The size of the rank-local part.
+            layout: Identifies the tensors in the shared part, as in ``messages.Seal``. By passing it, the worker agrees
+                to compute checksums, so that local replicas can store their shared part only once (see ``Grant``).
         """
         self._requests.sizes = messages.Reserve(shared_bytes, own_bytes, layout, self._requests.can_replay)
         self.report(self._requests.sizes)
 
     def set_can_replay(self, can_replay: bool) -> None:
-        """Say whether any module can be replayed. If none can, no key is certified, and older ones need no buffers."""
+        """Tell the vault whether the model has a module that can be replayed.
+
+        Without such a module, replay certifies no snapshot, so the vault needs no buffers for anchors.
+        """
         if can_replay != self._requests.can_replay:
             self._requests.can_replay = can_replay
             sizes = self._requests.sizes
@@ -162,21 +199,24 @@ class WorkerVault:
 
     @property
     def buffer_views(self) -> tuple[memoryview, ...]:
-        """The memory that grants have named, and that the vault has not freed. Views of any other should be dropped."""
+        """The buffers that the vault has granted so far and not freed. Callers should drop views of other buffers."""
         return self._buffers.granted_views
 
     @property
     def step_hashes(self) -> memoryview:
-        """Writable memory that outlives this worker and its vault. It does not leave the host."""
+        """Shared memory for the rank's step hashes. It survives worker and vault restarts, but stays on this host."""
         if self._step_hashes is None:
             raise VaultError(self._disabled_reason or self._disconnect_reason)
         return self._step_hashes
 
     def poll_grant(self, step: int | None = None) -> Grant | None:
-        """Return the buffer to write now, or None to skip this capture. The same one is returned until it is used.
+        """Return the buffer for the next snapshot without blocking, or None if the capture should be skipped.
 
-        ``step``: the step to capture. It is skipped if the group has agreed on a later one, so that all vaults capture
-        the same steps. With None a buffer is returned anyway, but the vault drops a snapshot that comes too early.
+        The same grant is returned until it is sealed or discarded.
+
+        Args:
+            step: The step to capture. If the group has agreed to wait for a later step, the capture is skipped, so that
+                all vaults hold the same steps. None disables this check, but the vault still drops an early snapshot.
         """
         self._buffers.is_being_written = False
         self._check_connected()
@@ -189,43 +229,44 @@ class WorkerVault:
 
         is_shared_too_small = grant.stores_shared and len(grant.shared) < sizes.shared_bytes
         if is_shared_too_small or len(grant.own) < sizes.own_bytes:
-            self.discard(grant)  # it was granted before a larger size was requested
+            self.discard(grant)  # the grant predates a larger reservation
             return None
 
         self._buffers.is_being_written = True
         return grant
 
     def has_grant(self) -> bool:
-        """Return whether a buffer of the requested size is free. No capture may be in progress."""
+        """Return whether a buffer of the reserved size is available. Must not be called during a capture."""
         grant = self.poll_grant()
         self._buffers.is_being_written = False
         return grant is not None
 
     def seal(self, grant: Grant, snapshot: messages.Seal) -> None:
-        """Hand over a buffer that is completely written. Raises VaultAway if the vault that granted it is gone."""
+        """Hand a fully written buffer back to the vault. Raise VaultAway if the vault that granted it is gone."""
         self._consume_grant(grant)
         self._release_restored()
         self._send(msgspec.structs.replace(snapshot, number=grant.number))
 
     def discard(self, grant: Grant) -> None:
-        """Return a buffer that was not completely written. It will be granted again."""
+        """Hand a buffer back without a snapshot, so that the vault can grant it again."""
         with contextlib.suppress(VaultAway):
             self._consume_grant(grant)
             self._send(messages.Discard(grant.number))
 
     def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
-        """Force a snapshot of this step. Call it again and again, without training, until it returns True.
+        """Advance a forced snapshot of ``step``. Call repeatedly, without training, until it returns True.
 
-        This is the only way to get a snapshot of an exact step. All ranks must force the same one. The group first
-        accepts the step, whatever it has decided before, and readers give up their holds on buffers.
+        This is the only way to guarantee a snapshot of a specific step. All ranks must force the same step. The group
+        first accepts the step, overriding earlier decisions, and readers lose their holds if the buffers are needed.
 
         Args:
-            step: The step at whose boundary the worker waits. No capture may be in progress.
-            capture: Captures and seals the step, and returns whether it could. It is not called if the vault has it.
-            waits_for_copies: Also wait until the vault has the digests, and other vaults have their copies.
+            step: The step at whose boundary the worker is waiting. No capture may be in progress.
+            capture: Captures and seals the step, and returns whether it succeeded. Not called if the vault already has
+                the snapshot.
+            waits_for_copies: Whether to also wait until the vault has hashed and replicated the snapshot.
 
         Raises:
-            VaultAway: There is no vault at present. A later call begins again with the next one.
+            VaultAway: If no vault is connected. A later call starts over with the replacement vault.
         """
         self._check_connected()
         forced = self._forced
@@ -247,29 +288,41 @@ class WorkerVault:
         return True
 
     def report(self, message: messages.VaultMessage) -> None:
-        """Send a message, or drop it without a vault. The next vault gets the message again or does not need it."""
+        """Send a message to the vault, or drop it while disconnected.
+
+        Use this for messages that are resent after a reconnect, or that a replacement vault does not need.
+        """
         with contextlib.suppress(VaultAway):
             self._send(message)
 
     def report_replay(self, **fields: Any) -> None:
-        """Report the result of computing one part of the model again, with the fields of ``certify.ReplayResult``."""
+        """Report the result of replaying one module. The keyword arguments are the fields of ``ReplayResult``."""
         self.report(messages.ReplayReport(ReplayResult(**fields)))
 
     def report_intervals(self, *, choice: IntervalChoice, overhead: dict[str, float]) -> None:
-        """Report the intervals that this rank asks for, and the overhead of protection."""
+        """Report the snapshot and replay intervals that this rank requests, and the overhead of protection."""
         self._requests.intervals = messages.IntervalRequest(choice, overhead)
         self.report(self._requests.intervals)
 
     def await_restore(
         self, timeout_s: float = 600.0, on_wait: Callable[[], None] = lambda: None, *, own_first: bool = False
     ) -> RestoredSnapshot | None:
-        """Return the snapshot that this generation starts from, or None if it starts from step 0.
+        """Block until the vault provides the snapshot from which this generation resumes.
 
-        ``on_wait`` is called about once a second. ``own_first``: return the own part if it comes sooner
-        (``RestoredSnapshot.await_remainder``). Raises StateError if no source has a complete snapshot, VaultError if there is no progress
-        for ``timeout_s``.
+        Args:
+            timeout_s: How long to wait without any progress report from the vault.
+            on_wait: Called about once per second while waiting.
+            own_first: Whether to return early if the rank-local part arrives first. The caller then gets the whole
+                snapshot from ``RestoredSnapshot.await_remainder``.
+
+        Returns:
+            The snapshot, or None if the generation starts at step 0.
+
+        Raises:
+            StateError: If no source has an intact snapshot.
+            VaultError: If the timeout expires or the vault refuses the worker.
         """
-        if self._restore.local_part is None:  # else the request was made, and may have its answer
+        if self._restore.local_part is None:  # otherwise this continues a request, which may already be answered
             self._restore = _RestoreProgress(sources=self._restore.sources)
             request = messages.AwaitSnapshot(own_first)
             self._requests.restore = request
@@ -300,17 +353,21 @@ class WorkerVault:
         if restore.snapshot is None or answer.old is None or answer.options is None:
             return restore.snapshot
 
-        from lmres.gemini.client.source import open_reshard_source  # few workers need all that it imports
+        from lmres.gemini.client.source import open_reshard_source  # lazy: few workers need its dependencies
 
         source = open_reshard_source(answer.old, answer.key, answer.options, reader_rank=self.rank)
         return replace(restore.snapshot, reshard_source=restore.sources.enter_context(source))
 
     def _release_restored(self) -> None:
-        """Drop the restored snapshot. The system gets the memory of a donor's back only with the last mapping."""
+        """Drop the restored snapshot and close its reshard sources.
+
+        After a resize, the memory of the old rank's snapshot is freed only when its last mapping is gone.
+        """
         self._restore.snapshot = None
         self._restore.sources.close()
 
     def _check_connected(self) -> None:
+        """Raise VaultError if the client is permanently disabled, or VaultAway if it is temporarily disconnected."""
         if self._disabled_reason:
             raise VaultError(self._disabled_reason)
         if self._disconnect_reason:
@@ -319,7 +376,7 @@ class WorkerVault:
     def _send(self, message: messages.VaultMessage) -> None:
         with self._changed:
             self._check_connected()
-            if self._connection is None:  # the thread has closed it, and has not said why yet
+            if self._connection is None:  # closed by the background thread, which has not recorded the reason yet
                 raise VaultAway("the vault is gone")
             try:
                 self._connection.send(message)
@@ -328,6 +385,7 @@ class WorkerVault:
                 raise
 
     def _consume_grant(self, grant: Grant) -> None:
+        """Mark a grant as used. Raise VaultAway if it is not the current grant."""
         self._buffers.is_being_written = False
         with self._changed:
             self._check_connected()
@@ -344,6 +402,17 @@ class WorkerVault:
         description: str,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
+        """Block until the background thread makes a condition true.
+
+        Args:
+            condition: The predicate to wait for.
+            timeout_s: The maximum time to wait.
+            description: Names the awaited response in the timeout message.
+            on_tick: Called about once per second while waiting.
+
+        Raises:
+            VaultError: If the timeout expires or the client is disabled.
+        """
         deadline_s = time.monotonic() + timeout_s
         while True:
             with self._changed:
@@ -362,22 +431,24 @@ class WorkerVault:
             on_tick()
 
     def _disable(self, reason: str) -> None:
+        """Stop the client permanently and wake all waiters. The first reason is kept."""
         with self._changed:
             if not self._disabled_reason:
                 self._disabled_reason = reason
             self._changed.notify_all()
         self._stop_event.set()
 
-    # -- the thread
+    # -- background thread
 
     def _run(self) -> None:
+        """Keep the client connected, retrying with exponential backoff, until it is disabled."""
         backoff_s = _INITIAL_BACKOFF_S
         while not self._disabled_reason:
             start_s = time.monotonic()
             try:
                 reason = self._serve_connection()
                 self._disconnect(reason)
-            except Exception as error:  # the vault may send anything, and the program must not fail
+            except Exception as error:  # invalid data from the vault must not crash the program
                 self._disconnect(f"the connection to the vault failed: {error!r:.300}")
 
             if time.monotonic() - start_s > _BACKOFF_RESET_S:
@@ -417,12 +488,14 @@ class WorkerVault:
                 connection.close()
 
     def _disconnect(self, reason: str) -> None:
+        """Record that the connection was lost, and release the buffers of that vault."""
         with self._changed:
             self._disconnect_reason = reason
             views = self._buffers.clear()
         self._buffers.release_pages(views, self.pid, self._stop_event)
 
     def _handle(self, message: messages.VaultMessage, fds: list[int]) -> None:
+        """Apply one message from the vault to the client's state. The caller closes ``fds``."""
         forced = self._forced
         match message:
             case messages.WorkerWelcome():
@@ -434,10 +507,10 @@ class WorkerVault:
             case messages.GrantBuffer():
                 self.safe_after_s = message.safe_after_s
                 self._buffers.on_grant(message)
-                return  # without the lock, which the training takes
+                return  # skip the notification, to avoid contending with the training thread for the lock
             case messages.ReplicationTimeout():
                 self.snapshot_timeout_s = max(self.snapshot_timeout_s, message.round_s)
-            case messages.Schedule(steps=steps):  # a new vault sends no intervals until it knows them
+            case messages.Schedule(steps=steps):  # keep the old intervals while a restarted vault reports none
                 interval = steps.interval or self.agreed_steps.interval
                 replay_interval = steps.replay_interval or self.agreed_steps.replay_interval
                 self.agreed_steps = replace(steps, interval=interval, replay_interval=replay_interval)
@@ -467,7 +540,7 @@ class WorkerVault:
             self._changed.notify_all()
 
     def _on_welcome(self, pid: int, step_hashes_fd: int) -> None:
-        """Map the step hashes, which completes the handshake, and repeat the requests that the vault may not know."""
+        """Complete the handshake: map the step hashes, and resend the requests that a new vault would not know."""
         self.pid = pid
         if self._hashes_file is None:
             self._step_hashes = map_writable(step_hashes_fd, STEP_HASHES_BYTES, prefault=False)
@@ -497,7 +570,7 @@ class WorkerVault:
 
 
 class NoVault(WorkerVault):
-    """The client of a worker whose state is not kept. It never connects, grants no memory and drops all reports."""
+    """A stub client for workers that take no snapshots. It never connects, grants no buffers and drops all reports."""
 
     def __init__(self) -> None:
         super().__init__(Path(), rank=0, generation=0, run_id="")
@@ -520,7 +593,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 class _VaultConnection:
-    """One connection to the vault. Sending never waits, and one thread uses the ``reader``."""
+    """A single socket connection to the vault. Sends never block, and only one thread may use ``reader``."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -529,7 +602,11 @@ class _VaultConnection:
         self.reader = MessageReader(self._sock)
 
     def send(self, message: messages.VaultMessage, fds: Sequence[int] = ()) -> None:
-        """Send a message without waiting. Raises VaultAway if the vault does not take it; then close the connection."""
+        """Send a message without blocking.
+
+        Raises:
+            VaultAway: If the message could not be sent completely. The connection must then be closed.
+        """
         data = pack(message, len(fds))
         flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
         try:
@@ -547,12 +624,12 @@ class _VaultConnection:
             raise VaultAway("the vault is not reading its messages; its process is hung or stopped")
 
     def shut_down(self) -> None:
-        """End the connection, so that the reader stops waiting. Thread-safe."""
+        """Shut down the socket to unblock the reader thread. Thread-safe."""
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Free the socket. Call it when no thread reads any more."""
+        """Close the socket. Must not be called while a thread is reading from it."""
         self.reader.close()
         self._sock.detach()
         self._file.close()

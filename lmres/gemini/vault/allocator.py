@@ -1,14 +1,12 @@
-"""Carry out the host's memory budget (``protocol.budget``): allocate the buffers that it gives, and free all others.
+"""Apply the host's memory budget (``protocol.budget``) by allocating and freeing snapshot buffers.
 
-Rules:
-
-1. The budget is made again only when a need changes. Buffers stay as long as it gives them, also without a worker.
-2. If memory is short, no local rank gets any before all have asked.
-3. Buffers are allocated in pieces, by several threads.
-4. A buffer that the budget takes back is freed when its snapshot is no longer needed. What has to replace it waits.
-5. If the system gives less than the limit promises, the budget drops its last item for a while.
-6. So it does if the workers grow until they need the memory of the older snapshots. The two buffers that protect the
-   training stay: a worker that leaks is killed in any case, and then needs them.
+1. The budget is recomputed only when the requirements change. Budgeted buffers are kept even without a worker.
+2. If memory is scarce, no local rank gets a buffer until all local ranks have reserved their sizes.
+3. Buffers are populated in chunks, by several threads.
+4. A buffer that is no longer budgeted is freed once its snapshot is obsolete. Allocations that need its memory wait.
+5. If the system provides less memory than the limit allows, the budget temporarily drops its lowest-priority item.
+6. If the workers grow until memory is tight, the buffers for older snapshots are dropped temporarily. The two essential
+   buffers stay, because a leaking worker is killed eventually and then needs them to resume.
 """
 
 from collections import Counter
@@ -40,9 +38,14 @@ class _TemporaryLimit:
 
 @dataclass(eq=False)
 class Allocator:
-    """Gives memory to the local ``ranks`` and to the ``receiver``, in the event loop.
+    """Distributes the vault's memory between local ranks and peer copies. Runs on the event loop thread.
 
-    ``reclaim``: frees what is left of earlier generations. Its argument says that it has been needed for a long time.
+    Args:
+        services: The vault's shared resources.
+        ranks: The local ranks, by global rank.
+        receiver: The owner of the peer copies.
+        reclaim: Frees memory that is left over from earlier generations. Its argument is True once the shortage has
+            lasted for ``SHORTAGE_RETRY_S``.
     """
 
     services: VaultServices
@@ -54,18 +57,19 @@ class Allocator:
         self._host_memory = self.services.memory.headroom
         self.budget: MemoryBudget | None = None
         self._peer_count = 0
-        self._last_peer_copy_bytes: int | None = None  # their size when a key was last safe
+        self._last_peer_copy_bytes: int | None = None  # as measured when a key was last safe
         self._knows_peer_copy_sizes = False
         self._is_resized = False
         self._is_balanced = False
         self._is_recheck_scheduled = False
         self._pending_allocations = 0
         self._starved_since_s: float | None = None
-        self._temporary_limit: _TemporaryLimit | None = None  # a limit that the system has forced
+        self._temporary_limit: _TemporaryLimit | None = None  # set after the host ran short of memory
         self._reported_shortage: ShortageKind = ""
         self._lent_segments: list[Segment] = []
 
     def assign(self, assignment: Assignment, *, is_new_generation: bool) -> None:
+        """Invalidate the budget for a new assignment. A new generation also resets the shortage tracking."""
         self._peer_count = len(assignment.peers)
         self._is_resized = assignment.is_resized
         if is_new_generation:
@@ -79,11 +83,10 @@ class Allocator:
         self.invalidate_budget(measure=is_new_generation)
 
     def invalidate_budget(self, *, measure: bool = False) -> None:
-        """Make the budget again at the next ``balance``. ``measure``: with the memory that the host has now."""
+        """Make the next ``balance`` recompute the budget. With ``measure``, also remeasure the host's memory."""
         self._is_balanced = False
-        if (
-            measure and not self._pending_allocations
-        ):  # pages that are being allocated would count as held and as available
+        # Do not measure during an allocation, whose pages would count as both held and available.
+        if measure and not self._pending_allocations:
             self._host_memory = self.services.memory.headroom
 
     def relieve_memory_pressure(self) -> None:
@@ -102,16 +105,22 @@ class Allocator:
             self.services.notify_changed()
 
     def lend_buffers(self) -> None:
-        """Offer the free buffers of copies to a restore. A standby has buffers of just the size that it needs."""
+        """Return the free peer-copy buffers to the pool, so that a restore can reuse them.
+
+        On a standby, these buffers have exactly the sizes that the restore needs.
+        """
         for segment in self.receiver.buffers.take_all_free():
             self.services.memory.recycle(segment)
             self._lent_segments.append(segment)
         self.invalidate_budget()
 
     def balance(self, verdict: GroupVerdict, generation: int, *, frozen: bool) -> None:
-        """Bring the buffers closer to the budget. No snapshot may be in the middle of a restore.
+        """Recompute the budget if needed, and allocate or free buffers to match it. Must not run during a restore.
 
-        A ``frozen`` vault still takes copies, but drops no snapshot.
+        Args:
+            verdict: The latest verdict, which determines the snapshots that may be dropped.
+            generation: The vault's current generation.
+            frozen: Whether the vault is frozen. It then still allocates for peer copies, but drops no snapshots.
         """
         if self._lent_segments:  # the restore is over
             self.services.memory.free_spares(self._lent_segments)
@@ -126,7 +135,7 @@ class Allocator:
         if new_budget is None:
             return
         self.budget = new_budget
-        if self._is_resized and not self._knows_peer_copy_sizes:  # the old key takes the place of one buffer
+        if self._is_resized and not self._knows_peer_copy_sizes:  # the pre-resize snapshot uses one buffer's share
             new_budget = replace(new_budget, buffers=min(new_budget.buffers, 1))
 
         requests = []
@@ -144,11 +153,12 @@ class Allocator:
 
     @property
     def has_ample_memory(self) -> bool:
+        """Whether the budget lets every local replica store a separate copy of its shared part."""
         return self.budget is not None and not self.budget.stores_once
 
     @property
     def shortage_message(self) -> str:
-        """Return what does not fit and what to do, or ""."""
+        """A message for the user about the current memory shortage, or an empty string if everything fits."""
         if self.budget is None or not self.budget.lacks:
             return ""
         if self._temporary_limit is None:
@@ -156,14 +166,14 @@ class Allocator:
         return self._temporary_limit.reason
 
     def status(self) -> dict[str, object] | None:
-        """Return the budget, or None while it rests on a guess."""
+        """Return the budget as status fields, or None until the sizes of all local ranks are known."""
         is_guessed = any(rank.estimated_size is None for rank in self.ranks.values())
         if self.budget is None or is_guessed:
             return None
         return {**asdict(self.budget), "reason": self.shortage_message}
 
     def _compute_budget(self) -> MemoryBudget | None:
-        """Return the budget, or None if no size is known yet. A rank of unknown size counts like the largest one."""
+        """Compute the budget, or return None if no rank's size is known. Unknown sizes default to the largest."""
         estimates = {number: rank.estimated_size for number, rank in self.ranks.items()}
         rank_needs = [need for need in estimates.values() if need is not None]
         unknown_ranks = [number for number, need in estimates.items() if need is None]
@@ -193,8 +203,9 @@ class Allocator:
         return compute_budget(needs, limit_bytes)
 
     def _apply_budget_to_ranks(self, new_budget: MemoryBudget, verdict: GroupVerdict) -> list[BufferRequest]:
+        """Choose which ranks store shared parts, apply the budget to each rank, and return the needed allocations."""
         ranks = [rank for rank in self.ranks.values() if rank.memory.required_size is not None]
-        # The keeper of a shared part is the rank that has the memory already, else the lowest.
+        # Among replicas, prefer the rank that already has memory for the shared part, then the lowest rank.
         by_preference = sorted(ranks, key=lambda rank: (rank.memory.shared_buffer_count, -rank.rank))
         keepers = {rank.memory.content_id: rank for rank in by_preference}
         replica_counts = Counter(rank.memory.content_id for rank in ranks)
@@ -209,7 +220,11 @@ class Allocator:
         return requests
 
     def _serve_requests(self, requests: list[BufferRequest], *, may_drop: bool) -> None:
-        """Allocate what the limit allows now. Nothing that can wait takes the memory of something that cannot."""
+        """Start the allocations that fit under the memory limit, urgent requests first.
+
+        If an urgent request is refused, the non-urgent requests are skipped so that they do not take its memory. With
+        ``may_drop``, old snapshots may then be dropped to make room.
+        """
         urgent_failure = ""
         urgent_first = sorted(requests, key=lambda request: not request.is_urgent)
         for request in urgent_first:
@@ -230,6 +245,7 @@ class Allocator:
             self._starved_since_s = None
 
     def _handle_starvation(self, reason: str) -> None:
+        """Reclaim memory after an urgent allocation was refused. Shrink the budget if the shortage persists."""
         now_s = self.services.loop.active_time_s
         if self._starved_since_s is None:
             self._starved_since_s = now_s
@@ -243,6 +259,7 @@ class Allocator:
             self._lower_limit(reason)
 
     def _allocate(self, segment: Segment, request: BufferRequest) -> None:
+        """Populate a new segment's pages in the background, and then complete the request."""
         offsets = range(0, segment.capacity, _CHUNK_BYTES)
         results: list[Exception | None] = []
 
@@ -269,7 +286,7 @@ class Allocator:
             )
 
     def _lower_limit(self, reason: str, *, limit: int | None = None) -> None:
-        """Give less than the present budget for a while, or at most ``limit`` bytes."""
+        """Cap the budget for ``SHORTAGE_RETRY_S`` at ``limit`` bytes, by default just below its current total."""
         if self.budget is None:
             return
         if limit is None:
@@ -286,6 +303,8 @@ class Allocator:
         self.services.loop.call_later(SHORTAGE_RETRY_S, remove_limit)
 
     def _schedule_recheck(self, delay_s: float) -> None:
+        """Remeasure the host's memory and rebalance after ``delay_s``, unless a recheck is already scheduled."""
+
         def recheck() -> None:
             self._is_recheck_scheduled = False
             self.invalidate_budget(measure=True)
@@ -296,7 +315,10 @@ class Allocator:
             self.services.loop.call_later(delay_s, recheck)
 
     def _report_shortage(self, new_budget: MemoryBudget) -> None:
-        """Tell the agent once what does not fit. The owners of copies report it for these."""
+        """Notify the agent when the kind of memory shortage changes.
+
+        A shortage for peer copies is reported by the vaults whose snapshots were refused.
+        """
         previous_shortage = self._reported_shortage
         self._reported_shortage = new_budget.lacks
         if new_budget.lacks == "state":

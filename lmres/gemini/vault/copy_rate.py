@@ -1,14 +1,18 @@
-"""Limit the rate at which a vault sends copies, so that they leave the network to the training."""
+"""Limit the rate at which a vault sends peer copies, to leave network bandwidth for training."""
 
 import threading
 import time
 
 TIME_SLICE_S = 0.01
-"""The bytes of so long are sent at once. So the connections take turns quickly, and none looks dead."""
+"""How much transfer time one send may use. Short slices let connections alternate quickly, so that none times out."""
 
 
 class CopyRateLimiter:
-    """One limit for all connections, ``bytes_per_s`` or None. Any thread."""
+    """A thread-safe bandwidth limit that all of a vault's outgoing peer copies share.
+
+    Args:
+        bytes_per_s: The maximum total rate, or None for no limit.
+    """
 
     def __init__(self, bytes_per_s: float | None) -> None:
         self._bytes_per_s = bytes_per_s
@@ -24,7 +28,7 @@ class CopyRateLimiter:
             self._unlimited.clear()
 
     def acquire(self, requested_bytes: int) -> int:
-        """Wait for a turn, and return how many of the wanted bytes may be sent in it."""
+        """Block until the caller may send, and return the allowed number of bytes, at most ``requested_bytes``."""
         rate = self._bytes_per_s
         if rate is None or self._unlimited.is_set():
             return requested_bytes
@@ -38,7 +42,7 @@ class CopyRateLimiter:
         return allowed_bytes
 
     def min_transfer_s(self, size: int) -> float:
-        """Return how long so many bytes take at the limit."""
+        """Return the time to send ``size`` bytes at the rate limit, or 0 if no limit is configured."""
         if self._bytes_per_s is None:
             return 0.0
         return size / self._bytes_per_s

@@ -1,11 +1,11 @@
-"""The vault's core: the state of the current generation, and how the parts of the vault work together.
+"""The vault's central state machine, which tracks the generation and connects the vault's components.
 
-Everything here runs in the event loop. Rules:
+All code in this module runs on the event loop thread.
 
-1. The agent sets the generation and the key it starts from. Workers of other generations are refused.
-2. A frozen vault grants no buffers. It reports what is sealed, including captures that were still being sealed.
-3. A restored snapshot is sealed in a buffer and safe from the start. Snapshots that are not in its history are dropped.
-4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
+1. The agent sets the generation and the key from which it resumes. Workers of other generations are not served.
+2. A frozen vault grants no buffers. Its inventory includes the snapshots that were still being hashed at the freeze.
+3. A restored snapshot is sealed in a buffer and is safe immediately. Snapshots that are not its ancestors are dropped.
+4. A worker receives its snapshot once it is loaded and the assignment has arrived, in either order.
 """
 
 import time
@@ -39,34 +39,39 @@ from lmres.gemini.vault.services import VaultServices
 
 _SEAL_TIMEOUT_S = 2.0
 _SCAN_TIMEOUT_S = 2.0
-_FAILING_SCAN_TIMEOUT_S = 0.2  # in place of that, if the directory is known to fail
+_FAILING_SCAN_TIMEOUT_S = 0.2  # replaces _SCAN_TIMEOUT_S while checkpoint writes are failing
 
 
 class VaultState(Enum):
-    """The package's README has the transitions."""
+    """The vault's state within a generation. The README of ``lmres.gemini`` lists the transitions."""
 
     UNASSIGNED = auto()
-    """The vault has no task in the present generation yet. It may restore snapshots, but no worker is served."""
+    """The vault has no assignment for the current generation yet. It may load snapshots, but serves no workers."""
     ACTIVE = auto()
     FROZEN = auto()
-    """The vault grants no buffers and reports nothing to the coordinator. It still takes copies."""
+    """The vault grants no buffers and sends no reports to the coordinator, but still accepts peer copies."""
 
 
 class VaultCore:
-    """Carries out the agent's orders. Other vaults fetch parts from ``parts_port``."""
+    """Executes the agent's commands, and drives capture, replication, checkpointing and restore in one vault.
+
+    Args:
+        services: The vault's shared resources.
+        parts_port: The port from which other vaults fetch this vault's snapshot parts.
+    """
 
     def __init__(self, services: VaultServices, *, parts_port: int) -> None:
         self._services = services
         self.state = VaultState.UNASSIGNED
         self.generation = 0
         self.assignment: Assignment | None = None
-        """The newest one. It is of an earlier generation while the vault is unassigned."""
-        self._restored_keys: dict[int, SnapshotKey] = {}  # by generation, the key that it has restored
-        self._lineages: dict[int, int] = {}  # and the history of that key
+        """The latest assignment. While the vault is unassigned, it belongs to an earlier generation."""
+        self._restored_keys: dict[int, SnapshotKey] = {}  # generation -> the key that it restored
+        self._lineages: dict[int, int] = {}  # generation -> the lineage of its restored key
         self._restore_job: RestoreJob | None = None
         self._host_ranks = HostRanks(partial(LocalRank, services=services, on_sealed=self._on_sealed))
         self.ranks = self._host_ranks.local
-        """The local ranks of this generation, by number."""
+        """The local ranks of the current generation, by global rank."""
 
         self.progress = SnapshotProgress(services)
         self.receiver = CopyReceiver(
@@ -84,10 +89,11 @@ class VaultCore:
 
     @property
     def has_restored(self) -> bool:
-        """Whether the workers of this generation have started from a snapshot."""
+        """Whether the current generation resumes from a snapshot."""
         return self.generation in self._restored_keys
 
     def _ancestor_filter(self, key: SnapshotKey) -> Callable[[SnapshotKey], bool]:
+        """Return a predicate that accepts ``key`` and the keys from which it descends."""
         return partial(is_ancestor, descendant=key, bases=self._restored_keys)
 
     def _stop_captures(self) -> None:
@@ -100,15 +106,16 @@ class VaultCore:
         return 0 if budget is None else budget.state_bytes
 
     def snapshot_timeout_s(self) -> float:
+        """Return the time allowed for a snapshot to become safe, based on the state size and the measured lag."""
         return replication_timeout_s(self._state_bytes(), self.progress.lag.safe_after_s)
 
     def min_replication_s(self) -> float:
-        """Return how long the limit on the rate lets a snapshot take to its holders, if they lack all of it."""
+        """Return the minimum time to send a full snapshot to all peers under the rate limit."""
         peer_count = len(self.assignment.peers) if self.assignment else 0
         return self._services.rate_limiter.min_transfer_s(peer_count * self._state_bytes())
 
     def _is_training_waiting(self) -> bool:
-        """Return whether the workers have stopped, or wait until a forced step is safe."""
+        """Return whether the workers have stopped or are blocked until a forced snapshot becomes safe."""
         if self.state is not VaultState.ACTIVE:
             return True
         verdict = self.coordinator.verdict
@@ -117,9 +124,11 @@ class VaultCore:
         return forced_step > safe_step
 
     def freeze(self, answer: Callable[[messages.FrozenInventory], None], *, lists_all: bool = True) -> None:
-        """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed.
+        """Stop captures until the next ``assign``, and report the vault's inventory asynchronously.
 
-        ``lists_all``: also those in the files of other vaults' ranks.
+        Args:
+            answer: Called with the inventory once pending hashing and a checkpoint scan have finished or timed out.
+            lists_all: Whether to scan the checkpoint files of all ranks, instead of only those of the local ranks.
         """
         ranks = None if lists_all else frozenset(self.ranks)
         self._scanner.set_ranks(ranks, has_written=self.state is VaultState.ACTIVE)
@@ -134,10 +143,11 @@ class VaultCore:
         def is_sealed() -> bool:
             return not any(rank.is_hashing for rank in self.ranks.values())
 
-        # Wait one round of the loop, so that messages which workers have already sent are read first.
+        # Yield to the loop once, so that messages that the workers have already sent are handled first.
         loop.call_later(0.001, lambda: loop.call_when(is_sealed, list_files, _SEAL_TIMEOUT_S))
 
     def inventory(self) -> messages.FrozenInventory:
+        """Build the inventory from the snapshots in memory and the latest scan of the checkpoint directory."""
         scan = self._scanner.last_scan
         is_partial = self._scanner.ranks is not None
         copies = select_for_report(self.snapshots_in_memory(), scan.copies, is_partial=is_partial)
@@ -156,13 +166,14 @@ class VaultCore:
         )
 
     def snapshots_in_memory(self) -> list[SnapshotInfo]:
-        """Return all sealed snapshots and copies."""
+        """Return the sealed snapshots of local and retired ranks, and all peer copies."""
         return [*self._host_ranks.all_snapshots(), *self.receiver.copies()]
 
     def _local_shared_parts(self, key: SnapshotKey) -> set[StatePart] | None:
-        """Return the shared parts of the local ranks at this key, None if one of them has not sealed it.
+        """Return the local ranks' shared parts for ``key``, or None until all local ranks have sealed that key.
 
-        A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
+        A replacement vault never seals the safe key that predates it. It returns a result for that key anyway, and thus
+        accepts peer copies of it, only if memory is ample.
         """
         shared_parts = [copy.shared for rank in self.ranks.values() for copy in rank.snapshots() if copy.key == key]
         is_missed = key == self.coordinator.safe and not any(map(self.is_restoring, self.ranks.values()))
@@ -171,9 +182,12 @@ class VaultCore:
         return None
 
     def prepare_restore(self, request: RestoreRequest) -> None:
-        """Start to load the snapshots. The old workers are gone, so their memory may be reused.
+        """Enter the request's generation, and start loading the snapshots that its workers will restore.
 
-        Raises ValueError if a later generation has begun, as does ``assign``.
+        The previous workers have exited by now, so their buffers may be reused.
+
+        Raises:
+            ValueError: If the vault is already in a later generation.
         """
         self._stop_captures()
         world_size = request.world_size or self._host_ranks.world_size
@@ -190,7 +204,7 @@ class VaultCore:
 
         if self._restore_job is not None:
             self._restore_job.cancel()
-        if not self.ranks.keys() >= set(request.ranks):  # ranks come that have no memory here
+        if not self.ranks.keys() >= set(request.ranks):  # make room for ranks that are new to this host
             for number in self.ranks.keys() - set(request.ranks):
                 self.ranks[number].drop_except(self._ancestor_filter(request.key))
                 self.ranks[number].memory.free_empty()
@@ -216,7 +230,7 @@ class VaultCore:
         )
 
     def _keep_only(self, key: SnapshotKey) -> None:
-        """Drop all snapshots that are not being restored, and free their memory, since the restore lacks some."""
+        """Drop the snapshots of all keys except ``key``, to free memory for a restore that has run out."""
         assert self._restore_job is not None
         self.persister.release_staging_memory()
         for rank in self.ranks.values():
@@ -229,9 +243,14 @@ class VaultCore:
         self.allocator.lend_buffers()
 
     def _reclaim(self, is_overdue: bool) -> None:
-        """Free what other ranks have left here in earlier generations, as far as no vault still restores from it.
+        """Free the retired ranks and stale peer copies that are left over from earlier generations.
 
-        The safe key goes only if nothing else is left to free, and its backups first.
+        Other vaults may still be restoring the safe key. Its last copies are therefore dropped only if nothing else can
+        be freed, starting with the backups.
+
+        Args:
+            is_overdue: Whether the shortage has lasted too long. If so, checkpoint staging memory is freed too, and the
+                safe key is dropped even before a new capture shows that the restore is over.
         """
         bytes_before = self._services.memory.held_bytes
         safe = self.coordinator.safe
@@ -252,6 +271,7 @@ class VaultCore:
             self.receiver.free_surplus()
 
     def _on_restored(self, rank: LocalRank, fetched: FetchedSnapshot | None, reason: str) -> None:
+        """Report the outcome of loading one rank's snapshot. On failure, ``fetched`` is None and ``reason`` is set."""
         if fetched is None and self._restore_job is not None and rank in self._restore_job.backups:
             self._services.log(
                 f"failed to load a backup copy of rank {rank.rank} from before the resize; continuing without it: {reason}"
@@ -282,7 +302,11 @@ class VaultCore:
         self.on_changed()
 
     def assign(self, assignment: Assignment) -> None:
-        """Begin or update the vault's task in a generation."""
+        """Apply a new or updated assignment to all components, and make the vault active.
+
+        Raises:
+            ValueError: If the vault is already in a later generation.
+        """
         generation = assignment.generation
         is_new_generation = self.assignment is None or self.assignment.generation != generation
         self._enter_generation(generation, assignment.world_size, is_resized=assignment.is_resized)
@@ -304,6 +328,8 @@ class VaultCore:
         self.on_changed()
 
     def _reset_for_generation(self, assignment: Assignment, safe: SnapshotKey | None, lineage: int) -> None:
+        """Set up the assigned ranks, retire all other ranks, and keep only the ``safe`` key and its ancestors."""
+
         def keep(key: SnapshotKey) -> bool:
             return safe is not None and is_ancestor(key, descendant=safe, bases=self._restored_keys)
 
@@ -319,11 +345,11 @@ class VaultCore:
             rank.drop_except(keep)
         self.receiver.drop_except(keep)
 
-        if assignment.late:  # the vault before this one wrote files in this generation: they count
+        if assignment.late:  # pick up the checkpoints that the previous vault wrote in this generation
             self._scanner.refresh()
 
     def _enter_generation(self, generation: int, world_size: int, *, is_resized: bool) -> None:
-        """Enter a generation and disconnect the workers of older ones. Ranks of another group's size are retired."""
+        """Switch to a generation: disconnect older workers, and retire all ranks if the world size has changed."""
         if generation < self.generation:
             raise ValueError(f"generation {generation} is over; the vault is already in generation {self.generation}")
 
@@ -340,7 +366,7 @@ class VaultCore:
         self._host_ranks.is_resized = is_resized
 
     def answer_workers(self) -> None:
-        """Send the restored snapshots to the workers that wait for them, as far as they are known."""
+        """Send each waiting worker the result of its restore, if available. Start on-demand loads as needed."""
         assignment = self.assignment
         restore_job = self._restore_job
         if assignment is None or assignment.generation != self.generation:
@@ -355,18 +381,22 @@ class VaultCore:
                 answer = restore_job.answer_for(rank)
             elif assignment.safe is None:
                 answer = (messages.SnapshotNotFound(), ())
-            else:  # with a safe key, the request to prepare it is on its way
+            else:  # there is a key to restore, but the agent's restore request has not arrived yet
                 answer = None
             if answer is not None:
                 worker.awaits_restore = False
                 worker.send(*answer)
 
     def send_local_part(self, rank: LocalRank) -> None:
+        """Send a rank's worker its rank-local part in advance, if the current generation has a restore job."""
         if self._restore_job is not None and self._restore_job.request.generation == self.generation:
             self._restore_job.send_local_part(rank)
 
     def on_changed(self) -> None:
-        """Report to the coordinator and grant free buffers, after any change of snapshots, copies or the verdict."""
+        """Report to the coordinator, start due checkpoints, rebalance memory and grant free buffers.
+
+        Components call this after any change to the snapshots, the peer copies or the verdict.
+        """
         self._host_ranks.match_shared_parts()
         self._services.rate_limiter.set_unlimited(self._is_training_waiting())
         if self.state is not VaultState.ACTIVE:
@@ -378,7 +408,7 @@ class VaultCore:
         if self._host_ranks.drop_unmatchable(verdict):
             self.allocator.invalidate_budget()
 
-        # Before the grants, so that a snapshot which is to be written to files is not overwritten.
+        # This must precede the grants, so that a snapshot that is due for a checkpoint is not overwritten.
         self.persister.on_verdict(self._with_rollback_checkpoint(verdict), list(self.ranks.values()))
         self.receiver.on_verdict(verdict)
         self._balance_memory()
@@ -392,7 +422,7 @@ class VaultCore:
                 )
 
     def _with_rollback_checkpoint(self, verdict: GroupVerdict) -> GroupVerdict:
-        """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
+        """Make the verdict request a checkpoint of the restored key, if a rollback has abandoned all checkpoints."""
         if self._restore_job is None:
             return verdict
         request = self._restore_job.request
@@ -416,6 +446,7 @@ class VaultCore:
         self._services.loop.call_soon(self.on_changed)
 
     def _build_report(self) -> VaultReport:
+        """Summarize the local snapshots, digests, replay results and checkpoint status for the coordinator."""
         ranks = self.ranks.values()
         complete, seen, settled_step = summarize_keys([self._rank_progress(rank) for rank in ranks])
         comparing = self._services.options.compare != "off"
@@ -460,6 +491,7 @@ class VaultCore:
         )
 
     def _rank_progress(self, rank: LocalRank) -> tuple[int, dict[SnapshotKey, bool]]:
+        """Return a rank's last step, and whether each of its live keys is complete, for ``summarize_keys``."""
         keys = {}
         safe = self.coordinator.safe
         for buffer in rank.buffers:
@@ -473,12 +505,13 @@ class VaultCore:
             if replication is ReplicationState.FAILED:
                 continue
             is_complete = replication is ReplicationState.COMPLETE and buffer.state is BufferState.SEALED
-            # An aborted key gets no more copies. If it stayed unsettled, no later key would be aborted.
+            # An aborted key is no longer replicated. Reporting it as pending would keep later keys from being aborted.
             if is_complete or not self.coordinator.verdict.is_aborted(key):
                 keys[key] = is_complete
         return rank.last_step, keys
 
     def _on_verdict(self, verdict: GroupVerdict, previous: GroupVerdict) -> None:
+        """Apply a new verdict from the coordinator to the local ranks, their workers and the checkpoints."""
         ranks = self.ranks.values()
         safe = verdict.safe
         if verdict.verified:
@@ -511,18 +544,19 @@ class VaultCore:
         return self._host_ranks.get_or_create(number, self._restored_keys.get(self.generation))
 
     def _on_sealed(self, copy: SnapshotInfo) -> None:
-        if copy.rank in self.ranks and self.ranks[copy.rank].find(copy.key):  # else it has been retired meanwhile
+        """Announce a newly sealed snapshot to the peers, and resume the peer copies that were waiting for it."""
+        if copy.rank in self.ranks and self.ranks[copy.rank].find(copy.key):  # the rank may have been retired since
             self.announcer.announce(copy)
             self.receiver.process_offers()
 
     def leave_group(self) -> None:
-        """Stop working in the group, since there is no agent. The snapshots stay available to other vaults."""
+        """Stop capturing, reporting and announcing after losing the agent. Other vaults can still fetch snapshots."""
         self._stop_captures()
         self.coordinator.leave_group()
         self.announcer.leave_group()
 
     def close(self) -> None:
-        """Stop all threads and connections, after the loop has ended. The memory is freed with the process."""
+        """Cancel background work and close connections after the loop has stopped. Memory is freed at process exit."""
         self.persister.stop()
         self.saver.close()
         self.receiver.close()

@@ -1,15 +1,13 @@
-"""Load one snapshot of one local rank completely into this vault.
+"""Load one rank's snapshot into this vault for a restore. ``restoring`` schedules these loads.
 
-Rules:
-
-1. A part counts only after its digest was checked here, in the memory that the worker will read.
-2. Each part is taken from the nearest source: its place in the buffer, other memory of this vault, other vaults, files.
-   If one source has a damaged part, only this part is taken from the next source.
-3. If no source is left, the error names the rank, the step and what was tried. A vault that does not answer may still
-   have the part. So it is asked again for a while, and then the error does not blame the snapshot (``VaultError``).
-   Nor does it if a bucket fails.
-4. A rank without memory for its shared part uses that of a local replica, if one has loaded the same part.
-5. A lack of memory says nothing about the snapshot. It ends the load at once (``MemoryRefused``).
+1. A part is accepted only after its digest has been checked in the memory that the worker will read.
+2. Each part comes from the nearest source: the target buffer itself, other memory of this vault, other vaults, or
+   checkpoint files. If a part is damaged in one source, only that part is fetched from the next source.
+3. If all sources fail, the error names the rank, the step and the attempts. An unresponsive vault may still have the
+   part, so it is retried for a while. After that, or after a bucket outage, the error is a plain ``VaultError``, which
+   does not declare the snapshot lost.
+4. A rank without memory for its shared part uses a local replica's memory, if the replica has loaded the same part.
+5. Running out of memory aborts the load immediately with ``MemoryRefused``, which says nothing about the snapshot.
 """
 
 import _thread
@@ -45,14 +43,23 @@ from lmres.gemini.vault.services import VaultServices
 PEER_TIMEOUT_S = 30.0
 QUERY_INTERVAL_S = 1.0
 MAX_LOCAL_PART_BYTES = 256 << 20
-"""For ``SnapshotFetcher.fetch_local_part``, whose memory does not count against the limit."""
+"""Size limit for ``SnapshotFetcher.fetch_local_part``, whose memory does not count against the vault's limit."""
 _SOURCES_NEAREST_FIRST = ("local", "peer", "replica", "durable")
-_new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
+_new_lock = _thread.RLock  # implemented in C, so no thread switch can occur while a lock is created
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchedSnapshot:
-    """A loaded snapshot and its memory; ``shared`` may belong to a replica. ``moved``: bytes that were not in place."""
+    """A snapshot that was loaded into this vault and passed its digest checks.
+
+    Attributes:
+        copy: The snapshot's metadata.
+        shared: The memory of the shared part, which may belong to a local replica.
+        own: The memory of the rank-local part.
+        source: The most distant source of any part: ``local``, ``peer``, ``replica`` or ``durable``.
+        transferred_bytes: The total size of the parts that were not already in place.
+        fetch_ms: How long the load took.
+    """
 
     copy: SnapshotInfo
     shared: Segment
@@ -63,11 +70,16 @@ class FetchedSnapshot:
 
 
 class CheckpointManifests:
-    """The snapshots in the run's files, read only as far as they are needed. Any thread.
+    """Lazily reads and caches the checkpoint manifests that a restore needs. Thread-safe.
 
-    The local ranks come first, then those that their manifests name as writers of the shared parts. Then come the other
-    ranks of that step from 0 on, since the lowest replica has written such a part. The whole directory is read last. A
-    snapshot may come twice. ``listed``: all, if they are known.
+    The local ranks are read first, then the ranks that their manifests name as writers of the shared parts. The step's
+    other ranks follow from rank 0 up, because the lowest replica writes a shared part. The whole directory comes last.
+
+    Args:
+        directory: The checkpoint directory, or None if there is none.
+        run_id: The run whose checkpoints to read.
+        request: The restore request, which names the key and the local ranks.
+        listed: The result of an earlier scan to use instead of reading the directory, or None.
     """
 
     def __init__(
@@ -82,7 +94,11 @@ class CheckpointManifests:
             self._scans[None] = layout.ScanResult(copies=tuple(listed))
 
     def __call__(self) -> Iterator[SnapshotInfo]:
-        """Raises DurableError if the directory cannot be read at present."""
+        """Yield the manifests in search order, possibly with duplicates.
+
+        Raises:
+            DurableError: If the directory is currently unreadable.
+        """
         if None not in self._scans:
             local_scan = self._scan(self._request.ranks)
             yield from local_scan.copies
@@ -106,12 +122,19 @@ class CheckpointManifests:
 
 
 class PartSources:
-    """Where the loads of one restore find their parts. All their threads share it.
+    """The sources of snapshot parts for one restore, shared by all of its loader threads.
 
-    - ``manifests``: the descriptions of the snapshots that are known without reading files.
-    - ``locks``: one for each digest. One thread loads a part, and the others then find it in memory.
-    - ``loaded``: the shared parts that these threads have checked so far.
-    - ``progress``: set when bytes were allocated, moved or checked.
+    Args:
+        services: The vault's shared resources.
+        request: The restore request, which names the key, the ranks and the vaults to query.
+        local_snapshots: The snapshots that the ranks to load already have in this vault.
+        listed: The checkpoints that the last directory scan found.
+
+    Attributes:
+        manifests: The metadata of the requested snapshots, as far as it is known without reading files.
+        locks: One lock per digest, so that one thread loads a part and the other threads then find it in memory.
+        loaded: The shared parts that have been loaded and checked so far.
+        progress: Set whenever bytes are allocated, transferred or hashed.
     """
 
     def __init__(
@@ -121,7 +144,6 @@ class PartSources:
         local_snapshots: Sequence[SnapshotInfo],
         listed: Sequence[SnapshotInfo],
     ) -> None:
-        """``here``: the sealed snapshots of the ranks to load. ``listed``: those in files, as they were last listed."""
         options = services.options
         self.key = request.key
         candidates = (*request.manifests, *local_snapshots)
@@ -132,18 +154,26 @@ class PartSources:
         self.locator = PartLocator(peers, digests, run_id=options.run_id, secret=services.secret)
 
         is_listed = bool(complete_checkpoints([copy for copy in listed if copy.key == self.key]))
-        cached_listing = listed if is_listed else None  # a slow directory is not read twice
+        cached_listing = listed if is_listed else None  # avoid scanning a slow directory twice
         self.checkpoint_manifests = CheckpointManifests(
             options.durable_directory, options.run_id, request, cached_listing
         )
 
-        self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
+        self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # insertion is atomic, see _new_lock
         self.loaded: dict[StatePart, Segment] = {}
         self.progress = threading.Event()
 
 
 class SnapshotFetcher:
-    """Loads the snapshot of one rank into one of its buffers, in a thread. Nothing else uses the buffer meanwhile."""
+    """Loads one rank's snapshot into a buffer on a background thread, which has exclusive use of that buffer.
+
+    Args:
+        services: The vault's shared resources.
+        rank: The rank whose snapshot to load.
+        sources: Where to look for the parts.
+        buffer: The target buffer. By default, ``rank.begin_restore`` picks one, and the caller must later call
+            ``rank.end_restore``.
+    """
 
     def __init__(
         self, services: VaultServices, rank: LocalRank, sources: PartSources, buffer: RankBuffer | None = None
@@ -158,12 +188,17 @@ class SnapshotFetcher:
         self.buffer = buffer
         self._puller: Puller | None = None
         self._cancelled = False
-        self._source_failed = False  # a vault or a bucket could not send a part that it has
+        self._source_failed = False  # a vault or bucket that has the part failed to deliver it
         self._failures: list[str] = []
         self._transferred_bytes = 0
 
     def run(self) -> FetchedSnapshot:
-        """Load the snapshot. Raises StateError if no source has it complete, VaultError if it may work later."""
+        """Load both parts of the snapshot and check their digests.
+
+        Raises:
+            StateError: If no source has an intact snapshot.
+            VaultError: If the failure may be temporary.
+        """
         start_s = time.monotonic()
         while True:
             self._failures = []
@@ -197,7 +232,12 @@ class SnapshotFetcher:
         return StateError(message)
 
     def fetch_local_part(self) -> tuple[SnapshotInfo, Segment] | None:
-        """Load only the own part, into new memory. Return None if it is large, or if holders describe it variously."""
+        """Load only the rank-local part, into a new segment that the caller must close.
+
+        Returns:
+            The snapshot's metadata and the segment, or None if the part is too large or the manifests are missing or
+            disagree.
+        """
         variants = self._distinct_manifests()
         if len(variants) != 1:
             return None
@@ -216,7 +256,7 @@ class SnapshotFetcher:
         return manifest, segment
 
     def _retry_unresponsive_peers(self, deadline_s: float) -> bool:
-        """Ask silent vaults again, since they may have a missing part. Return whether one has answered."""
+        """Query unresponsive vaults until the deadline, as they may have a missing part. Return whether any reacted."""
         unresponsive = self._sources.locator.unresponsive
         while unresponsive and not self._cancelled and time.monotonic() < deadline_s:
             start_s = time.monotonic()
@@ -227,13 +267,13 @@ class SnapshotFetcher:
         return False
 
     def cancel(self) -> None:
-        """End the load soon, with an error. Any thread."""
+        """Abort the transfers from other vaults, so that the load ends soon. Thread-safe."""
         self._cancelled = True
         if self._puller is not None:
             self._puller.close()
 
     def _distinct_manifests(self) -> list[SnapshotInfo]:
-        """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
+        """Return the snapshot's manifests, deduplicated by digests and best first. Normally there is only one."""
         manifests = self._manifests
         if not manifests:
             for copy in self._sources.checkpoint_manifests():
@@ -251,6 +291,7 @@ class SnapshotFetcher:
         return list(by_parts.values())
 
     def _load_shared_part(self, part: StatePart) -> str:
+        """Load the shared part, or reuse a replica's if the buffer has no memory for it. Return the source's name."""
         has_memory = "shared" in self.buffer.next_segments
         lock = nullcontext() if has_memory else self._sources.locks[part.digest]
         with lock:
@@ -261,6 +302,7 @@ class SnapshotFetcher:
             return source
 
     def _load_part(self, name: str, part: StatePart) -> str:
+        """Load a part into the buffer, unless it is already there and intact. Return the source's name."""
         buffer = self.buffer
         segment = buffer.segments.get(name)
         if buffer.copy is not None and segment is not None and buffer.copy.part(name) == part:
@@ -274,12 +316,12 @@ class SnapshotFetcher:
         segment = self._prepare_segment(name, part)
         with segment.view(0, part.length) as view, self._sources.locks[part.digest]:
             source = self._load_from_nearest(name, part, view, segment)
-            # From now on other ranks of this host find it here.
+            # Index the part right away, so that the other local ranks can copy it from here.
             buffer.locations.append(self._services.part_index.add(part, segment, self._rank.rank))
         return source
 
     def _prepare_segment(self, name: str, part: StatePart) -> Segment:
-        """Return memory of the buffer for the part. The current memory is used if it is large enough."""
+        """Return the buffer's segment for a part, ready to be overwritten. Allocate only if no segment fits."""
         buffer = self.buffer
         segment = buffer.segments.get(name)
         self._services.part_index.remove([location for location in buffer.locations if location.segment is segment])
@@ -299,6 +341,20 @@ class SnapshotFetcher:
         return buffer.segments[name]
 
     def _load_from_nearest(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
+        """Load a part from this vault's memory, another vault or a checkpoint, trying them in that order.
+
+        Args:
+            name: The name of the part, ``shared`` or ``own``.
+            part: The expected digest and length.
+            view: The destination.
+            segment: The segment behind ``view``, which is excluded as a source.
+
+        Returns:
+            The source's name, as in ``FetchedSnapshot.source``.
+
+        Raises:
+            PartMissing: If no source delivered the part intact.
+        """
         self._transferred_bytes += part.length
         if part.length == 0 or self._load_from_memory(part, view, segment):
             return "local"
@@ -309,6 +365,7 @@ class SnapshotFetcher:
         raise PartMissing(f"no source has the {name} part of the snapshot (digest {part.digest}, {part.length} bytes)")
 
     def _load_from_memory(self, part: StatePart, view: memoryview, segment: Segment) -> bool:
+        """Try to copy a part from another segment of this vault. Corrupted copies are removed from the index."""
         with self._services.part_index.open_part(part.digest, exclude=segment) as location:
             if location is None or location.part != part:
                 return False
@@ -323,11 +380,16 @@ class SnapshotFetcher:
         return self._load_from_memory(part, view, segment)
 
     def _load_from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
+        """Try to fetch a part from other vaults.
+
+        Returns:
+            ``replica`` for a shared part from another rank's snapshot, ``peer`` for any other success, or None.
+        """
         for holder in self._sources.locator.holders(part.digest):
             puller = create_puller(self._services, holder.peer.address, holder.port, holder.copy_address, is_copy=False)
             try:
                 with puller:
-                    self._puller = puller  # before the check, so that ``cancel`` never misses it
+                    self._puller = puller  # set before checking the flag, so that a concurrent cancel is never missed
                     if self._cancelled:
                         raise TransferError("the restore was cancelled")
                     puller.pull(part, view, on_progress=self._on_progress)
@@ -343,6 +405,7 @@ class SnapshotFetcher:
         return None
 
     def _load_from_checkpoint(self, name: str, part: StatePart, view: memoryview) -> bool:
+        """Try to read a part from any checkpoint file that contains it. Damaged files are reported to the agent."""
         options = self._services.options
         tried = set()
         for copy in self._sources.checkpoint_manifests():

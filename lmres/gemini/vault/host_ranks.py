@@ -1,12 +1,13 @@
-"""The ranks whose snapshots this vault keeps: the local ones of this generation, and retired ones.
+"""Track the vault's local and retired ranks, and deduplicate the shared parts of local replicas.
 
-*Retired* are ranks that have moved to another host, and all ranks of a group of another size, also the donors that were
-loaded for the local ranks. Their snapshots are served and reported like any other, until a newer key is safe. A number
-alone does not name such a rank: rank 1 of four has another state than rank 1 of three.
+A rank is *retired* if it has moved to another host or belongs to a group with a different world size. This includes the
+old ranks that are loaded after a resize. Their snapshots are served and reported as usual until a newer key is safe. A
+retired rank is identified by its number and its world size, because rank 1 of 4 and rank 1 of 3 have different states.
 
-Of the local replicas one rank, the *keeper*, stores the shared part. A snapshot without that part is sealed only when a
-local rank has sealed the same key with the same checksum. So no rank is ever restored from bytes that it did not have.
-Which ranks are replicas is a guess (``RankMemory.content_id``). A wrong guess costs a capture or two.
+Among local replicas, only one rank, the *keeper*, stores the shared part. Another replica's snapshot is sealed only
+after a local rank has sealed the same key with the same checksum, so no rank is ever restored from bytes that it did
+not have. The vault guesses which ranks are replicas (``RankMemory.content_id``). A wrong guess costs one or two
+captures.
 """
 
 from collections.abc import Callable, Container, Iterable
@@ -17,22 +18,29 @@ from lmres.gemini.vault.ranks import LocalRank
 
 
 class HostRanks:
-    """The local and the retired ranks, in the event loop. ``create``: returns a new rank with this number.
+    """The registry of a vault's local and retired ranks. Runs on the event loop thread.
 
-    A retired rank into which a thread is loading a snapshot is left alone.
+    A retired rank is never trimmed or closed while a thread is loading a snapshot into it.
+
+    Args:
+        create_rank: Creates the ``LocalRank`` for a global rank number.
     """
 
     def __init__(self, create_rank: Callable[[int], LocalRank]) -> None:
         self.local: dict[int, LocalRank] = {}
         self.world_size = 0
-        """Of the group to which the local ranks belong."""
+        """The world size of the group to which the local ranks belong."""
         self.is_resized = False
-        """Whether this generation restores a key of another number of ranks."""
+        """Whether the current generation restores a key that was captured with a different world size."""
         self._create_rank = create_rank
-        self._retired: dict[LocalRank, int] = {}  # with the size of its group
+        self._retired: dict[LocalRank, int] = {}  # rank -> the world size of its group
 
     def get_or_create(self, number: int, restored_key: SnapshotKey | None) -> LocalRank:
-        """Return this local rank. One that was here before gets its memory back, unless the group has another size."""
+        """Return the local rank with this number, creating it if necessary.
+
+        Unless the group was resized, a retired rank is reactivated with its buffers, preferably one that holds
+        ``restored_key``.
+        """
         rank = self.local.get(number)
         if rank is None and not self.is_resized:
             rank = self._pop_retired(number, self.world_size, restored_key)
@@ -42,7 +50,10 @@ class HostRanks:
         return rank
 
     def get_donor(self, number: int, old_world_size: int, restored_key: SnapshotKey) -> LocalRank:
-        """Return the retired rank into which this rank's snapshot is loaded. An old rank is its own donor."""
+        """Get or create the retired rank whose snapshot rank ``number`` restores after a resize.
+
+        A number that existed in the old group maps to itself (see ``inventory.donor_rank``).
+        """
         old_number = donor_rank(number, old_world_size)
         donor = self._pop_retired(old_number, old_world_size, restored_key)
         if donor is None:
@@ -51,6 +62,7 @@ class HostRanks:
         return donor
 
     def retire(self, numbers: Iterable[int]) -> None:
+        """Remove these ranks from the local ranks, but keep their snapshots available."""
         for number in sorted(numbers):
             self._retired[self.local.pop(number)] = self.world_size
 
@@ -58,12 +70,13 @@ class HostRanks:
         return [copy for rank in (*self.local.values(), *self._retired) for copy in rank.snapshots()]
 
     def match_shared_parts(self) -> None:
-        """Seal the snapshots whose shared part another rank has sealed by now."""
+        """Seal each snapshot that was waiting for a shared part, if a local replica has now stored that part."""
         for rank in self.local.values():
             for key, checksum in rank.unmatched_checksums().items():
                 self._match_snapshot(rank, key, checksum)
 
     def _match_snapshot(self, rank: LocalRank, key: SnapshotKey, checksum: str) -> None:
+        """Seal a rank's snapshot with a local shared part that has the same key and checksum, if there is one."""
         keeper_lacks_checksum = False
         for other in self.local.values():
             stored = other.stored_shared_part(key)
@@ -77,10 +90,14 @@ class HostRanks:
                 keeper_lacks_checksum = True
 
         if keeper_lacks_checksum:
-            rank.drop(key)  # the keeper had its grant before the ranks began to share
+            rank.drop(key)  # the keeper's grant predates deduplication, so there is no checksum to compare
 
     def drop_unmatchable(self, verdict: GroupVerdict) -> bool:
-        """Drop the snapshots that will never match. Return whether ranks have turned out not to be replicas."""
+        """Drop the obsolete snapshots that are still waiting for a replica's shared part.
+
+        Returns:
+            Whether the verdict showed that some presumed replicas differ, so that the budget must be recomputed.
+        """
         has_diverged = False
         for rank in self.local.values():
             for key, checksum in rank.unmatched_checksums().items():
@@ -92,7 +109,12 @@ class HostRanks:
         return has_diverged
 
     def trim_retired(self, keep: Callable[[SnapshotKey], bool], *, keep_buffers_of: Container[LocalRank] = ()) -> None:
-        """Drop the snapshots that are not to be kept, and free the empty buffers, except those ``with_memory``."""
+        """Drop unneeded snapshots of the retired ranks, and free their empty buffers.
+
+        Args:
+            keep: Returns whether to keep the snapshots of a key.
+            keep_buffers_of: The ranks whose empty buffers stay allocated.
+        """
         for rank in self._retired:
             if not rank.is_restoring:
                 rank.drop_except(keep)
@@ -100,13 +122,14 @@ class HostRanks:
                     rank.memory.free_empty()
 
     def close_retired(self, only: Container[LocalRank] | None = None) -> None:
+        """Remove all retired ranks, or those in ``only``, and free their memory."""
         for rank in list(self._retired):
             if not rank.is_restoring and (only is None or rank in only):
                 del self._retired[rank]
                 rank.close()
 
     def _pop_retired(self, number: int, world_size: int, key: SnapshotKey | None) -> LocalRank | None:
-        """Remove and return this rank of a group of this size. Of several, one that has the key comes first."""
+        """Remove and return a retired rank with this number and world size, preferring one that holds ``key``."""
         candidates = [rank for rank, size in self._retired.items() if (rank.rank, size) == (number, world_size)]
         best = max(candidates, key=lambda rank: key is not None and rank.find(key) is not None, default=None)
         if best is not None:

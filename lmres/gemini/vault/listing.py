@@ -1,8 +1,10 @@
-"""Know what the directory has (``CheckpointCatalog``), and read it without ever waiting for it (``CheckpointScanner``).
+"""Track the contents of the checkpoint directory without ever blocking the event loop on storage.
 
-1. One thread reads at a time. It may take any time, or never return.
-2. Until the directory is read, ``CheckpointScanner.last_scan`` says so.
-3. After an error the directory is read again, until it works. Each later result that differs is announced.
+``CheckpointScanner`` scans the directory in the background, and ``CheckpointCatalog`` holds the results.
+
+1. At most one scan runs at a time. It may be arbitrarily slow or hang forever.
+2. Until the scan finishes, the ``unlisted`` field of ``CheckpointScanner.last_scan`` says so.
+3. A failed scan is retried until it succeeds. The agent is notified whenever the result changes.
 """
 
 from collections.abc import Collection, Sequence
@@ -20,13 +22,16 @@ _RETRY_INTERVAL_S = 1.0
 
 
 class CheckpointCatalog:
-    """The steps in the run's directory: those of the last listing, and what this vault has written or removed since.
+    """The vault's view of the run's checkpoints: the last scan, plus the vault's writes and deletions since then.
 
-    - ``durable``: the keys of this run that all ranks of this vault have in files.
-    - ``aside``: the keys that were set aside when the directory was last read. ``certified``: verified by replay.
-    - ``complete``: the newest key that all vaults have written, as a coordinator has said in any generation.
-    - ``listed``: for each key, a snapshot that the last listing has found.
-    - ``assignment``, ``history``: of this generation.
+    Attributes:
+        persisted: The keys of the current lineage for which all local ranks have checkpoint files.
+        set_aside: The keys that were marked as set aside at the last scan.
+        certified: The keys that replay has certified.
+        newest_complete: The newest key that all vaults have written, as reported by a coordinator of any generation.
+        assignment: The vault's current assignment.
+        lineage: The lineage of the current generation.
+        listed: For each key that the last scan found, the metadata of one rank's snapshot.
     """
 
     def __init__(self) -> None:
@@ -36,18 +41,19 @@ class CheckpointCatalog:
         self.newest_complete: SnapshotKey | None = None
         self.assignment: Assignment | None = None
         self.lineage = 0
-        self._lineages: dict[SnapshotKey, dict[int, int]] = {}  # for each rank that has files
+        self._lineages: dict[SnapshotKey, dict[int, int]] = {}  # key -> rank -> the lineage of the rank's files
         self.listed: dict[SnapshotKey, SnapshotInfo] = {}
-        self._changed_during_scan: set[SnapshotKey] = set()  # written or removed since the last listing began
+        self._changed_during_scan: set[SnapshotKey] = set()  # written or removed since the last scan started
 
     @property
     def skipped(self) -> StepRanges:
+        """The steps whose optimizer updates are skipped, according to the current assignment."""
         if self.assignment is None:
             return ()
         return self.assignment.skipped
 
     def persisted_ranks(self, key: SnapshotKey) -> frozenset[int]:
-        """Return the ranks whose snapshots of this key are in files."""
+        """Return the ranks that are known to have checkpoint files for ``key``."""
         return frozenset(self._lineages.get(key, ()))
 
     def assign(self, assignment: Assignment, lineage: int) -> None:
@@ -59,7 +65,7 @@ class CheckpointCatalog:
         self._changed_during_scan = set()
 
     def record_scan(self, snapshots: Sequence[SnapshotInfo]) -> None:
-        """Take the result of a listing. What this vault has changed meanwhile is newer."""
+        """Merge a scan result into the catalog. Writes and deletions made during the scan take precedence."""
         self._lineages = {key: ranks for key, ranks in self._lineages.items() if key in self._changed_during_scan}
         self.set_aside = {copy.key for copy in snapshots if copy.is_aside}
         self.certified |= {copy.key for copy in snapshots if copy.is_certified}
@@ -86,9 +92,10 @@ class CheckpointCatalog:
             self.newest_complete = key
 
     def _update_persisted(self) -> None:
-        """Keys of another history and those that were rolled back do not count, or they would displace this run's.
+        """Recompute ``persisted``, the checkpoints that count for the current generation.
 
-        A key of another number of ranks needs the files of all of these, since no vault speaks for some.
+        Keys of other lineages and rolled-back keys are excluded, because they would displace this run's checkpoints. A
+        key from a different world size needs the files of all its ranks, because no vault is responsible for some.
         """
         assignment = self.assignment
         self.persisted = set()
@@ -109,9 +116,11 @@ class CheckpointCatalog:
 
 
 class CheckpointScanner:
-    """Reads the directory in a thread, and tells ``files`` and ``progress`` of each result.
+    """Scans the checkpoint directory on a background thread, and records each result in the catalog.
 
-    ``found``: the newest result. ``ranks``: those whose files are read, None for all.
+    Attributes:
+        last_scan: The latest result.
+        ranks: The ranks whose files are scanned, or None for all ranks.
     """
 
     def __init__(self, services: VaultServices, catalog: CheckpointCatalog, progress: SnapshotProgress) -> None:
@@ -124,14 +133,19 @@ class CheckpointScanner:
         self._is_outdated = False
 
     def refresh(self) -> None:
-        """Start to read the directory. The event ``CheckpointsListed`` follows."""
+        """Start scanning the checkpoint directory, if there is one. A ``CheckpointsListed`` event follows."""
         directory = self._services.options.durable_directory
         if directory is not None:
             self.last_scan = replace(self.last_scan, unlisted=f"listing {directory} has not finished yet")
             self._start_scan(directory)
 
     def set_ranks(self, ranks: frozenset[int] | None, *, has_written: bool) -> None:
-        """Read the files of these ranks from now on. ``has_written``: a reading that has begun may miss new files."""
+        """Select the ranks to scan. A running scan is repeated if its result may be outdated.
+
+        Args:
+            ranks: The ranks whose files to scan, or None for all ranks.
+            has_written: Whether files may have been written since the running scan started.
+        """
         if has_written or ranks != self.ranks:
             self._is_outdated = True
         self.ranks = ranks

@@ -1,15 +1,16 @@
-"""The vault process: it keeps the snapshots of its host's ranks, and copies of those of other hosts.
+"""Entry point of the vault process, which holds the snapshots of its host's ranks and peer copies for other hosts.
 
-Rules:
-
-1. The process ends when its agent asks for it, or after ``linger_s`` without an agent. Without an agent it ends after a
-   few seconds if no other vault with an agent is connected, since the run is over then. It never ends because a worker
-   or its parent dies. It ignores the signals that end the processes of a terminal or a job, because the agent gets them
+1. The process exits when its agent requests it, or after ``linger_s`` without an agent. If no other vault with an agent
+   is connected either, the run is over, and the process exits after a few seconds. It survives the death of any worker
+   and of its parent. It ignores the termination signals of terminals and schedulers, because the agent receives them
    too. SIGKILL always works.
-2. It has its own session and descriptors, and runs no code of the training program.
-3. Only the time in which the event loop really ran counts. So a vault that was stopped does not take others for silent.
+2. The process has its own session and file descriptors, and runs no code of the training program.
+3. Liveness timeouts count only the time in which the event loop ran, so that a vault that was suspended does not
+   mistake its peers for dead.
 
-    python -m lmres.gemini.vault.main FD PATH OPTIONS    (started by ``client.agent.Vault.start``)
+``client.agent.Vault.start`` launches the process as::
+
+    python -m lmres.gemini.vault.main FD PATH OPTIONS
 """
 
 import contextlib
@@ -41,16 +42,22 @@ from lmres.system.process_memory import below_peak_bytes
 _LEAVE_GROUP_AFTER_S = 2.0
 _ISOLATED_EXIT_AFTER_S = 4.0
 _GIL_SWITCH_INTERVAL_S = 0.0005
-_WRITER_JOIN_TIMEOUT_S = 1.0  # so that incomplete files can be removed
-_CONNECT_THREADS = 4  # a vault has links to the coordinator and to the holders of its copies
+_WRITER_JOIN_TIMEOUT_S = 1.0  # gives a cancelled write time to remove its incomplete files
+_CONNECT_THREADS = 4  # for the links to the coordinator and to the holders of peer copies
 _MAX_PREFAULT_THREADS = 8
-_MAX_DATA_THREADS = 8  # one for each rank of a usual host
+_MAX_DATA_THREADS = 8  # one per rank on a typical host
 _OPEN_FILE_LIMIT = 16384
 _MAX_PORT_ATTEMPTS = 8
 
 
 def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> None:
-    """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
+    """Assemble the vault and run its event loop until the vault is no longer needed.
+
+    Args:
+        options: The initial settings.
+        unix_listener: The listening socket for the agent and the local workers.
+        path: The file of that socket, which is removed on exit.
+    """
     socket_stat = None
     with contextlib.suppress(OSError):
         socket_stat = path.stat()
@@ -65,7 +72,7 @@ def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> No
         core.on_changed()
 
     def measure_memory(held_bytes: int) -> VaultHeadroom:
-        workers = services.restored_bytes_by_pid.copy()  # other threads call this too
+        workers = services.restored_bytes_by_pid.copy()  # copied, because this function also runs on other threads
         below_peaks = [max(0, below_peak_bytes(pid) - restored_bytes) for pid, restored_bytes in workers.items()]
         return measure_headroom(held_bytes, services.options.memory_limit_fraction, below_peaks)
 
@@ -84,7 +91,7 @@ def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> No
         restore_executor=LoopExecutor(loop, "restore", 8),
         local_part_executor=LoopExecutor(loop, "restore-own", 4),
         scan_executor=LoopExecutor(loop, "scan", 1),
-        write_executor=LoopExecutor(loop, "write", 3, low_priority=True),  # a job, a removal and a mark
+        write_executor=LoopExecutor(loop, "write", 3, low_priority=True),  # a write, a deletion and a marker
         emit=emit,
         notify_changed=changed,
         log=log,
@@ -97,13 +104,13 @@ def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> No
         services, core, unix_listener=unix_listener, control_listener=control, parts_port=part_server.port
     )
 
-    if isinstance(unix_listener.getsockname(), str):  # else it has no file from the start
+    if isinstance(unix_listener.getsockname(), str):  # otherwise the listener already has the abstract address
         _listen_on_abstract_address(loop, server, path)
     _start_periodic_checks(services, core, server)
     _host, port, *_ = control.getsockname()
     log(f"started the vault of {options.node_id} for run {options.run_id}: process {os.getpid()}, port {port}")
 
-    # The loaded modules stay for good, so the garbage collector need not check them again.
+    # The loaded modules live as long as the process, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
     loop.run()
@@ -120,13 +127,15 @@ def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> No
 
 
 def _listen_on_abstract_address(loop: EventLoop, server: VaultServer, path: Path) -> None:
+    """Also accept local clients on the abstract address of ``path``, retrying every second until it is free."""
     try:
         server.add_listener(unix.listen_abstract(path))
-    except OSError:  # the vault before this one has not ended yet
+    except OSError:  # the previous vault has not exited yet
         loop.call_at_next_tick(lambda: _listen_on_abstract_address(loop, server, path))
 
 
 def _start_periodic_checks(services: VaultServices, core: VaultCore, server: VaultServer) -> None:
+    """Check once per second whether the agent is gone and whether the host is running out of memory."""
     loop = services.loop
 
     def check_agent() -> None:
@@ -149,7 +158,11 @@ def _start_periodic_checks(services: VaultServices, core: VaultCore, server: Vau
 
 
 def _start_part_server(services: VaultServices) -> PartServer:
-    """Serve the parts at the vault's address, and at the same port of its address for copies. Raises OSError."""
+    """Start serving snapshot parts on the vault's main address, and on the same port in the copy network.
+
+    Raises:
+        OSError: If no port is available on the main address.
+    """
     options = services.options
     copy_listener = None
     listener = listen(options.address, options.ports)
@@ -160,7 +173,9 @@ def _start_part_server(services: VaultServices) -> PartServer:
         try:
             copy_listener = listen_on(options.copy_address, (port, port))
             break
-        except OSError as error:  # the port may be in use there. If none is free, other vaults report the detour
+        except OSError as error:
+            # The port may be taken in the copy network. If all attempts fail, the peers fall back to the main address
+            # and report that.
             log(f"failed to listen on {options.copy_address} port {port} (checkpoint.copy_network): {error}")
             listener.close()
             listener = listen(options.address, options.ports)
@@ -179,7 +194,8 @@ def _start_part_server(services: VaultServices) -> PartServer:
 
 
 def main(argv: list[str]) -> None:
-    # The event loop must run soon when it is needed, while the other threads move bytes.
+    """Run the vault with the arguments ``FD PATH OPTIONS``, and exit the process."""
+    # Let the event loop acquire the GIL quickly while other threads are moving data.
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     listener_fd, socket_path, options_json = argv[:3]
     listener = init_daemon(int(listener_fd), max_open_files=_OPEN_FILE_LIMIT)
@@ -189,7 +205,7 @@ def main(argv: list[str]) -> None:
         log(traceback.format_exc())
         raise
     finally:
-        # Do not wait for threads that wait for another vault or a disk.
+        # Exit without joining threads, which may be blocked on another vault or on a disk.
         os._exit(0)
 
 

@@ -1,17 +1,15 @@
-"""Write snapshots to files in the background of training, remove the old ones, and mark some steps.
+"""Write periodic checkpoints in the background, delete old checkpoints, and write marker files.
 
-Rules:
-
-1. The coordinator says which keys are written, and which ranks write a shared part (``protocol.durable``). One key is
-   written at a time, all its local ranks at once. A failed key is not tried again, but the next one is.
-2. The buffers themselves are written. If the next capture comes before they are read, they are copied to spare memory,
-   so that a slow store does not block a buffer. That memory is kept for the next key. If there is too little, captures
-   wait, but only while the store takes bytes.
-3. A restore that lacks memory gets that of the write, which is cancelled.
-4. A multiple of ``keep_every`` stays in its buffers until the write before it has ended, unless that write fails.
-5. Only files of the history that this generation continues are removed. Those that this vault does not know of go only
-   with an old step, not with a failed one: the steps that it knows may be incomplete on other hosts.
-6. The first removal that fails is reported to the agent. Later ones are only in the vault's log.
+1. The coordinator decides which keys to persist and which ranks write the shared parts (``protocol.durable``). Keys are
+   written one at a time, with all local ranks in one job. A failed key is not retried, but later keys are attempted.
+2. A checkpoint is written directly from the snapshot buffers. If the next capture arrives before they have been read,
+   they are copied to staging memory, so that slow storage does not block a buffer. The staging memory is kept for the
+   next key. Without enough memory, captures wait, but only as long as the write makes progress.
+3. If a restore runs out of memory, the write is cancelled to free its staging memory.
+4. A multiple of ``keep_every`` stays pinned in its buffers until the preceding write ends, unless that write fails.
+5. Only checkpoints of the current lineage are deleted. Checkpoints that this vault does not know are deleted only along
+   with a superseded step, not with a failed step, because the known steps may be incomplete on other hosts.
+6. The first failed deletion is reported to the agent. Later failures appear only in the vault's log.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -37,18 +35,20 @@ from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.loop import LoopExecutor
 
 BLOCKING_STALL_TIMEOUT_S = 10.0
-"""A write that makes captures wait is cancelled when the store has taken nothing for this long."""
+"""A write that blocks captures is cancelled after this long without progress."""
 STALL_TIMEOUT_S = 60.0
-"""Any other write counts as failed after this long, but goes on."""
+"""Any other write is reported as failed after this long without progress, but keeps running."""
 _STALL_CHECK_INTERVAL_S = 0.5
 _RETRY_INTERVAL_S = 1.0
 _MAX_PROBLEM_CHARS = 1000
 
 
 class Persister:
-    """Writes and removes the keys that the coordinator orders, in the event loop. ``files``: what is in files.
+    """Writes and deletes checkpoints as the coordinator requests. Runs on the event loop thread.
 
-    ``problem``: why writes fail, empty while they work.
+    Attributes:
+        catalog: The known contents of the checkpoint directory.
+        problem: Why writes are failing, or an empty string while they succeed.
     """
 
     def __init__(self, services: VaultServices) -> None:
@@ -57,14 +57,13 @@ class Persister:
         self._pruner = _Pruner(services, self.catalog)
         self.abandoned_marker = _AbandonedStepMarker(services, self)
         self._job: WriteJob | None = None
-        self._sources: list[_WriteSource] = []  # of the job's snapshots
-        self._write_start_s = 0.0  # of the present job
-        self._last_write_duration_s = 0.0  # of the last job that has worked
-        self._last_progress_s = 0.0  # when the job has last made progress
-        self._last_started_key: SnapshotKey | None = None  # the newest key of this generation that was begun
-        self._queued: dict[
-            SnapshotKey, tuple[list[RankBuffer], dict[int, int]]
-        ] = {}  # with the writers of shared parts
+        self._sources: list[_WriteSource] = []  # one per snapshot of the current job
+        self._write_start_s = 0.0
+        self._last_write_duration_s = 0.0  # only successful writes count
+        self._last_progress_s = 0.0
+        self._last_started_key: SnapshotKey | None = None  # reset in each generation
+        # Permanent steps that wait to be written: their pinned buffers, and the writers of their shared parts.
+        self._queued: dict[SnapshotKey, tuple[list[RankBuffer], dict[int, int]]] = {}
         self._failed_key: SnapshotKey | None = None
         self.problem = ""
         self._is_failure_announced = False
@@ -78,9 +77,11 @@ class Persister:
 
     @property
     def is_writing_last_finite(self) -> bool:
+        """Whether a checkpoint or marker is being written while the verdict names a last finite snapshot."""
         return self._last_finite is not None and (self.is_writing or self._pending_markers > 0)
 
     def assign(self, assignment: Assignment, lineage: int) -> None:
+        """Apply an assignment: drop an older generation's queued writes, and record newly skipped steps on disk."""
         previous = self.catalog.assignment
         if previous is not None and previous.generation != assignment.generation:
             self._last_started_key = None
@@ -95,7 +96,7 @@ class Persister:
         self.catalog.assign(assignment, lineage)
 
     def on_verdict(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
-        """Start to write what the coordinator has ordered, unless that has already started."""
+        """Start the writes and markers that the verdict requests, and release the buffers that captures now need."""
         if verdict.number >= 0:
             self._is_failure_announced = verdict.is_failing
             self.catalog.record_complete(verdict.in_files)
@@ -111,7 +112,7 @@ class Persister:
         if anchor is not None and verdict.kept_files and anchor not in self.catalog.certified:
             self.catalog.certified.add(anchor)
             if any(rank.rank == 0 for rank in ranks):
-                self._mark(anchor, layout.CERTIFIED)  # for the next job
+                self._mark(anchor, layout.CERTIFIED)  # tells the next job which checkpoint is the anchor
 
         job = self._job
         if job is not None and (job.key != verdict.safe or any(rank.last_step > job.key.step for rank in ranks)):
@@ -121,7 +122,10 @@ class Persister:
     def build_report(
         self, ranks: Collection[LocalRank], complete: Collection[SnapshotKey], verdict: GroupVerdict
     ) -> WriteStatus | None:
-        """Return what the coordinator needs to know. Digests are sent only for the few keys that it may order."""
+        """Build the checkpoint status for the coordinator, or return None if there is no checkpoint directory.
+
+        Digests of shared parts are included only for the few ``complete`` keys that the coordinator may persist.
+        """
         options = self._services.options
         if options.durable_directory is None:
             return None
@@ -157,14 +161,21 @@ class Persister:
         newest_complete: SnapshotKey | None,
         retained_keys: Collection[SnapshotKey] = (),
     ) -> None:
-        """Remove files that are no longer needed. See ``GroupVerdict`` for the arguments."""
+        """Start deleting checkpoints that the coordinator no longer needs.
+
+        Args:
+            keys: The checkpoints to delete.
+            newest_complete: The newest key that all vaults have written.
+            retained_keys: Older checkpoints that must be kept (``GroupVerdict.kept_files``).
+        """
         self.catalog.record_complete(newest_complete)
         self._pruner.remove(keys, retained_keys)
 
     def status(self) -> dict[str, object]:
-        """``newest``: the newest key that is complete in files, with the parts that other vaults write.
+        """Return the checkpoint fields of the vault's status.
 
-        ``write_s``: how long the last write took, or the present one if that is longer already.
+        The field ``newest`` is the newest checkpoint that is complete across all vaults or was set aside. The field
+        ``write_s`` is the duration of the last successful write, or of the current write if that is already longer.
         """
         if self.is_writing:
             writing_s = self._services.loop.active_time_s - self._write_start_s
@@ -179,24 +190,25 @@ class Persister:
         }
 
     def release_staging_memory(self) -> None:
-        """Cancel the current write if it has spare memory, since that is needed for a state."""
+        """Cancel the current write if it holds staging memory, unless it is saving the last finite snapshot."""
         job = self._job
         if job is not None and job.key != self._last_finite and any(source.staging for source in self._sources):
             self._services.log(f"cancelling the checkpoint of {job.key} to free memory for snapshots")
             self.stop()
 
     def stop(self) -> None:
-        """Stop writing and remove incomplete files."""
+        """Cancel the current write, which removes its incomplete files, and release its memory."""
         if self._job is not None:
             self._job.cancel()
         for source in self._sources:
             source.cancel()
 
     def _is_new(self, key: SnapshotKey) -> bool:
+        """Return whether ``key`` is not persisted, and is newer than all writes started in this generation."""
         return key not in self.catalog.persisted and (self._last_started_key is None or key > self._last_started_key)
 
     def _write_permanent_steps(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
-        """Begin with the oldest ordered key that must not be skipped, and keep the others in memory."""
+        """Queue and pin the requested multiples of ``keep_every``, and start writing the oldest if no job runs."""
         keep_every = self._services.options.retention.every
         sharing = dict(verdict.sharing)
         for key in verdict.persist:
@@ -215,22 +227,24 @@ class Persister:
                 self._dequeue(key)
 
     def _dequeue(self, key: SnapshotKey) -> dict[int, int]:
-        """Unpin the buffers of a waiting key, and return which rank writes the shared part for which."""
+        """Remove a key from the queue and unpin its buffers. Return its ``writers`` for ``_start_write``."""
         buffers, writers = self._queued.pop(key)
         for buffer in buffers:
             buffer.pins -= 1
         return writers
 
     def _set_aside_last_finite(self, key: SnapshotKey | None) -> None:
+        """Exempt the checkpoint of the last finite snapshot from pruning, once it has been written."""
         self._last_finite = key
         if key is None or key not in self.catalog.persisted:
             return
-        # A program may recover from NaN in each epoch, and must not fill the disk with states that stay for good.
+        # Mark only one key per generation. A program that recovers from NaN in every epoch would fill the disk.
         if self._set_aside_key is None or self._set_aside_key.origin != key.origin:
             self._set_aside_key = key
             self._mark(key, layout.SET_ASIDE)
 
     def _mark(self, key: SnapshotKey, name: str) -> None:
+        """Write the marker file ``name`` into the checkpoint of ``key``, in the background."""
         directory = self._services.options.durable_directory
         run_id = self._services.options.run_id
         assert directory is not None, "a persisted step implies a checkpoint directory"
@@ -247,7 +261,13 @@ class Persister:
         self._services.write_executor.run(write, on_done)
 
     def _start_write(self, key: SnapshotKey, ranks: Sequence[LocalRank], writers: Mapping[int, int]) -> None:
-        """Start the job for this key, if all local ranks have all its parts. ``writers``: see ``sharing_ranks``."""
+        """Start writing a checkpoint. Does nothing unless all parts of all local ranks are available.
+
+        Args:
+            key: The snapshot key to persist.
+            ranks: The local ranks.
+            writers: Maps each rank that omits its shared part to the rank that writes that part.
+        """
         options = self._services.options
         copies = {buffer: buffer.copy for buffer in _sealed_buffers(ranks, key) if buffer.copy is not None}
         shared_buffers = {copy.shared: buffer for buffer, copy in copies.items() if "shared" in buffer.segments}
@@ -283,17 +303,18 @@ class Persister:
 
         self._record_progress()
         self._services.write_executor.run(job.run, partial(self._on_write_done, job))
-        self._services.loop.call_soon(
-            self._services.notify_changed
-        )  # the coordinator is to know that this vault is busy
+        self._services.loop.call_soon(self._services.notify_changed)  # tell the coordinator that this vault is busy
         self._services.loop.call_later(_STALL_CHECK_INTERVAL_S, partial(self._check_for_stall, job))
 
     def _record_progress(self) -> None:
-        """Note progress. Any thread."""
+        """Reset the stall timer of the current write. Thread-safe."""
         self._last_progress_s = self._services.loop.active_time_s
 
     def _check_for_stall(self, job: WriteJob) -> None:
-        """Check that the store still takes bytes. A call into it cannot be interrupted, and may never return."""
+        """Periodically check a write's progress. Report a stall, and cancel the write if it blocks captures.
+
+        The job cannot enforce this timeout itself, because a storage call is uninterruptible and may never return.
+        """
         if job is not self._job:
             return
         self._services.loop.call_later(_STALL_CHECK_INTERVAL_S, partial(self._check_for_stall, job))
@@ -323,7 +344,10 @@ class Persister:
             self._services.notify_changed()
 
     def _record_failure(self, key: SnapshotKey, problem: str) -> None:
-        """Note the first problem of a key. A recovery may have overwritten the memory of an earlier generation's."""
+        """Record the first write error of a key, for the next report to the coordinator.
+
+        Errors for keys of earlier generations are only logged, because a recovery may have overwritten their memory.
+        """
         if self._failed_key == key:
             return
 
@@ -360,22 +384,26 @@ def _sealed_buffers(ranks: Sequence[LocalRank], key: SnapshotKey) -> list[RankBu
 
 
 class _SourceState(Enum):
-    """From where a job reads a snapshot."""
+    """The memory from which a write job currently reads a snapshot."""
 
     BUFFERS = auto()
-    """From the rank's buffers, which no capture needs yet."""
+    """The job reads the rank's buffers, which no capture needs yet."""
     COPYING = auto()
-    """Still from there, while a thread copies them to spare memory."""
+    """The job still reads the rank's buffers, while a thread copies them to staging memory."""
     STAGED = auto()
-    """From spare memory."""
+    """The job reads the staging copy."""
     STAGING_FAILED = auto()
-    """From the rank's buffers, since there is no spare memory."""
+    """The job keeps reading the rank's buffers, because no staging copy could be made."""
 
 
 class _WriteSource:
-    """The memory from which a job writes one snapshot. ``buffers``: that of each part, pinned while it is needed.
+    """Supplies one snapshot's bytes to a write job, first from pinned buffers and, if needed, from a staging copy.
 
-    ``most_spare``: how many spare segments the vault keeps for the next key.
+    Args:
+        services: The vault's shared resources.
+        snapshot: The job's entry for the snapshot, whose file descriptors this object sets and switches.
+        buffers: The buffer that holds each part, by part name. The buffers are pinned while they are needed.
+        max_cached_segments: How many staging segments the vault keeps for the next checkpoint.
     """
 
     def __init__(
@@ -400,19 +428,22 @@ class _WriteSource:
         self._read_from(self._segments)
 
     def free_buffers(self) -> None:
-        """Let captures have the buffers soon."""
+        """Release the buffers for new captures: now if they have been read, or else after making a staging copy."""
         self.unpin_if_read()
         if self.pinned and self.state is _SourceState.BUFFERS:
             self.state = _SourceState.COPYING
             self._services.prefault_executor.run(self._copy_to_staging, self._on_copied)
 
     def unpin_if_read(self) -> None:
-        """Unpin the buffers if all their bytes are read. A store may need minutes after that to finish a file."""
+        """Unpin the buffers once the job has read all bytes. The storage may take minutes more to finish the file."""
         if self.snapshot.read_bytes >= sum(part.length for part in self.snapshot.copy.stored_parts()):
             self._unpin()
 
     def cancel(self) -> None:
-        """Free buffers and memory now. The job's thread may be stuck; whatever it still reads has a wrong digest."""
+        """Release the buffers and the staging memory without waiting for the job's thread, which may be stuck.
+
+        If the thread later reads overwritten bytes, they fail the digest check.
+        """
         self._after_copy = self.cancel
         for segment in self.staging.values():
             segment.drop_pages()
@@ -421,7 +452,7 @@ class _WriteSource:
         self._unpin()
 
     def close(self) -> None:
-        """Release the memory after the job, as soon as no thread uses it any more."""
+        """Release all memory after the job has ended, or after the staging copy ends if it is still running."""
         self._after_copy = self.close
         self._unpin()
         if self.state is not _SourceState.COPYING:
@@ -433,14 +464,15 @@ class _WriteSource:
             self.staging = {}
 
     def _copy_to_staging(self) -> dict[str, Segment]:
-        """Copy the parts to spare memory, in a thread. Return nothing if there is too little.
+        """Copy the parts to staging memory on a background thread. Return an empty dict if memory is insufficient.
 
-        If the bytes change meanwhile, the digest shows it.
+        The digest check detects any bytes that change during the copy.
         """
         memory = self._services.memory
         staging = {}
         try:
-            for name, segment in self._segments.items():  # the size of the buffer, since that of a part varies
+            # Allocate the buffer's full capacity, because the part's length varies between steps.
+            for name, segment in self._segments.items():
                 staging[name] = memory.allocate_populated(segment.capacity, "staging a checkpoint")
         except MemoryRefused:
             for segment in staging.values():
@@ -468,6 +500,7 @@ class _WriteSource:
             self._unpin()
 
     def _read_from(self, segments: Mapping[str, Segment]) -> None:
+        """Point the write job at these segments, and keep them open until ``close``."""
         for segment in segments.values():
             if segment.acquire():
                 self._acquired.append(segment)
@@ -481,7 +514,11 @@ class _WriteSource:
 
 
 class _Pruner:
-    """Removes steps in one thread, so that a store that does not answer takes no more. ``ordered``: the last ones."""
+    """Deletes checkpoints one batch at a time, so that unresponsive storage blocks at most one thread.
+
+    Attributes:
+        requested_keys: The keys of the latest deletion request.
+    """
 
     def __init__(self, services: VaultServices, catalog: CheckpointCatalog) -> None:
         self._services = services
@@ -493,7 +530,12 @@ class _Pruner:
         self._has_warned = False
 
     def remove(self, keys: Sequence[SnapshotKey], retained_keys: Collection[SnapshotKey]) -> None:
-        """``kept``: old steps that stay. A vault that has taken over its ranks may not know of them."""
+        """Queue checkpoints for deletion, ignoring those that were already requested.
+
+        Args:
+            keys: The checkpoints to delete.
+            retained_keys: Older checkpoints to keep. A vault that took over its ranks may not have them in its catalog.
+        """
         self._retained_keys = retained_keys
         new_keys = set(keys) - self.requested_keys
         if new_keys:
@@ -519,7 +561,7 @@ class _Pruner:
             keys_to_keep,
             history=catalog.lineage,
             ranks=ranks,
-            also=self._queued if 0 in ranks else (),  # else every host would read a step that lacks rank 0
+            also=self._queued if 0 in ranks else (),  # otherwise every host would scan a step that lacks rank 0
             retention=options.retention,
         )
 
@@ -551,10 +593,11 @@ class _MarkRequest(NamedTuple):
 
 
 class _AbandonedStepMarker:
-    """Marks the steps that the run has abandoned: this job knows them by their ``SuspectStepRange``, but a new one has only files.
+    """Marks the checkpoints of rolled-back steps as abandoned, so that a later job does not prefer them.
 
-    Only the vault of rank 0 does that, since no step is complete without its files. A step that it was still writing is
-    marked when that has ended. After an error it tries again, until it gets another order.
+    The current job knows these steps from their ``SuspectStepRange``, but a new job has only the files. Only the vault
+    of rank 0 writes the markers, because no checkpoint is complete without its files. A checkpoint that was still being
+    written is marked afterwards. A failed attempt is retried until a new request replaces it.
     """
 
     def __init__(self, services: VaultServices, persister: Persister) -> None:
@@ -566,7 +609,7 @@ class _AbandonedStepMarker:
         self._is_busy = False
 
     def abandon(self, step_ranges: tuple[SuspectStepRange, ...], lineage: int) -> None:
-        """Start to mark the steps of this history that these doubts cover."""
+        """Start marking the checkpoints of ``lineage`` that lie in ``step_ranges``, replacing any earlier request."""
         self._request = _MarkRequest(step_ranges, lineage)
         self._has_reported = False
         if not self._is_busy:
@@ -581,7 +624,7 @@ class _AbandonedStepMarker:
             self._executor.run(partial(self._mark, directory, self._request), on_done)
 
     def _mark(self, directory: str, request: _MarkRequest) -> None:
-        """Mark the steps, in a thread. Raises DurableError."""
+        """Find and mark the affected checkpoints on a background thread. Raise DurableError on storage errors."""
         run_id = self._services.options.run_id
         scan = layout.scan(directory, run_id, (0,))
         for copy in scan.copies:
@@ -595,6 +638,14 @@ class _AbandonedStepMarker:
             raise DurableError(problem)
 
     def _on_done(self, request: _MarkRequest, was_writing: bool, _: None, error: Exception | None) -> None:
+        """Finish a marking attempt, and schedule another if it failed, is outdated or may have missed a checkpoint.
+
+        Args:
+            request: The request that was processed.
+            was_writing: Whether a checkpoint was being written when the attempt started.
+            _: The executor's result, which is always None.
+            error: The attempt's exception, or None on success.
+        """
         if error is not None and not self._has_reported:
             self._has_reported = True
             reason = (

@@ -1,4 +1,4 @@
-"""Tell the agent which snapshots are safe or verified. ``vault_events`` defines the events."""
+"""Notify the agent when snapshots become safe or certified. The events are defined in ``vault_events``."""
 
 import time
 from collections.abc import Collection
@@ -14,11 +14,11 @@ _CERTIFIED_EVENT_INTERVAL_S = 1.0
 
 
 class SnapshotProgress:
-    """Sends each event about snapshots once, and measures how far the safe step is behind the training."""
+    """Turns the coordinator's verdicts into agent events, and tracks how far the safe step lags behind training."""
 
     def __init__(self, services: VaultServices) -> None:
         self.ever_had_state = False
-        """Whether a key was ever safe, restored or found in files here (``inventory.SnapshotInventory``)."""
+        """Whether this vault ever saw a safe key, a restore or a checkpoint (``inventory.SnapshotInventory.ever``)."""
         self.lag = LagMeter()
         self._emit = services.emit
         self._has_reported_safe = False
@@ -27,7 +27,7 @@ class SnapshotProgress:
         self._forced_safe: SnapshotKey | None = None
 
     def on_verdict(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
-        """Report what is new in this verdict."""
+        """Emit the events for certified snapshots, a new anchor, and the first or a forced safe snapshot."""
         newest = max(verdict.verified, default=None)
         now_s = time.monotonic()
         if newest is not None and self._last_certified_event_s + _CERTIFIED_EVENT_INTERVAL_S <= now_s:
@@ -44,14 +44,14 @@ class SnapshotProgress:
         if safe is None:
             return
         self.ever_had_state = True
-        # A vault that was started late lacks the earlier keys.
+        # A replacement vault may not hold the safe key, if that key predates the vault.
         if not self._has_reported_safe and all(rank.find(safe) is not None for rank in ranks):
             self._has_reported_safe = True
             self._emit(vault_events.FirstSnapshotSafe(step=safe.step))
         self.report_forced(safe, ranks)
 
     def report_forced(self, safe: SnapshotKey, ranks: Collection[LocalRank]) -> None:
-        """Report the safe key if a worker has forced its step."""
+        """Emit ``ForcedSnapshotSafe``, once per key, if a local worker has forced the step of the safe key."""
         if safe != self._forced_safe and any(rank.forced_step == safe.step for rank in ranks):
             self._forced_safe = safe
             self._emit(vault_events.ForcedSnapshotSafe(step=safe.step))

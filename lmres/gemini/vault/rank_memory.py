@@ -1,10 +1,10 @@
-"""The memory of a local rank's buffers, and which of them its worker may fill.
+"""Manage the shared memory behind a rank's snapshot buffers, and grant the buffers to its worker.
 
-``buffer_table`` holds the rules for the states of a buffer, and this module carries them out. Before a buffer is
-granted to the worker, its old parts are removed from the index. A worker that lost its connection may still write to
-its buffer, so that memory is not reused before the process has ended.
+This module applies the state machine of ``protocol.buffer_table``. Before a buffer is granted, its old parts are
+removed from the part index. A disconnected worker may still write to its granted buffer, so that memory is not reused
+until the process has exited.
 
-The ``allocator`` says how many buffers get memory, and whether they have a shared part (``host_ranks``).
+The ``allocator`` decides how many buffers get memory, and whether they include a shared part (see ``host_ranks``).
 """
 
 from __future__ import annotations
@@ -29,11 +29,15 @@ from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, SnapshotKey, StatePart
 from lmres.gemini.vault.services import VaultServices
 
-_TIMEOUT_HEADROOM = 1.25  # so that the worker is not told of every small rise
+_TIMEOUT_HEADROOM = 1.25  # avoids a message to the worker for every small increase of the timeout
 
 
 class AttachedWorker(Protocol):
-    """The vault's end of a worker's connection. ``awaits``: the worker waits for the snapshot to continue from."""
+    """The vault's end of a worker's connection.
+
+    Attributes:
+        awaits_restore: Whether the worker is waiting for the snapshot to resume from.
+    """
 
     awaits_restore: bool
 
@@ -43,19 +47,28 @@ class AttachedWorker(Protocol):
 
 
 class UnmatchedSnapshot(NamedTuple):
+    """A snapshot whose rank-local part (``own``) is hashed, but which still needs a local replica's shared part."""
+
     seal: messages.Seal
     own: StatePart
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class RankBuffer(Buffer):
-    """A buffer with its memory and its snapshot.
+    """A snapshot buffer, with its shared memory and the metadata of its contents.
 
-    - ``coming``: segments that replace the current ones at the next grant. ``sent``: those that the worker has mapped.
-    - ``allocating``: the parts for which memory is on its way. ``is_budgeted``: the budget gives this buffer.
-    - ``former_writer``: a worker that has lost its connection while it had the grant.
-    - ``unmatched``: the seal and the own part of a snapshot whose shared part no replica has sealed yet.
-    - ``is_dropped``: its snapshot was dropped while the digests were being computed.
+    Attributes:
+        segments: The current memory, by part name.
+        pending_segments: New memory that replaces the current segments at the next grant.
+        sent_segments: The segments that were sent to the worker for mapping.
+        allocating: The names of the parts whose memory is being allocated.
+        is_budgeted: Whether the memory budget includes this buffer.
+        former_writer: A worker that disconnected while holding the grant, and may still write to the memory.
+        copy: The metadata of the sealed snapshot, if any.
+        state_digest: The digest by which replicas are compared.
+        locations: The buffer's entries in the part index.
+        unmatched: Set while the snapshot waits for a local replica to seal its shared part.
+        is_dropped: Whether the snapshot was dropped while it was being hashed.
     """
 
     segments: dict[str, Segment] = field(default_factory=dict)
@@ -72,13 +85,17 @@ class RankBuffer(Buffer):
 
     @property
     def next_segments(self) -> dict[str, Segment]:
-        """The memory at the next grant."""
+        """The segments that the buffer will have at its next grant."""
         return self.segments | self.pending_segments
 
 
 class RankMemory:
-    """``grant_requires_checksum``: the present grant has asked for a checksum. ``replays``: the last worker that knew it had
-    modules to replay."""
+    """Owns the snapshot buffers of one rank, sizes them according to the budget, and grants them to the worker.
+
+    Attributes:
+        grant_requires_checksum: Whether the current grant asked the worker for a checksum.
+        can_replay: Whether the model has replayable modules, according to the last worker that reported it.
+    """
 
     def __init__(self, rank: int, services: VaultServices) -> None:
         self.rank = rank
@@ -91,13 +108,13 @@ class RankMemory:
 
         self._services = services
         self._reservation: messages.Reserve | None = None
-        self._replica_digest = ""  # a digest or checksum that this rank's replicas have had too
-        self._sizes: dict[str, int] = {}  # of the parts that this rank stores
-        self._has_worker_reserved = False  # of the present worker
-        self._is_allocated = False  # of the present worker
+        self._replica_digest = ""  # a past digest or checksum that this rank has in common with its replicas
+        self._sizes: dict[str, int] = {}  # part name -> size, for the parts that this rank stores
+        self._has_worker_reserved = False  # refers to the currently attached worker
+        self._is_allocated = False  # whether the initial allocations for that worker have finished
         self._wants_checksum = False
         self._grant_number = 0
-        self._sent_timeout_s = 0.0  # as the present worker knows it
+        self._sent_timeout_s = 0.0  # the replication timeout last sent to the attached worker
 
     def attach(self, worker: AttachedWorker) -> None:
         assert self.worker is None
@@ -107,7 +124,11 @@ class RankMemory:
             buffer.sent_segments = {}
 
     def detach(self, *, dead: bool) -> None:
-        """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
+        """Detach the worker and discard its unfinished capture. Sealed snapshots are kept.
+
+        Args:
+            dead: Whether the worker's process has exited, so that it can no longer write to its granted buffer.
+        """
         worker = self.worker
         self.worker = None
         self._has_worker_reserved = False
@@ -119,13 +140,13 @@ class RankMemory:
             granted.former_writer = None if dead else worker
 
     def on_worker_exited(self, worker: AttachedWorker) -> None:
-        """Note that the process of a detached worker has ended."""
+        """Allow a detached worker's buffer to be reused, now that its process has exited."""
         for buffer in self.buffers:
             if buffer.former_writer is worker:
                 buffer.former_writer = None
 
     def replace_memory(self, buffer: RankBuffer) -> None:
-        """Take new memory for a buffer that a former worker may still write to."""
+        """Free a buffer's segments if a former worker may still write to them, so that new segments get allocated."""
         if buffer.former_writer is not None:
             buffer.former_writer = None
             while buffer.segments:
@@ -133,7 +154,7 @@ class RankMemory:
                 self._services.memory.free(segment)
 
     def reserve(self, reservation: messages.Reserve) -> None:
-        """Note the sizes that the worker needs. It learns of its memory by its next grant."""
+        """Record the buffer sizes that the worker needs. The worker receives the memory with its next grant."""
         self._reservation = reservation
         self._has_worker_reserved = True
         if reservation.replays is not None:
@@ -146,7 +167,7 @@ class RankMemory:
         self._sizes = {}
 
     def set_replica_digest(self, digest: str) -> None:
-        """Note that the replicas of this rank are the ranks for which this digest or checksum is noted too."""
+        """Set the digest or checksum that groups this rank: ranks with equal values are presumed to be replicas."""
         self._replica_digest = digest
 
     @property
@@ -161,7 +182,7 @@ class RankMemory:
 
     @property
     def required_size(self) -> RankBufferSize | None:
-        """The size of one buffer, None if no worker of this generation has asked yet."""
+        """The page-aligned size of one buffer, or None until a worker of this generation has reserved buffers."""
         reservation = self._reservation
         if reservation is None:
             return None
@@ -173,13 +194,23 @@ class RankMemory:
 
     @property
     def shared_buffer_count(self) -> int:
-        """How many buffers have memory for a shared part, or are about to."""
+        """The number of buffers that have, or are allocating, memory for a shared part."""
         return sum(1 for buffer in self.buffers if "shared" in buffer.next_segments or "shared" in buffer.allocating)
 
     def apply_budget(
         self, buffer_count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool
     ) -> list[BufferRequest]:
-        """Use ``count`` buffers from now on. Free what they do not need, and return the memory that they lack."""
+        """Select the buffers to use under a new budget, and free the memory that is no longer needed.
+
+        Args:
+            buffer_count: The number of buffers that this rank may use.
+            verdict: The latest verdict, which determines the snapshots that must be kept.
+            stores_shared: Whether this rank stores its shared part, instead of relying on a local replica.
+            wants_checksum: Whether future grants ask the worker for a checksum of the shared part.
+
+        Returns:
+            The allocations that the selected buffers still need.
+        """
         need = self.required_size
         assert need is not None
         if stores_shared:
@@ -189,7 +220,7 @@ class RankMemory:
         self._wants_checksum = wants_checksum
 
         def priority(buffer: RankBuffer) -> tuple[bool, bool, SnapshotKey, int]:
-            """The safe key comes first, then buffers being written, the newest snapshots, and those with memory."""
+            """Prefer the safe key, then buffers in use, then the newest snapshots, then buffers with memory."""
             is_safe = buffer.key is not None and buffer.key == verdict.safe
             is_busy = buffer.state in (BufferState.GRANTED, BufferState.FILLED)
             allocated_parts = len({*buffer.next_segments, *buffer.allocating})
@@ -218,20 +249,20 @@ class RankMemory:
 
     @property
     def is_trimmed(self) -> bool:
-        """Whether all memory of the buffers is of use."""
+        """Whether the buffers hold no unbudgeted or undersized segment that remains to be freed."""
         return all(self._usable_segments(buffer, buffer.segments) == buffer.segments for buffer in self.buffers)
 
     @property
     def has_anchor_buffers(self) -> bool:
-        """Return whether there is memory for the keys that are kept beside the safe one."""
+        """Whether the rank has the extra buffers for keeping older snapshots besides the safe key."""
         return self._is_allocated and sum(1 for buffer in self.buffers if buffer.is_budgeted) >= BUFFERS_WITH_ANCHORS
 
     def free_empty(self) -> None:
-        """Free the memory that holds no snapshot, since this rank has moved to another host."""
+        """Remove all buffers from the budget and free the empty ones, as needed when a rank leaves this host."""
         self._trim_to([], lambda _: False)
 
     def _usable_segments(self, buffer: RankBuffer, segments: dict[str, Segment]) -> dict[str, Segment]:
-        """Return those of these segments that the buffer needs, and that are large enough."""
+        """Filter ``segments`` to those that the budget includes for ``buffer`` and that are large enough."""
         if not buffer.is_budgeted:
             return {}
         sizes = self._sizes
@@ -240,7 +271,7 @@ class RankMemory:
         }
 
     def _trim_to(self, usable: list[RankBuffer], reusable: Callable[[SnapshotKey], bool]) -> None:
-        """Free the memory that these buffers do not need, as soon as its snapshot is not needed either."""
+        """Budget only the ``usable`` buffers, and free each unneeded segment whose snapshot may be overwritten."""
         for buffer in self.buffers:
             buffer.is_budgeted = buffer in usable
             for name in buffer.pending_segments.keys() - self._usable_segments(buffer, buffer.pending_segments):
@@ -262,8 +293,13 @@ class RankMemory:
             buffer.pending_segments[name] = segment
 
     def grant_buffer(self, reusable: Callable[[SnapshotKey], bool], timeout_s: float, safe_after_s: float) -> None:
-        """Send the worker its memory, and grant it a buffer if one may be overwritten. ``round_s``: for its waits.
-        ``safe_after_s``: for its interval."""
+        """Send any new buffer memory to the worker, and grant it a buffer if one is free.
+
+        Args:
+            reusable: Returns whether the snapshot with a given key may be overwritten.
+            timeout_s: The replication timeout, which the worker applies to its waits.
+            safe_after_s: How long the newest safe step took to become safe, for tuning the snapshot interval.
+        """
         if self.worker is None or not self._has_worker_reserved or not self._sizes:
             return
         if timeout_s > self._sent_timeout_s:
@@ -292,7 +328,7 @@ class RankMemory:
         )
 
     def _send_buffer(self, index: int) -> bool:
-        """Send the memory that the buffer will have at its next grant. Return whether that is all it needs."""
+        """Send the worker a buffer's next segments if they have changed. Return whether all its parts have memory."""
         buffer = self.buffers[index]
         segments = self._usable_segments(buffer, buffer.next_segments)
         if self.worker is not None and segments != buffer.sent_segments and buffer.state is not BufferState.GRANTED:
@@ -317,7 +353,7 @@ class RankMemory:
         return next((buffer for buffer in self.buffers if buffer.state is BufferState.GRANTED), None)
 
     def buffer_for(self, message: messages.Seal | messages.Discard) -> RankBuffer:
-        """Return the buffer that a message ends the grant of. Raises ValueError."""
+        """Return the granted buffer that a message refers to. Raise ValueError if that grant is not current."""
         granted = self.granted_buffer
         if granted is None or message.number != self._grant_number:
             raise ValueError(

@@ -1,6 +1,6 @@
-"""One local rank: the snapshots that its worker seals, and their digests. ``rank_memory`` has its buffers.
+"""The vault's state for one rank: the snapshots that its worker seals, and their digests.
 
-Parts are added to the index only when their digests are known.
+``rank_memory`` manages the rank's buffers. A part enters the part index only after its digest has been computed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lmres.gemini.vault.rank_memory import AttachedWorker, RankBuffer, RankMemor
 from lmres.gemini.vault.services import VaultServices
 
 MAX_REPLAY_RESULTS = 8
-_MAX_INLINE_HASH_BYTES = 2 << 20  # hashing so much takes less time than handing it to a thread
+_MAX_INLINE_HASH_BYTES = 2 << 20  # up to this size, hashing is faster than handing the work to a thread
 
 
 class _NonFiniteStep(NamedTuple):
@@ -42,7 +42,19 @@ class _RestorePriority(NamedTuple):
 
 
 class LocalRank:
-    """A local rank, in the event loop. ``on_sealed`` gets each sealed snapshot."""
+    """Accepts, hashes and tracks the snapshots of one rank. Runs on the event loop thread.
+
+    Args:
+        rank: The global rank.
+        services: The vault's shared resources.
+        on_sealed: Called with each newly captured snapshot once it is sealed.
+
+    Attributes:
+        last_step: The newest step that was captured or skipped. Only snapshots of later steps are accepted.
+        forced_step: The latest step for which the worker forced a snapshot, or -1.
+        is_restoring: Whether a loader thread is using the buffers.
+        is_loss_stable: Whether no loss spike had begun at the latest capture.
+    """
 
     def __init__(self, rank: int, services: VaultServices, *, on_sealed: Callable[[SnapshotInfo], None]) -> None:
         self.rank = rank
@@ -57,37 +69,46 @@ class LocalRank:
         self.last_step = -1
         self.forced_step = -1
         self.extra_step = 0
-        """See ``messages.CaptureMissed``."""
+        """The step that the worker asks all ranks to capture after it missed a capture, or 0."""
         self.is_restoring = False
         self.replay_results: tuple[ReplayResult, ...] = ()
-        """The last few replays."""
+        """The worker's most recent replay results, at most ``MAX_REPLAY_RESULTS``."""
         self.intervals = messages.IntervalRequest()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: _NonFiniteStep | None = None
         self._has_recovered = False
         """Whether a snapshot was sealed after ``_not_finite``."""
         self.not_finite_step: int | None = None
-        """The first step since the last snapshot whose parameters are not finite, if the run trains on."""
+        """The first step with non-finite parameters since the last snapshot, if training continues without rollback."""
         self.is_loss_stable = True
-        self._hash_queue: deque[tuple[RankBuffer, SnapshotKey, messages.Seal]] = deque()  # a thread is at the first one
+        self._hash_queue: deque[tuple[RankBuffer, SnapshotKey, messages.Seal]] = deque()  # the head is being hashed
 
     @property
     def worker(self) -> AttachedWorker | None:
         return self.memory.worker
 
     def attach(self, worker: AttachedWorker, generation: int) -> None:
+        """Bind a worker to this rank, and complete its handshake by sending the memory for its step hashes."""
         self.memory.attach(worker)
         self._generation = generation
         worker.send(messages.WorkerWelcome(pid=os.getpid()), (self._step_hashes.fd,))
 
     def adopt_step_hashes(self, fd: int) -> None:
-        """Keep the step hashes that a worker brings from a vault that died. Owns the descriptor. Raises VaultError."""
+        """Take over the step hashes that a worker kept from a dead vault. Takes ownership of ``fd``.
+
+        Raises:
+            VaultError: If the memory cannot be used.
+        """
         previous = self._step_hashes
         self._step_hashes = Segment(STEP_HASHES_BYTES, fd=fd)
         previous.close()
 
     def seal(self, message: messages.Seal) -> None:
-        """Accept a buffer that the worker has filled. Raises ValueError if the message does not fit the grant."""
+        """Accept a buffer that the worker has filled, and queue it for hashing. Outdated snapshots are dropped.
+
+        Raises:
+            ValueError: If the message does not match the current grant.
+        """
         buffer = self.memory.buffer_for(message)
         for name, segment in buffer.segments.items():
             length = getattr(message, f"{name}_length")
@@ -114,9 +135,9 @@ class LocalRank:
             self._hash_next()
 
     def record_not_finite(self, message: messages.StepNotFinite) -> None:
-        """Note that a step has no snapshot because its parameters are not finite.
+        """Record that a step has no snapshot because its parameters are not finite.
 
-        Only the first such step since the last snapshot matters.
+        Only the first such step since the last snapshot is kept.
         """
         if self._not_finite is None or self._has_recovered:
             self._has_recovered = False
@@ -129,7 +150,11 @@ class LocalRank:
         self.replay_results = (*self.replay_results, result)[-MAX_REPLAY_RESULTS:]
 
     def withdraw(self, step: int, *, safe: SnapshotKey | None) -> SnapshotInfo | None:
-        """Withdraw the snapshot of this step. Return it marked as not finite, or None if it was not sealed."""
+        """Drop the snapshot of a step that the worker found unusable. The ``safe`` key is only marked as non-finite.
+
+        Returns:
+            The snapshot's metadata, marked as non-finite, or None if the snapshot was not sealed.
+        """
         key = SnapshotKey(step, self._generation)
         buffer = self.find(key)
         if buffer is None or buffer.copy is None:
@@ -138,18 +163,19 @@ class LocalRank:
 
         copy = replace(buffer.copy, finite=False)
         if key == safe:
-            buffer.copy = copy  # other vaults rely on this key and may have no older one
+            buffer.copy = copy  # keep the snapshot: other vaults rely on the safe key and may have no older key
         else:
             self.drop(key)
         return copy
 
     def set_intervals(self, intervals: messages.IntervalRequest) -> bool:
-        """Note the worker's intervals. Return whether it asks for other ones than before."""
+        """Store the worker's interval request. Return whether the snapshot or replay interval changed."""
         previous = self.intervals.choice
         self.intervals = intervals
         return (previous.steps, previous.replay_steps) != (intervals.choice.steps, intervals.choice.replay_steps)
 
     def force(self, step: int) -> None:
+        """Record that the worker is waiting for a forced snapshot of ``step``, and reject earlier steps."""
         self.forced_step = step
         self.skip_before(step)
 
@@ -158,7 +184,7 @@ class LocalRank:
         self.skip_before(message.step)
 
     def find(self, key: SnapshotKey) -> RankBuffer | None:
-        """Return the buffer in which this key is filled or sealed."""
+        """Return the filled or sealed buffer that holds ``key``, or None."""
         return next((buffer for buffer in self.buffers if buffer.key == key), None)
 
     @property
@@ -167,7 +193,7 @@ class LocalRank:
 
     @property
     def estimated_size(self) -> RankBufferSize | None:
-        """The size of one buffer, by the newest snapshot if no worker has asked yet."""
+        """The size of one buffer: the worker's reservation, else the newest snapshot's size, else None."""
         copy = max(self.snapshots(), key=lambda copy: copy.key, default=None)
         if self.memory.required_size is not None or copy is None:
             return self.memory.required_size
@@ -176,7 +202,7 @@ class LocalRank:
         )
 
     def snapshots(self) -> list[SnapshotInfo]:
-        """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
+        """Return the sealed snapshots. If a replica stored a shared part and has dropped it, ``has`` omits it."""
         snapshots = []
         for buffer in self.buffers:
             copy = buffer.copy
@@ -188,7 +214,7 @@ class LocalRank:
         return snapshots
 
     def stored_shared_part(self, key: SnapshotKey) -> tuple[StatePart, str] | None:
-        """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
+        """Return the shared part of ``key`` and its checksum, or None unless it is sealed in this rank's buffers."""
         buffer = self.find(key)
         if buffer is None or buffer.copy is None or buffer.state_digest is None or "shared" not in buffer.segments:
             return None
@@ -210,7 +236,7 @@ class LocalRank:
 
     @property
     def digested_keys(self) -> frozenset[SnapshotKey]:
-        """The keys for which this rank has a digest or a checksum, or will never have one that is finite."""
+        """The keys that are ready for comparison: those with a digest or checksum, and the non-finite step, if any."""
         keys = [*self.sealed_keys, *self.unmatched_checksums()]
         if self._not_finite is not None:
             keys.append(self._not_finite.key)
@@ -219,9 +245,12 @@ class LocalRank:
     def state_digests(
         self, since: SnapshotKey | None, complete: Collection[SnapshotKey]
     ) -> dict[SnapshotKey, StateDigest]:
-        """Return the digests of shared parts from this key on. Ranks without a shared part have none.
+        """Return the digests of this rank's shared parts by key, for comparing replicas. Empty parts are omitted.
 
-        ``complete``: the keys of which no more shared parts will be sealed here.
+        Args:
+            since: The oldest sealed key to include, or None for all keys.
+            complete: The keys for which this vault will seal no more shared parts. An unmatched snapshot of such a key
+                is reported with only its checksum.
         """
         digests: dict[SnapshotKey, StateDigest] = {}
         if self._not_finite is not None and self._not_finite.key.origin == self._generation:
@@ -236,21 +265,21 @@ class LocalRank:
         return digests
 
     def mark_certified(self, keys: Collection[SnapshotKey]) -> None:
-        """Mark the snapshots of these keys as verified by the group."""
+        """Mark the snapshots of these keys as certified by the group."""
         for buffer in self.buffers:
             if buffer.copy is not None and buffer.copy.key in keys:
                 buffer.copy = replace(buffer.copy, trust="verified")
 
     @property
     def is_hashing(self) -> bool:
-        """Return whether digests are being computed."""
+        """Whether any snapshot of this rank is waiting for its digests."""
         return bool(self._hash_queue)
 
     def drop(self, key: SnapshotKey) -> None:
         self.drop_except(lambda other: other != key)
 
     def drop_except(self, keep: Callable[[SnapshotKey], bool]) -> None:
-        """Drop every snapshot whose key is not to be kept."""
+        """Drop each snapshot whose key ``keep`` rejects. A snapshot that is being hashed is dropped afterwards."""
         for buffer in self.buffers:
             if buffer.key is None or keep(buffer.key):
                 continue
@@ -267,9 +296,14 @@ class LocalRank:
         return "shared" in buffer.next_segments
 
     def begin_restore(self, key: SnapshotKey, manifests: Sequence[SnapshotInfo]) -> RankBuffer:
-        """Return the buffer for a snapshot: the one that has most parts of it, otherwise the least useful with memory.
+        """Pick the target buffer for a restore, and reserve the buffers for a loader thread until ``end_restore``.
 
-        ``wanted``: the descriptions of the snapshot. The buffers are left to a thread until ``end_restore``.
+        Args:
+            key: The snapshot key to restore.
+            manifests: The known metadata of that snapshot, for finding parts that are already in place.
+
+        Returns:
+            The buffer that holds the most parts of the snapshot, or else a buffer with memory, preferably empty.
         """
 
         def priority(buffer: RankBuffer) -> _RestorePriority:
@@ -297,7 +331,7 @@ class LocalRank:
         self.is_restoring = False
 
     def register_restored(self, buffer: RankBuffer, copy: SnapshotInfo) -> None:
-        """Register a complete snapshot whose parts are in the buffer's memory."""
+        """Seal a buffer into which a restore has loaded a complete snapshot, and index its parts."""
         if buffer.state is not BufferState.SEALED or buffer.key != copy.key:
             self.memory.clear(buffer)
             buffer.transition(BufferState.SEALED, copy.key)
@@ -305,7 +339,14 @@ class LocalRank:
         self.memory.set_replica_digest(copy.shared.digest)
 
     def begin_generation(self, generation: int, safe: SnapshotKey | None, topology: str, lineage: int) -> None:
-        """Start a generation. Its steps count from the restored key."""
+        """Reset the rank's per-generation state.
+
+        Args:
+            generation: The new generation, which becomes the origin of new snapshots.
+            safe: The restored key, after which new steps are accepted, or None when starting at step 0.
+            topology: The shape of the group, for snapshots that do not specify one.
+            lineage: The lineage to record in new snapshots.
+        """
         self._generation = generation
         self._topology = topology
         self._lineage = lineage
@@ -324,11 +365,11 @@ class LocalRank:
             self.last_step = safe.step
 
     def skip_before(self, step: int) -> None:
-        """Keep no snapshot before this step, not even one that is being captured: the other vaults rely on that."""
+        """Reject new snapshots of steps before ``step``, even a capture in progress. Other vaults rely on this."""
         self.last_step = max(self.last_step, step - 1)
 
     def reopen(self, step: int) -> None:
-        """Accept a snapshot of this step, although it was skipped or has been overwritten."""
+        """Allow a new snapshot of ``step``, even if that step was skipped or its snapshot was overwritten."""
         steps = [buffer.key.step for buffer in self.buffers if buffer.key and buffer.key.origin == self._generation]
         self.last_step = min(self.last_step, max([step - 1, *steps]))
 
@@ -352,6 +393,7 @@ class LocalRank:
         self._services.hash_executor.run(compute_digests, partial(self._on_hashed, acquired), inline=is_small)
 
     def _on_hashed(self, acquired: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
+        """Seal the snapshot at the head of the hash queue, or leave it unmatched if it has no shared part."""
         buffer, key, message = self._hash_queue.popleft()
         if self._hash_queue:
             self._hash_next()
@@ -372,6 +414,15 @@ class LocalRank:
     def _seal(
         self, buffer: RankBuffer, key: SnapshotKey, message: messages.Seal, *, shared: StatePart, own: StatePart
     ) -> None:
+        """Mark a hashed buffer as sealed, index its parts, and call ``on_sealed``.
+
+        Args:
+            buffer: The filled buffer.
+            key: The snapshot's key.
+            message: The worker's description of the snapshot.
+            shared: The digest and length of the shared part, which a local replica may store.
+            own: The digest and length of the rank-local part.
+        """
         copy = SnapshotInfo(
             rank=self.rank,
             step=key.step,
@@ -390,6 +441,7 @@ class LocalRank:
         self._on_sealed(copy)
 
     def _publish(self, buffer: RankBuffer, copy: SnapshotInfo, digest: StateDigest) -> None:
+        """Attach a snapshot's metadata to its buffer, and make the parts readable through the part index."""
         contents = self._services.part_index
         contents.remove(buffer.locations)
         buffer.copy = copy

@@ -1,13 +1,14 @@
-"""Restore the snapshots of a generation for the local ranks.
+"""Load the snapshots from which the local workers of a new generation resume.
 
-There is one request at a time. Each rank's snapshot is loaded in its own thread (``fetch``). If one rank has no
-complete copy left, only this rank fails. The snapshots that were loaded stay sealed for the next attempt.
+The vault handles one restore request at a time, and loads each rank's snapshot on a separate thread (see ``fetch``). If
+no intact copy exists for a rank, only that rank fails. The loaded snapshots stay sealed for the next attempt.
 
-A restore that lacks memory drops the snapshots of all other keys, and waits for the old workers to return theirs. If
-that does not help, it fails without blaming the snapshot. Waiting workers are told whenever there was progress, so a
-large state may take as long as it needs.
+A restore that runs out of memory drops the snapshots of all other keys, and waits for the old workers' memory to be
+freed. If that is not enough, it fails without declaring the snapshot lost. Waiting workers are notified of progress, so
+that loading a large state does not time out.
 
-For a key of another number of ranks, the donors are loaded instead. Backups come last, and do not wait for memory.
+After a resize, the old ranks given by ``inventory.donor_rank`` are loaded instead of the local ranks. Backups are
+loaded last, and do not wait for memory.
 """
 
 from __future__ import annotations
@@ -36,33 +37,50 @@ _POLL_S = 0.005
 
 @dataclass(slots=True)
 class _PendingLoad:
-    """A load that has not ended. ``fetch``: None while it waits. ``memory_deadline_s``: how long it may lack memory."""
+    """An unfinished load of one rank's snapshot.
+
+    Attributes:
+        fetcher: The running fetcher, or None while the load waits to start.
+        memory_deadline_s: When to stop retrying for lack of memory, in ``EventLoop.active_time_s``.
+    """
 
     fetcher: SnapshotFetcher | None = None
     memory_deadline_s: float | None = None
 
 
 _FailedLoad: TypeAlias = messages.SnapshotNotFound | messages.ClientRefused
-"""The answer to the worker: the snapshot is damaged or lost, or else a later attempt may work."""
+"""The reply after a failed load: ``SnapshotNotFound`` for a lost snapshot, ``ClientRefused`` if a retry may work."""
 
 
 @dataclass(eq=False)
 class RestoreJob:
-    """Loads the snapshots for one request, in the event loop. ``ranks``: those into which they are loaded."""
+    """Schedules the snapshot loads of one restore request, and keeps their results. Runs on the event loop thread.
+
+    Loading starts on construction, unless the request is ``on_demand``.
+
+    Args:
+        services: The vault's shared resources.
+        request: The agent's restore request.
+        donors: Maps each local rank to the rank into which its snapshot is loaded. They differ only after a resize.
+        backups: Additional old ranks to load if memory allows, because only one vault holds them.
+        listed: The checkpoints that the last directory scan found.
+        is_blocked: Returns True while the buffers must not be overwritten.
+        free_memory: Frees memory when a load has run out.
+        on_done: Called for each rank with the loaded snapshot, or with None and the reason for the failure.
+
+    Attributes:
+        ranks: All ranks into which snapshots are loaded.
+    """
 
     services: VaultServices
     request: RestoreRequest
     donors: Mapping[LocalRank, LocalRank]
-    """For each local rank, the rank into which its snapshot is loaded; as a rule itself."""
     _: KW_ONLY
     backups: Sequence[LocalRank]
     listed: Sequence[SnapshotInfo]
-    """The snapshots in files, as they were last listed."""
     is_blocked: Callable[[], bool]
-    """Returns whether the buffers must not be written to yet."""
     free_memory: Callable[[], None]
     on_done: Callable[[LocalRank, FetchedSnapshot | None, str], None]
-    """Gets each rank with the loaded snapshot, or with the reason it failed."""
 
     def __post_init__(self) -> None:
         self.ranks = list(dict.fromkeys([*self.donors.values(), *self.backups]))
@@ -80,21 +98,21 @@ class RestoreJob:
                 self._load(rank)
 
     def cancel(self) -> None:
-        """Stop loading, since another generation has begun."""
+        """Cancel all unfinished loads, because a newer request has replaced this job."""
         self._is_cancelled = True
         for load in self._loads.values():
             if isinstance(load, _PendingLoad) and load.fetcher is not None:
                 load.fetcher.cancel()
 
     def start(self, rank: LocalRank) -> None:
-        """Start to load the snapshot for this local rank, unless that has already started."""
+        """Start loading the snapshot for a local rank. Does nothing if the load has already started."""
         self._load(self.donors.get(rank, rank))
 
     def is_loading(self, rank: LocalRank) -> bool:
         return self._is_pending(self.donors.get(rank, rank).rank)
 
     def answer_for(self, rank: LocalRank) -> tuple[messages.VaultMessage, tuple[int, ...]] | None:
-        """Return the answer for a worker of this rank, or None while it is not known."""
+        """Return the message and file descriptors to send to a rank's worker, or None until its load has finished."""
         donor = self.donors.get(rank, rank)
         old_group = self.request.old
         result = self._loads.get(donor.rank)
@@ -118,11 +136,13 @@ class RestoreJob:
         return message, (result.shared.fd, result.own.fd)
 
     def send_local_part(self, rank: LocalRank) -> None:
-        """Send the waiting worker a copy of the own part, with which it can run its set-up meanwhile."""
+        """Fetch a copy of the rank-local part for a waiting worker, which can then run setup while the rest loads.
 
-        def send(
-            result: tuple[SnapshotInfo, Segment] | None, _: Exception | None
-        ) -> None:  # the load reports what is wrong
+        Does nothing after a resize.
+        """
+
+        def send(result: tuple[SnapshotInfo, Segment] | None, _: Exception | None) -> None:
+            # Errors are ignored here, because the full load reports them.
             if result is not None:
                 copy, segment = result
                 if rank.worker is not None and rank.worker.awaits_restore and not self._is_cancelled:
@@ -146,7 +166,10 @@ class RestoreJob:
             self._start_when_idle(rank, load)
 
     def _report_progress(self) -> None:
-        """Tell the waiting workers of any progress. Digests and files that hold up the restore end by themselves."""
+        """Periodically send ``Loading`` to the waiting workers, as long as the restore makes progress.
+
+        Waiting for hashing or for a checkpoint write counts as progress, because both end on their own.
+        """
         if self._is_cancelled or not any(map(self._is_pending, self._loads)):
             return
         if self._sources.progress.is_set() or self.is_blocked() or any(rank.is_hashing for rank in self.ranks):
@@ -157,10 +180,7 @@ class RestoreJob:
         self.services.loop.call_later(_PROGRESS_INTERVAL_S, self._report_progress)
 
     def _start_when_idle(self, rank: LocalRank, load: _PendingLoad) -> None:
-        """Start when the rank is idle: computing digests or an earlier restore may still use its buffers.
-
-        A rank without memory for its shared part starts after the others, since one of them may have that part.
-        """
+        """Start a load as soon as no hashing, checkpoint write or earlier restore uses the rank's buffers."""
         if self._is_cancelled:
             return
         if rank.memory.is_closed:
@@ -175,6 +195,11 @@ class RestoreJob:
         self.services.restore_executor.run(load.fetcher.run, partial(self._on_fetched, rank, load, load.fetcher.buffer))
 
     def _waits_for_other_ranks(self, rank: LocalRank) -> bool:
+        """Return whether other loads must finish before this rank's load starts.
+
+        A rank without memory for its shared part waits for the ranks that have such memory, because they may load the
+        same part. A backup waits for all local ranks.
+        """
         if rank.rank not in self._ranks_with_shared_buffer and any(
             map(self._is_pending, self._ranks_with_shared_buffer)
         ):
@@ -189,13 +214,23 @@ class RestoreJob:
         fetched: FetchedSnapshot | None,
         error: Exception | None,
     ) -> None:
+        """Finish a load: seal the snapshot, retry after a memory shortage, or record the failure.
+
+        Args:
+            rank: The rank that was loaded.
+            load: The state of the load, which is reused for a retry.
+            buffer: The target buffer.
+            fetched: The loaded snapshot, or None on failure.
+            error: The fetcher's exception, or None on success.
+        """
         rank.end_restore()
         load.fetcher = None
         had_key = buffer.key == self.request.key
         if self._is_cancelled:
             del self._loads[rank.rank]
+            # Keep a snapshot that was only checked in place, because the next restore may need it.
             if fetched is None or fetched.transferred_bytes or not had_key:
-                rank.memory.clear(buffer)  # else it was only checked, and the next restore may need it
+                rank.memory.clear(buffer)
             return
 
         if fetched is not None:

@@ -1,15 +1,18 @@
-"""Write snapshots to files at the agent's order: to *save* them before this host goes, or to *set aside* a state.
+"""Write checkpoints at the agent's request, in addition to the periodic checkpoints of ``persisting``.
 
-``persisting`` writes in the background of training, and ``files.job`` says what each reason does in the directory.
+The agent *saves* snapshots before its host exits, and *sets aside* a state that the run is about to discard.
+``files.job`` defines what each write mode does in the directory.
 
-1. Every snapshot with all its parts in this vault can be written, also a copy held for another vault.
-2. A save without a directory waits until other hosts hold copies.
-3. While a state is set aside, no buffer is written to. So the next capture waits, but the training does not.
-4. An order to set aside names several directories. They are tried in turn, until one takes all snapshots. Each has a
-   thread and a time limit for itself, since it may never answer.
-5. Only the first directory relies on other nodes for shared parts. They may not have come to the later ones.
-6. The events ``SaveFinished`` and ``SetAsideFinished`` report the result, with a problem if there was one.
-7. In a *rescue* no plan can come. The vault makes the orders to set aside itself, and carries them out in turn.
+1. Any snapshot whose parts are in this vault can be written, including a peer copy.
+2. Without a checkpoint directory, a save waits until other hosts hold peer copies.
+3. While a state is being set aside, no buffer is overwritten. This delays the next capture, but not training.
+4. A set-aside command lists several directories, which are tried in order until one accepts all snapshots. Each attempt
+   has a separate thread and timeout, because a directory may hang forever.
+5. Only in the first directory does the vault rely on other nodes to write shared parts, because those nodes may never
+   fall back to the later directories.
+6. The events ``SaveFinished`` and ``SetAsideFinished`` report the outcome, including any error.
+7. In a *rescue*, no plan can be committed. The vault then creates the set-aside commands itself, and runs them in
+   order.
 """
 
 from __future__ import annotations
@@ -39,30 +42,30 @@ from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.loop import LoopExecutor
 
 SEAL_TIMEOUT_S = 5.0
-"""How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
+"""How long a save waits for its snapshots to be sealed or replicated, in addition to the replication timeout."""
 
 
 @dataclass(eq=False)
 class Saver:
-    """Carries out the agent's orders to write snapshots, in the event loop."""
+    """Executes the agent's save, set-aside and rescue commands. Runs on the event loop thread."""
 
     services: VaultServices
     catalog: CheckpointCatalog
     announcer: CopyAnnouncer
     list_snapshots: Callable[[], list[SnapshotInfo]]
-    """Returns all snapshots that are readable here."""
+    """Returns all readable snapshots in this vault, including peer copies."""
     snapshot_timeout_s: Callable[[], float]
-    """Returns how long a snapshot may take from its capture until it is safe."""
+    """Returns the time allowed for a snapshot to become safe after its capture."""
     _last_save: tuple[SnapshotKey, frozenset[int], bool] | None = None
     _writes: list[_WriteTask] = field(default_factory=list)
-    _rescue_queue: list[SetAside] = field(default_factory=list)  # the first one is being written
+    _rescue_queue: list[SetAside] = field(default_factory=list)  # the head is being written
 
     @property
     def is_setting_aside(self) -> bool:
         return any(isinstance(write.command, SetAside) for write in self._writes)
 
     def save(self, command: SaveSnapshots) -> None:
-        """Start to save, as soon as the snapshots are sealed. Repeating the same order does nothing."""
+        """Save the requested snapshots once they are sealed, then emit ``SaveFinished``. Repeats are ignored."""
         key = command.key
         ranks = frozenset(command.ranks)
         if self._last_save == (key, ranks, command.is_finished):
@@ -104,7 +107,7 @@ class Saver:
         self.services.loop.call_when(is_ready, start, timeout_s)
 
     def set_aside(self, command: SetAside) -> None:
-        """Start to write a state that the run goes on without."""
+        """Start writing a checkpoint of a state that the run discards. ``SetAsideFinished`` reports the outcome."""
 
         def report(directory: str, problem: str) -> None:
             finished = vault_events.SetAsideFinished(
@@ -122,7 +125,13 @@ class Saver:
         self._write(command, command.directories, report)
 
     def rescue(self, command: Rescue, verdict: GroupVerdict, local_ranks: Collection[int]) -> None:
-        """Start to write the safe key and those that may be safe elsewhere: the ``local`` ranks, then the copies."""
+        """Start persisting the safe key, and each newer key that other vaults may already consider safe.
+
+        Args:
+            command: Names the directory and the suspect steps.
+            verdict: The last verdict that this vault received.
+            local_ranks: The ranks of this host. For each key, they are written before the peer copies.
+        """
         self.cancel_rescue()
         timeout_s = write_timeout_s(self.services.memory.held_bytes)
         index = SnapshotIndex()
@@ -165,7 +174,7 @@ class Saver:
             self.set_aside(commands[0])
 
     def cancel_rescue(self) -> None:
-        """Give up a rescue because the run goes on. Its restore and its captures would wait for the write."""
+        """Cancel any rescue when the run continues, because its writes would block the restore and new captures."""
         if not self._rescue_queue:
             return
         current = self._rescue_queue[0]
@@ -176,7 +185,7 @@ class Saver:
                 self._writes.remove(write)
 
     def close(self) -> None:
-        """Stop writing and remove incomplete files."""
+        """Cancel all writes, and wait briefly for them to remove their incomplete files."""
         for write in self._writes:
             write.cancel()
 
@@ -194,7 +203,16 @@ class Saver:
 
 @dataclass(eq=False)
 class _WriteTask:
-    """One order, with a ``WriteJob`` for each directory that is tried. ``on_end`` gets a directory and the problem."""
+    """Executes one save or set-aside command, with one ``WriteJob`` per attempted directory. Starts on construction.
+
+    Args:
+        services: The vault's shared resources.
+        catalog: The known checkpoints, for skipping ranks that are already written.
+        command: The command to execute.
+        directories: The directories to try, in order.
+        copies: This vault's snapshots of the command's key.
+        on_end: Called with the directory and an error message, which is empty on success.
+    """
 
     services: VaultServices
     catalog: CheckpointCatalog
@@ -208,17 +226,18 @@ class _WriteTask:
         self._memory = ExitStack()
         self._snapshots: dict[int, SnapshotToWrite] = {}
         self._missing_ranks = dict.fromkeys(self.command.ranks, "this vault does not have its snapshot")
-        self._problems: list[str] = []  # one for each directory that was given up
+        self._problems: list[str] = []  # one entry per failed directory
         self._running_jobs: dict[WriteJob, LoopExecutor] = {}
-        self._current_job: WriteJob | None = None  # None when the order has ended
+        self._current_job: WriteJob | None = None  # None once the task has finished or was cancelled
 
         for copy in self.copies:
-            for sharing in ((), self.command.sharing):  # with its shared part, if that is here
+            for sharing in ((), self.command.sharing):  # include the shared part if this vault has it
                 if copy.rank in self._missing_ranks:
                     self._acquire_snapshot(copy.for_checkpoint(sharing))
         self._try_next_directory()
 
     def cancel(self, *, wait: bool = True) -> None:
+        """Cancel the running jobs without calling ``on_end``. With ``wait``, give each job a second to clean up."""
         self._current_job = None
         for job in self._running_jobs:
             job.cancel()
@@ -227,7 +246,7 @@ class _WriteTask:
                 threads.join(1.0)
 
     def _acquire_snapshot(self, copy: SnapshotInfo) -> None:
-        """Keep the memory of a snapshot open until all jobs have ended, or note which part is gone."""
+        """Keep a snapshot's memory open until all jobs have ended, or record which of its parts is missing."""
         fds = {}
         for name in copy.has:
             location = self._memory.enter_context(self.services.part_index.open_part(copy.part(name).digest))
@@ -273,13 +292,15 @@ class _WriteTask:
             loop.call_later(command.within_s, partial(self._on_job_failed, job, timeout_message))
 
     def _write_reason(self, *, is_run_directory: bool, has_files: bool) -> WriteMode:
+        """Choose the write mode, including the marker files, for the command and the current directory."""
         command = self.command
         if not isinstance(command, SetAside):
             return FINISH if command.is_finished else STOP
 
         marks_before: list[str] = []
         marks_after: list[str] = []
-        # An abandoned state is marked first: the run may end at any time, and neither continue nor remove it.
+        # Mark an abandoned state before writing it. The run may end at any moment, and the checkpoint must be neither
+        # resumed from nor pruned.
         if command.is_abandoned and is_run_directory:
             marks_before += [layout.BANNED, layout.SET_ASIDE]
         if command.is_rescue and not has_files:
@@ -291,7 +312,7 @@ class _WriteTask:
         )
 
     def _snapshots_to_write(self, written_ranks: Collection[int]) -> list[SnapshotToWrite]:
-        """Return the snapshots for the next directory, without the shared parts that another rank brings there."""
+        """Return the snapshots to write to the next directory, omitting shared parts that another rank writes."""
         sharing: Collection[int] = self.command.sharing
         writers = writers_by_rank(self.command.sharing, self.command.shared_by)
         if self._problems:
@@ -312,6 +333,15 @@ class _WriteTask:
         return snapshots
 
     def _on_job_done(self, job: WriteJob, directory: str, problem: str, _: None, error: Exception | None) -> None:
+        """Report a job's outcome or try the next directory. Release the snapshots' memory after the last job.
+
+        Args:
+            job: The job that ended, which may already have timed out.
+            directory: The job's target directory.
+            problem: Describes the ranks that were left out of the job, or is empty.
+            _: The executor's result, which is always None.
+            error: The job's exception, or None on success.
+        """
         del self._running_jobs[job]
         if error is not None:
             self._on_job_failed(job, str(error))
@@ -322,7 +352,7 @@ class _WriteTask:
             self._memory.close()
 
     def _on_job_failed(self, job: WriteJob, problem: str) -> None:
-        """Go on to the next directory, after an error or when the time is over. Only the first of the two counts."""
+        """Try the next directory after a job's error or timeout, whichever comes first. Fail if none is left."""
         if job is not self._current_job:
             return
 

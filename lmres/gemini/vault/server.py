@@ -1,10 +1,10 @@
-"""The vault's two sockets, and the first message of each connection, which says who connects.
+"""Accept the vault's connections, identify each client from its hello message, and dispatch its requests.
 
-- The private socket: the agent, and the workers of this host. Only processes of the same user and the same run are
-  accepted. A worker that connects before its generation is assigned waits for the assignment, as long as it wants.
-- The control port: the vaults of other hosts, and readers of a step (``client.source``).
+- The Unix socket serves the agent and the local workers, which must belong to the same user and run. A worker that
+  connects before its generation is assigned waits for the assignment, and the vault sets no timeout for that wait.
+- The control port serves the vaults of other hosts, and snapshot readers (``client.source``).
 
-An invalid message ends only its own connection.
+An invalid message closes only the connection on which it arrived.
 """
 
 from __future__ import annotations
@@ -36,7 +36,11 @@ MAX_HANDSHAKES = 1024
 
 
 def listen(address: str, ports: PortRange) -> socket.socket:
-    """Listen on a free port of this address, or of all addresses if it is not one of this host. Raises OSError."""
+    """Listen on a free port in ``ports``. Fall back to all interfaces if ``address`` cannot be bound on this host.
+
+    Raises:
+        OSError: If the fallback fails too.
+    """
     try:
         return listen_on(address, ports)
     except OSError:
@@ -51,7 +55,15 @@ class _WaitingWorker(NamedTuple):
 
 
 class VaultServer:
-    """Accepts connections, and hands their messages to the core. Other vaults learn the ``parts_port`` from it."""
+    """Accepts and authenticates clients, and dispatches their messages to the vault's core.
+
+    Args:
+        services: The vault's shared resources.
+        core: Executes the clients' requests.
+        unix_listener: The listening socket for the agent and the local workers.
+        control_listener: The listening TCP socket for other vaults and readers.
+        parts_port: The port of the ``PartServer``, which is advertised to other vaults and readers.
+    """
 
     def __init__(
         self,
@@ -71,14 +83,14 @@ class VaultServer:
         self._agent: VaultChannel | None = None
         self._without_agent_since_s = services.loop.active_time_s
         self._peers: dict[VaultChannel, str] = {}
-        """Connections of other vaults, with their node ids after the hello. A reader has none."""
+        """The node id of each control connection. The id is empty for a reader, and before the hello message."""
         self._handshakes: dict[socket.socket, Handshake] = {}
-        """Connections to the control port that are not trusted yet. They get no thread, since strangers may be many."""
+        """Control connections that are not yet authenticated. They get no threads, because there may be many."""
         self.add_listener(control_listener)
         self.add_listener(unix_listener)
 
     def add_listener(self, listener: socket.socket) -> None:
-        """Accept connections at this socket too. All sockets but the control port are private ones."""
+        """Start accepting connections on a socket. All listeners except the control port must be Unix sockets."""
         self._listeners.append(listener)
         listener.setblocking(False)
         self._services.loop.watch(listener, partial(self._accept, listener))
@@ -90,14 +102,14 @@ class VaultServer:
 
     @property
     def agent_absent_s(self) -> float:
-        """Return the seconds without an agent, 0 while one is connected."""
+        """How long the vault has been without an agent, or 0 while an agent is connected."""
         if self._agent is not None:
             return 0.0
         return self._services.loop.active_time_s - self._without_agent_since_s
 
     @property
     def has_connected_peers(self) -> bool:
-        """Return whether a vault with an agent is connected. One without an agent connects to no other."""
+        """Whether another vault is connected. That vault has an agent, or else it would have closed its links."""
         return any(self._peers.values())
 
     def close(self) -> None:
@@ -128,13 +140,14 @@ class VaultServer:
             sock.close()
 
     def _advance_handshake(self, sock: socket.socket, _: int) -> None:
+        """Continue authenticating a control connection, and wrap it in a channel once the handshake completes."""
         handshake = self._handshakes[sock]
         try:
             try:
                 handshake.feed(sock.recv(handshake.missing_bytes))
             finally:
                 if output := handshake.take_output():
-                    sock.sendall(output)  # the buffer of a new connection has room
+                    sock.sendall(output)  # a new connection's send buffer has room, so this cannot block
         except BlockingIOError:
             return
         except OSError as error:
@@ -159,7 +172,7 @@ class VaultServer:
             self._services.loop.unwatch(sock)
             sock.close()
 
-    # -- other vaults
+    # -- control port: other vaults and readers
 
     def _on_peer_hello(self, channel: VaultChannel, message: VaultMessage) -> None:
         options = self._services.options
@@ -205,7 +218,7 @@ class VaultServer:
         if node_id:
             self._services.log(f"vault {node_id} disconnected ({reason})")
 
-    # -- this host
+    # -- Unix socket: the agent and local workers
 
     def _on_local_hello(self, credentials: tuple[int, int], channel: VaultChannel, message: VaultMessage) -> None:
         pid, uid = credentials
@@ -221,6 +234,11 @@ class VaultServer:
             channel.refuse(refusal)
 
     def _admit_worker(self, channel: VaultChannel, message: messages.WorkerHello, pid: int) -> str:
+        """Attach a worker to its rank, or queue it until its generation is assigned.
+
+        Returns:
+            The reason for refusing the worker, or an empty string.
+        """
         rank = message.rank
         generation = message.generation
         run_id = self._services.options.run_id
@@ -253,6 +271,11 @@ class VaultServer:
         return ""
 
     def _admit_agent(self, channel: VaultChannel, new_options: VaultOptions) -> str:
+        """Accept an agent of this run and node in place of any previous agent, and adopt its options.
+
+        Returns:
+            The reason for refusing the agent, or an empty string.
+        """
         options = self._services.options
         if (new_options.run_id, new_options.node_id, new_options.address) != (
             options.run_id,
@@ -284,7 +307,11 @@ class VaultServer:
             answer(messages.ClientRefused(str(error)))
 
     def _execute(self, command: messages.VaultCommand, answer: Callable[[messages.CommandResult], None]) -> None:
-        """Carry out an order. ``answer`` is called once, now or later. Raises ValueError if the order is refused."""
+        """Execute an agent's command, and call ``answer`` once with the result, possibly after returning.
+
+        Raises:
+            ValueError: If the command is refused.
+        """
         core = self._core
         services = self._services
         result: messages.CommandResult = None
@@ -328,7 +355,7 @@ class VaultServer:
 
 
 def build_status(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
-    """Return what a vault reports of itself, for its agent and for ``lmres status``."""
+    """Collect the vault's status fields, for its agent and for ``lmres status``."""
     verdict = core.coordinator.verdict
     lag = core.progress.lag.worst(time.monotonic())
     return {

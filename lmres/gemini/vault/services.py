@@ -1,4 +1,4 @@
-"""What all modules of the vault process share."""
+"""The settings, thread pools and callbacks that all components of the vault process share."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -13,7 +13,21 @@ from lmres.system.auth import Secret
 
 @dataclass(slots=True, kw_only=True)
 class VaultServices:
-    """``options`` may change when an agent connects. ``emit`` sends it an event. ``changed``: see ``VaultCore``."""
+    """The process-wide resources that are passed to each component of the vault.
+
+    Attributes:
+        options: The vault's settings. Replaced when an agent connects or changes the memory limit.
+        connect_executor: Opens connections to other vaults.
+        hash_executor: Computes the digests of new snapshots.
+        prefault_executor: Populates new buffers, and makes staging copies for checkpoints.
+        pull_executor: Fetches peer copies.
+        restore_executor: Loads snapshots for a restore.
+        local_part_executor: Loads the rank-local parts that are sent to workers in advance.
+        scan_executor: Scans the checkpoint directory.
+        write_executor: Writes, marks and deletes periodic checkpoints.
+        emit: Sends an event to the agent.
+        notify_changed: Calls ``VaultCore.on_changed``.
+    """
 
     options: VaultOptions
     secret: Secret | None
@@ -33,5 +47,7 @@ class VaultServices:
     log: Callable[[str], None]
     rate_limiter: CopyRateLimiter
     restored_bytes_by_pid: dict[int, int] = field(default_factory=dict)
-    """By pid, the workers that have asked for buffers, with the size of the snapshot that each has restored. That
-    snapshot counts in the worker's peak of memory, although it belongs to the vault."""
+    """The size of the restored snapshot of each worker that has reserved buffers.
+
+    The mapped snapshot counts toward the worker's peak memory usage, although it belongs to the vault.
+    """

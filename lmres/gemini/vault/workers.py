@@ -1,7 +1,7 @@
-"""The connections of workers: their messages, and the end of their processes.
+"""Handle the messages of local workers in the vault, and detect when their processes exit.
 
-A closed socket does not prove that the worker is dead, and an open one does not prove that it lives: children that it
-forked (data loaders) keep the socket open. So the process itself is watched.
+The socket is not a reliable liveness signal. A worker may outlive its connection, and forked children such as
+DataLoader workers keep the socket open after the worker dies. The vault therefore watches the process itself.
 """
 
 import contextlib
@@ -22,7 +22,15 @@ from lmres.system import linux
 
 
 class WorkerLink:
-    """The connection of one worker, after its first message. It carries out the worker's requests."""
+    """Serves the requests of one admitted worker. The constructor attaches the worker to its rank.
+
+    Args:
+        services: The vault's shared resources.
+        core: The vault's core.
+        channel: The worker's connection, whose handlers this object takes over.
+        rank: The rank that the worker runs.
+        pid: The worker's process id.
+    """
 
     def __init__(
         self, services: VaultServices, core: VaultCore, channel: VaultChannel, rank: LocalRank, *, pid: int
@@ -34,7 +42,7 @@ class WorkerLink:
         self._pid = pid
         self.awaits_restore = False
         self._pidfd: int | None = None
-        with contextlib.suppress(OSError):  # on an old kernel only the socket shows it
+        with contextlib.suppress(OSError):  # old kernels lack pidfds, so only the socket reveals the exit
             self._pidfd = linux.pidfd_open(pid)
             services.loop.watch(self._pidfd, self._on_process_exited)
 
@@ -47,18 +55,22 @@ class WorkerLink:
         self._channel.send(message, fds)
 
     def close(self, reason: str) -> None:
-        """Disconnect the worker for good: it does not connect again."""
+        """Disconnect the worker with a refusal, so that it does not reconnect."""
         self._channel.refuse(reason)
 
     def _on_message(self, _: VaultChannel, message: VaultMessage) -> None:
         try:
             if self._handle(message):
-                self._services.loop.call_soon(self._core.on_changed)  # one report for all that this turn has changed
+                self._services.loop.call_soon(self._core.on_changed)  # deferred, so that one report covers this tick
         except ValueError as error:
             self.close(str(error))
 
     def _handle(self, message: VaultMessage) -> bool:
-        """Return whether the message may have changed what the vault reports or grants. Raises ValueError."""
+        """Handle one message, and return whether it may affect the vault's report or grants.
+
+        Raises:
+            ValueError: If the message does not match the worker's grant.
+        """
         core = self._core
         rank = self._rank
         match message:
@@ -115,10 +127,10 @@ class WorkerLink:
             self._core.on_changed()
 
     def _flush(self, key: SnapshotKey) -> None:
-        """Answer when the snapshot has its copies, and the rank's digests are computed.
+        """Send ``Flushed`` once the snapshot is replicated and the rank has no hashing left.
 
-        A freeze does not wait long for digests, and this host may leave before another one has fetched the step. The
-        copies get the time of one round, since their holder may never take them.
+        The worker must wait for this, because a freeze waits only briefly for digests, and this host may exit before a
+        peer has fetched the step. The wait for replication has a timeout, because a peer may never fetch its copy.
         """
         core = self._core
         rank = self._rank
@@ -133,6 +145,8 @@ class WorkerLink:
         loop.call_when(is_replication_over, reply_after_hashing, core.snapshot_timeout_s())
 
     def _force(self, step: int) -> None:
+        """Request a forced snapshot of ``step``, and reply once the coordinator has accepted the step."""
+
         def is_accepted_or_detached() -> bool:
             return self._core.coordinator.verdict.accepted_step >= step or self._rank.worker is not self
 
@@ -140,13 +154,14 @@ class WorkerLink:
         self._services.loop.call_when(is_accepted_or_detached, partial(self._answer_force, step))
 
     def _answer_force(self, step: int) -> None:
+        """Send ``ForceAccepted``, and revoke the readers' holds if the worker has no buffer for the capture."""
         core = self._core
         rank = self._rank
         verdict = core.coordinator.verdict
         if rank.worker is not self:
             return
 
-        is_safe = verdict.safe is not None and verdict.safe.step == step  # also a restored one
+        is_safe = verdict.safe is not None and verdict.safe.step == step  # also matches a restored key
         buffer = rank.find(SnapshotKey(step, core.generation))
         is_sealed = is_safe or (buffer is not None and not buffer.is_dropped)
         self.send(messages.ForceAccepted(step=step, is_sealed=is_sealed))

@@ -1,1 +1,1 @@
-"""The connections of a vault, and its event loop."""
+"""The vault's transport layer: message channels, Unix sockets and the event loop."""

@@ -1,6 +1,7 @@
-"""Messages with descriptors over a socket, with limits in both directions.
+"""Send and receive vault messages, with attached file descriptors, over a socket.
 
-A message is one frame, with the number of its descriptors as the head and the bytes of ``messages.encode`` as the body.
+Each message is one frame: a one-byte header with the number of descriptors, followed by the output of
+``messages.encode``. Both the size of an incoming message and the size of the send queue are bounded.
 """
 
 from __future__ import annotations
@@ -18,23 +19,26 @@ from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, ClientRefused, Vau
 from lmres.gemini.wire.loop import EventLoop
 from lmres.system.framing import FrameReader, frame
 
-_READ_BYTES = 1 << 16  # each read of 128 KiB or more would map fresh memory
+_READ_BYTES = 1 << 16  # with 128 KiB or more, every read would map fresh memory
 _MAX_UNSENT_BYTES = 64 << 20
 _MAX_FDS = 16
 
 
 def pack(message: VaultMessage, fd_count: int = 0) -> bytes:
-    """Return the bytes of a message that is sent with this number of descriptors."""
+    """Serialize a message into a frame that announces ``fd_count`` attached file descriptors."""
     return frame(encode(message), bytes([fd_count]))
 
 
 def read_message(receive: Callable[[int], bytes], max_bytes: int) -> VaultMessage:
-    """Wait for one message without descriptors, and read no byte after it. See ``FrameReader.read``."""
+    """Block until one message without file descriptors arrives, and return it.
+
+    No byte past the end of the message is consumed, so raw data may follow. See ``FrameReader.read``.
+    """
     return decode(FrameReader(max_bytes, head_bytes=1).read(receive)[1:])
 
 
 class MessageReader:
-    """Reads messages and their descriptors from a socket."""
+    """Reads messages and their attached file descriptors from a socket."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -42,9 +46,14 @@ class MessageReader:
         self._fds: deque[int] = deque()
 
     def read(self) -> tuple[VaultMessage, list[int]] | None:
-        """Wait for the next message and its descriptors, which the caller must close. Return None at the end.
+        """Block until the next message arrives.
 
-        Raises RecordError or OSError.
+        Returns:
+            The message and its file descriptors, which the caller must close, or None at EOF.
+
+        Raises:
+            RecordError: If the message is invalid.
+            OSError: If reading from the socket fails.
         """
         while (received := self.next()) is None:
             if not self.receive():
@@ -52,14 +61,18 @@ class MessageReader:
         return received
 
     def receive(self) -> bool:
-        """Read what has arrived. Return False if the other end has closed the connection. Raises OSError."""
+        """Read once from the socket into the internal buffer. Return False at EOF; socket errors raise OSError."""
         data, fds, _, _ = socket.recv_fds(self._sock, _READ_BYTES, _MAX_FDS, socket.MSG_CMSG_CLOEXEC)
         self._fds.extend(fds)
         self._frames.feed(data)
         return bool(data)
 
     def next(self) -> tuple[VaultMessage, list[int]] | None:
-        """Return the next complete message that was received, if there is one. Raises RecordError."""
+        """Return the next buffered message with its file descriptors, or None if no message is complete.
+
+        Raises:
+            RecordError: If the message is invalid or its descriptors are missing.
+        """
         body = self._frames.next()
         if body is None:
             return None
@@ -71,6 +84,7 @@ class MessageReader:
         return message, [self._fds.popleft() for _ in range(fd_count)]
 
     def close(self) -> None:
+        """Close the received file descriptors that no message has claimed. The socket stays open."""
         close_all(self._fds)
 
 
@@ -81,9 +95,13 @@ def close_all(fds: deque[int] | list[int]) -> None:
 
 @dataclass(eq=False)
 class VaultChannel:
-    """One connection. ``on_message`` gets complete, checked messages. ``on_close`` is called once, with the reason.
+    """A non-blocking message connection, driven by the vault's event loop.
 
-    ``fds``: the newest descriptors that arrived. They are closed with the channel, unless they were taken out.
+    Attributes:
+        on_message: Called with each complete, validated message.
+        on_close: Called once when the channel closes, with the reason.
+        fds: The most recently received file descriptors. The channel closes them, unless a handler takes ownership by
+            removing them from the list.
     """
 
     loop: EventLoop
@@ -109,7 +127,10 @@ class VaultChannel:
         self.on_close = on_close
 
     def send(self, message: VaultMessage, fds: Sequence[int] = ()) -> None:
-        """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
+        """Queue a message without blocking, and close the channel if the send queue overflows.
+
+        The file descriptors are duplicated, so the caller still owns them and may close them right away.
+        """
         if self.closed or not self._can_send:
             return
 
@@ -134,12 +155,12 @@ class VaultChannel:
         self.on_close(self, reason)
 
     def refuse(self, reason: str) -> None:
-        """Tell a client that it is not served, or no longer, and close the channel."""
+        """Send ``ClientRefused`` with the given reason, and close the channel."""
         self.send(ClientRefused(reason))
         self.close(reason)
 
     def read_and_close(self, reason: str) -> None:
-        """Close the channel of a process that has ended, after the messages that it had sent."""
+        """Dispatch the remaining messages of a process that has exited, and then close the channel."""
         while not self.closed and self._read():
             pass
         self.close(reason)
@@ -156,7 +177,7 @@ class VaultChannel:
             self._read()
 
     def _flush(self) -> None:
-        """Send until the other end's buffer is full. The rest follows when the socket is writable again."""
+        """Send queued data until the socket would block. The rest is sent when the socket becomes writable."""
         while self._unsent:
             data, fds = self._unsent[0]
             try:
@@ -166,7 +187,8 @@ class VaultChannel:
                     sent = self.sock.send(data)
             except BlockingIOError:
                 break
-            except ConnectionError:  # the other end is gone, but what it has sent is still to be read, and then the end
+            except ConnectionError:
+                # The peer is gone. Keep the channel open, so that the messages it already sent are read up to EOF.
                 self._can_send = False
                 self._drop_unsent()
                 break
@@ -187,7 +209,7 @@ class VaultChannel:
         self.loop.watch(self.sock, self._on_ready, events)
 
     def _read(self) -> bool:
-        """Handle the messages that have arrived. Return False if there was nothing to read."""
+        """Read once, and dispatch all complete messages. Return False if the read failed or would block."""
         try:
             is_open = self._reader.receive()
         except BlockingIOError:

@@ -1,8 +1,8 @@
-"""The vault's event loop: sockets, timers, and threads that return their results to the loop.
+"""The vault's event loop, and thread pools that deliver their results to it.
 
-Only the loop's thread changes the vault's tables. Long work (hashing, fetching, allocating memory, files) runs in
-``LoopExecutor``, and its result arrives as a call in the loop. Selectors are used instead of asyncio, because descriptors
-travel over these sockets, and because the process stays small and starts fast.
+Only the loop thread modifies the vault's bookkeeping. Slow work (hashing, transfers, memory allocation, file I/O) runs
+in a ``LoopExecutor``, whose completion callbacks run on the loop thread. The loop uses ``selectors`` instead of
+asyncio, because the sockets carry file descriptors, and to keep the process small and quick to start.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _MAX_WAIT_S = 1.0
 _MAX_WAKEUP_DELAY_S = 0.5
 _POLL_S = 0.005
 LOW_PRIORITY_NICE = 5
-"""On a busy processor such a thread gets about a third of the time of a normal one."""
+"""Niceness increment of low-priority threads. On a busy CPU, they get about a third of a normal thread's time."""
 
 
 class _Timer(NamedTuple):
@@ -37,7 +37,11 @@ class _Timer(NamedTuple):
 
 
 class EventLoop:
-    """An event loop for one thread. ``problem`` gets the exceptions of callbacks, which must not end the vault."""
+    """A single-threaded event loop for file descriptors, timers and polled conditions.
+
+    Args:
+        on_error: Called with any exception that a callback raises. The loop keeps running afterwards.
+    """
 
     def __init__(self, on_error: Callable[[BaseException], None]) -> None:
         self._on_error = on_error
@@ -50,12 +54,12 @@ class EventLoop:
         self._selector.register(self._wake_read, selectors.EVENT_READ, lambda _: os.read(self._wake_read, 4096))
         self._running = False
         self.active_time_s = 0.0
-        """Seconds in which this loop really ran. Time in which the process was stopped does not count."""
+        """Seconds for which the loop has been running, excluding the time that the process was suspended."""
 
     def watch(
         self, fd: int | socket.socket, callback: Callable[[int], None], events: int = selectors.EVENT_READ
     ) -> None:
-        """Call ``call`` with the events of this descriptor. It replaces an earlier callback."""
+        """Call ``callback`` with the event mask whenever ``fd`` is ready, replacing any earlier callback for ``fd``."""
         try:
             self._selector.modify(fd, events, callback)
         except KeyError:
@@ -69,12 +73,15 @@ class EventLoop:
         heapq.heappush(self._timers, _Timer(time.monotonic() + delay_s, next(self._sequence_numbers), callback))
 
     def call_at_next_tick(self, callback: Callable[[], None]) -> None:
-        """Call it at the clock's next full second. Waking the loop costs more than most calls, so they share that."""
+        """Schedule ``callback`` for the next full second of the monotonic clock.
+
+        Waking the loop costs more than most callbacks do, so periodic tasks share one wakeup per second.
+        """
         next_second_s = math.floor(time.monotonic()) + 1
         heapq.heappush(self._timers, _Timer(next_second_s, next(self._sequence_numbers), callback))
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run ``call`` in the loop soon. This is the only method for other threads."""
+        """Schedule ``callback`` on the loop thread as soon as possible. This is the only thread-safe method."""
         self._callbacks.append(callback)
         with contextlib.suppress(OSError):
             os.write(self._wake_write, b"\0")
@@ -82,7 +89,11 @@ class EventLoop:
     def call_when(
         self, condition: Callable[[], bool], callback: Callable[[], None], timeout_s: float = math.inf
     ) -> None:
-        """Call ``call`` as soon as the condition holds, or after ``limit_s``. Each round of the loop checks that."""
+        """Call ``callback`` once, when ``condition`` becomes true or ``timeout_s`` expires.
+
+        The condition is checked immediately, so the callback may run before this method returns. After that, it is
+        polled on every turn of the loop.
+        """
         deadline_s = time.monotonic() + timeout_s
 
         def check() -> None:
@@ -97,6 +108,7 @@ class EventLoop:
         self._running = False
 
     def run(self) -> None:
+        """Dispatch events and callbacks on the calling thread until ``stop`` is called."""
         self._running = True
         last_s = time.monotonic()
         while self._running:
@@ -128,9 +140,15 @@ class EventLoop:
 
 
 class LoopExecutor:
-    """Up to ``count`` threads, which run jobs in order. ``low_priority``: with the processor time that training leaves.
+    """A thread pool that starts jobs in submission order and delivers their results to an event loop.
 
-    The vault process does not wait for them when it ends.
+    The vault process exits without waiting for the threads.
+
+    Args:
+        loop: The loop on which completion callbacks run.
+        name: The prefix of the thread names.
+        max_workers: The maximum number of threads.
+        low_priority: Whether to lower the threads' CPU priority, so that training takes precedence.
     """
 
     def __init__(self, loop: EventLoop, name: str, max_workers: int, *, low_priority: bool = False) -> None:
@@ -141,8 +159,13 @@ class LoopExecutor:
     def run(
         self, job: Callable[[], T], on_done: Callable[[T | None, Exception | None], None], *, inline: bool = False
     ) -> None:
-        """Run ``job`` in a thread, or here if it ``is_quick``. Then call ``done`` in the loop, with the result or the
-        exception."""
+        """Run a job in the pool, and pass its outcome to a callback on the loop thread.
+
+        Args:
+            job: The function to run.
+            on_done: Called with ``(result, None)`` or ``(None, exception)``.
+            inline: Whether to run a short job on the calling thread instead. The callback is still deferred.
+        """
 
         def on_finished(future: Future[T]) -> None:
             self._jobs.discard(future)
@@ -164,13 +187,14 @@ class LoopExecutor:
         future.add_done_callback(on_finished)
 
     def join(self, timeout_s: float) -> None:
-        """Drop the jobs that have not begun, and wait for the others."""
+        """Shut down the pool: cancel the queued jobs, and wait up to ``timeout_s`` for the running jobs."""
         self._pool.shutdown(wait=False, cancel_futures=True)
         wait(list(self._jobs), timeout_s)
 
 
 def lower_priority() -> None:
-    with contextlib.suppress(OSError):  # it may not be permitted
+    """Increase the niceness of the calling thread by ``LOW_PRIORITY_NICE``, if permitted."""
+    with contextlib.suppress(OSError):  # changing the priority may not be permitted
         thread_id = threading.get_native_id()
         niceness = os.getpriority(os.PRIO_PROCESS, thread_id)
         os.setpriority(os.PRIO_PROCESS, thread_id, niceness + LOW_PRIORITY_NICE)

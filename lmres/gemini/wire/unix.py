@@ -1,8 +1,10 @@
-"""Unix sockets at paths of any length. Longer paths than 107 bytes go through a descriptor of their folder.
+"""Unix domain sockets for the connections between a vault and its local agent and workers.
 
-A socket's file may be removed during a run, by a cleaner of temporary folders or at a logout. So each path has a second
-address, in Linux's abstract namespace, which needs no file. Any user can use such an address, so both ends check the
-user at the other end.
+Paths may have any length. A path over 107 bytes is reached through a file descriptor of its directory.
+
+A temp-file cleaner or a logout may delete the socket file during a run. Each path therefore has a fallback address in
+Linux's abstract namespace, which needs no file. Abstract addresses are open to all users, so both ends check the peer's
+user id.
 """
 
 import contextlib
@@ -18,11 +20,15 @@ _MAX_PATH_BYTES = 107
 
 
 def connect(path: Path, timeout_s: float) -> socket.socket:
-    """Connect to the socket of this user at this path, or else at its second address. Raises OSError."""
+    """Connect to the Unix socket at ``path``, falling back to its abstract address.
+
+    Raises:
+        OSError: If no process of the current user accepts the connection.
+    """
     try:
         return _connect(lambda sock: _with_short_path(path, sock.connect), timeout_s)
     except (FileNotFoundError, NotADirectoryError, PermissionError, ConnectionRefusedError):
-        with contextlib.suppress(OSError):  # the error about the path says more
+        with contextlib.suppress(OSError):  # the original error is more informative
             return _connect(lambda sock: sock.connect(_abstract_address(path)), timeout_s)
         raise
 
@@ -38,7 +44,11 @@ def _connect(connect_socket: Callable[[socket.socket], None], timeout_s: float) 
 
 
 def listen(path: Path) -> socket.socket:
-    """Listen at this path, for processes of this user only. An old socket file is replaced. Raises OSError."""
+    """Listen on a Unix socket that only the current user can access, replacing any existing file at ``path``.
+
+    Raises:
+        OSError: If the socket cannot be created.
+    """
     with socket.socket(socket.AF_UNIX) as sock:
         path.unlink(missing_ok=True)
         _with_short_path(path, sock.bind)
@@ -48,7 +58,11 @@ def listen(path: Path) -> socket.socket:
 
 
 def listen_abstract(path: Path) -> socket.socket:
-    """Listen at the second address of this path. The caller must check the user of each ``peer``. Raises OSError."""
+    """Listen on the abstract address of ``path``. The caller must check each client with ``peer_credentials``.
+
+    Raises:
+        OSError: If the address cannot be bound.
+    """
     with socket.socket(socket.AF_UNIX) as sock:
         sock.bind(_abstract_address(path))
         sock.listen()
@@ -56,20 +70,24 @@ def listen_abstract(path: Path) -> socket.socket:
 
 
 def _abstract_address(path: Path) -> bytes:
-    """Containers that share a network have different files at the same path, so their mounts are part of it."""
+    """Derive the address in the abstract socket namespace that stands for ``path``.
+
+    The mount namespace is included, because containers that share a network have different files at the same path.
+    """
     mount_namespace = Path("/proc/self/ns/mnt").readlink()
     identity = os.fsencode(f"{os.geteuid()} {mount_namespace} {path}")
     return b"\0lmres-" + hashlib.sha256(identity).hexdigest()[:32].encode()
 
 
 def peer_credentials(sock: socket.socket) -> tuple[int, int]:
-    """Return the process id and user id at the other end."""
+    """Return the process id and user id of a Unix socket's peer."""
     size = struct.calcsize("3i")
     pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))
     return pid, uid
 
 
 def _with_short_path(path: Path, operation: Callable[[str], None]) -> None:
+    """Call ``operation`` with ``path``, or with a ``/proc/self/fd`` alias if it is too long for a socket address."""
     if len(os.fsencode(path)) <= _MAX_PATH_BYTES:
         operation(str(path))
         return

@@ -1,12 +1,9 @@
-"""Have copies made on other vaults: announce the snapshots sealed here, and track which vaults hold them.
+"""The sending side of replication: announce sealed snapshots to peer vaults, and track which peers hold copies.
 
-Rules:
-
-1. The owner announces a snapshot (a manifest), and the holder fetches the parts it lacks. Nothing is pushed.
-2. An announcement is repeated until it is answered, so a lost message costs only time.
-3. If a peer cannot be reached for ``UNREACHABLE_TIMEOUT_S``, the vault no longer waits for it. Captures go on with fewer
-   copies, which is reported once. The peer counts again when it is back. One without memory counts again in the next
-   generation.
+1. Replication is pull-based. This vault sends a manifest, and the peer fetches the parts it lacks (see ``receiver``).
+2. An announcement is repeated until it is answered, so a lost message only causes a delay.
+3. A peer that is unreachable for ``UNREACHABLE_TIMEOUT_S`` is excluded until it reconnects. Captures continue with
+   fewer copies, which is reported once. A peer that has no memory for copies is excluded until the next generation.
 """
 
 from collections import defaultdict
@@ -25,7 +22,7 @@ from lmres.gemini.vault.services import VaultServices
 
 UNREACHABLE_TIMEOUT_S = 2.0
 UNREACHABLE = "cannot be reached"
-"""Says in ``VaultSummary.problem`` that another vault does not answer."""
+"""The phrase that identifies an unreachable peer in ``VaultSummary.problem``. ``lmres doctor`` searches for it."""
 _MAX_KEYS = 8
 
 
@@ -40,15 +37,18 @@ class ReplicationState(Enum):
 
 @dataclass(slots=True)
 class _Holder:
-    """A vault that should hold copies of our snapshots.
+    """A peer vault that is assigned to hold copies of this vault's snapshots.
 
-    ``answers``: by rank and key, True if it holds the snapshot and False if it never will.
+    Attributes:
+        exclusion_reason: Why replication does not wait for this peer, or an empty string if the peer is required.
+        no_memory_reason: The peer's explanation, if it has no memory for copies.
+        answers: By rank and key, True if the peer holds the snapshot, and False if it never will.
     """
 
     link: VaultLink
-    disconnected_since_s: float  # since when it has been disconnected
-    exclusion_reason: str = ""  # why the vault does not wait for it
-    no_memory_reason: str = ""  # why it has no memory for copies
+    disconnected_since_s: float
+    exclusion_reason: str = ""
+    no_memory_reason: str = ""
     answers: defaultdict[int, dict[SnapshotKey, bool]] = field(default_factory=lambda: defaultdict(dict))
 
     def record_answer(self, rank: int, key: SnapshotKey, *, is_held: bool) -> None:
@@ -58,7 +58,13 @@ class _Holder:
 
 
 class CopyAnnouncer:
-    """Has the snapshots of the local ``ranks`` copied to other vaults, which fetch them from ``parts_port``."""
+    """Announces the local snapshots to the assigned peers, and tracks each snapshot's replication state.
+
+    Args:
+        services: The vault's shared resources.
+        ranks: The local ranks, by global rank.
+        parts_port: The port from which peers fetch the announced parts.
+    """
 
     def __init__(self, services: VaultServices, ranks: Mapping[int, LocalRank], parts_port: int) -> None:
         self._services = services
@@ -70,6 +76,7 @@ class CopyAnnouncer:
         services.loop.call_at_next_tick(self._announce_periodically)
 
     def assign(self, assignment: Assignment) -> None:
+        """Connect to the assigned peers, disconnect from former peers, and announce all local snapshots."""
         is_new_generation = assignment.generation != self._generation
         self._generation = assignment.generation
 
@@ -80,7 +87,7 @@ class CopyAnnouncer:
             if peer not in peers:
                 self._holders.pop(peer).link.close()
 
-        # A peer may have dropped copies at the change of generation, so it has to confirm them again.
+        # Peers may drop copies when the generation changes, so they must confirm each copy again.
         if is_new_generation:
             for holder in self._holders.values():
                 holder.answers.clear()
@@ -89,7 +96,7 @@ class CopyAnnouncer:
 
         for peer in peers:
             if peer not in self._holders:
-                # The link calls back from the loop only, when the holder is in place, and never after it is closed.
+                # The link's callbacks always find the holder: they run later on the loop, and never after close().
                 link = VaultLink(
                     self._services,
                     peer,
@@ -105,7 +112,7 @@ class CopyAnnouncer:
         self.announce_all()
 
     def announce(self, copy: SnapshotInfo) -> None:
-        """Announce a sealed snapshot to every peer that lacks it."""
+        """Announce a sealed snapshot to each peer that has memory for copies and has not answered for it yet."""
         for holder in self._holders.values():
             if not holder.no_memory_reason and copy.key not in holder.answers[copy.rank]:
                 holder.link.send(self._build_manifest(copy))
@@ -116,7 +123,7 @@ class CopyAnnouncer:
                 self.announce(copy)
 
     def reannounce(self, key: SnapshotKey) -> None:
-        """Forget the answers about this key, since peers drop the copies of a key while it is dead."""
+        """Forget the peers' answers for ``key`` and announce it again, because peers drop copies of aborted keys."""
         for holder in self._holders.values():
             for answers in holder.answers.values():
                 answers.pop(key, None)
@@ -129,7 +136,7 @@ class CopyAnnouncer:
                 holder.link.send(self._build_manifest(copy))
 
     def replication_state(self, rank: int, key: SnapshotKey) -> ReplicationState:
-        """Return whether the required peers hold this snapshot."""
+        """Return the replication state of a rank's snapshot, ignoring excluded peers."""
         answers = [holder.answers[rank].get(key) for holder in self._holders.values() if not holder.exclusion_reason]
         if False in answers:
             return ReplicationState.FAILED
@@ -152,7 +159,7 @@ class CopyAnnouncer:
         self._holders.clear()
 
     def _copy_counts(self) -> tuple[int, int]:
-        """Return how many copies of the state are held and how many are wanted, this vault's own included."""
+        """Return the actual and the desired number of vaults that hold the local state, including this vault."""
         available_peers = sum(1 for holder in self._holders.values() if not holder.exclusion_reason)
         return 1 + available_peers, 1 + len(self._holders)
 
@@ -175,7 +182,7 @@ class CopyAnnouncer:
         self._services.loop.call_at_next_tick(self._announce_periodically)
 
     def _on_connected(self, peer: VaultPeer) -> None:
-        self._holders[peer].answers.clear()  # it may be a new process that holds nothing
+        self._holders[peer].answers.clear()  # the peer may be a restarted vault that holds nothing
         self.announce_all()
         self._check_peers()
 
@@ -202,7 +209,7 @@ class CopyAnnouncer:
         self._services.notify_changed()
 
     def _check_peers(self) -> None:
-        """Exclude peers that are away for too long, include those that are back, and report changes to the agent."""
+        """Exclude unreachable or full peers, include recovered peers, and report a changed copy count to the agent."""
         now_s = self._services.loop.active_time_s
         for holder in self._holders.values():
             if holder.no_memory_reason:

@@ -1,7 +1,8 @@
-"""The buffers for copies of other vaults' snapshots: what they need, and which of them are free.
+"""The pool of buffers in which a vault stores peer copies.
 
-The needs are learned from the announcements. Each rank needs a buffer for its own part. A shared part needs one only if
-no local rank has it, and one for all ranks that have it in common. Buffers come from the ``allocator`` and are reused.
+The required sizes are derived from the announced manifests. Each peer rank needs a buffer for its rank-local part. A
+shared part needs a buffer only if no local rank has it, and one buffer serves all ranks with that part. Buffers come
+from the ``allocator`` and are reused.
 """
 
 from collections import Counter
@@ -17,7 +18,7 @@ from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import Manifest
 
 Owner: TypeAlias = tuple[str, int]
-"""A vault whose snapshots are copied, named by the address of its parts."""
+"""A vault whose snapshots this vault copies, identified by the address and port of its part server."""
 _MAX_KEYS = 8
 
 
@@ -29,33 +30,37 @@ class _PeerRankSizes:
 
 
 class CopyBuffers:
-    """The memory of the copies, in the event loop."""
+    """Tracks which buffers the peer copies need, and which buffers are free. Runs on the event loop thread."""
 
     def __init__(self, memory: SegmentPool) -> None:
         self._memory = memory
         self._sizes: dict[int, _PeerRankSizes] = {}
-        self._missing_shared_digests: dict[
-            SnapshotKey, dict[int, str]
-        ] = {}  # by rank, the digests of shared parts that no local rank has
-        self._owners: list[Owner] = []  # in the order in which they get memory
+        # The digests of the announced shared parts that no local rank has, by key and peer rank.
+        self._missing_shared_digests: dict[SnapshotKey, dict[int, str]] = {}
+        self._owners: list[Owner] = []  # ordered by priority for memory
         self._budgeted_sizes: list[int] = []
         self._segments: list[Segment] = []
         self.free: list[Segment] = []
         self._pending_sizes: list[int] = []
         self.refused: dict[Owner, str] = {}
-        """The owners whose copies do not fit in this generation, and why."""
+        """The owners whose copies do not fit into the budget in this generation, each with the reason."""
         self.buffers_per_rank = 0
-        """How many snapshots of a rank can be held."""
+        """The number of snapshots that the budget allows for each peer rank."""
 
     def begin_generation(self) -> None:
-        """Forget the needs, since a generation begins. The buffers stay."""
+        """Reset the recorded sizes and refusals for a new generation. Allocated buffers are kept."""
         self._sizes.clear()
         self._missing_shared_digests.clear()
         self.refused.clear()
         self._budgeted_sizes = []
 
     def record_manifest(self, manifest: Manifest, *, lacks_shared: bool) -> bool:
-        """Note what an announced snapshot needs. Return whether the needs have changed."""
+        """Record the buffer sizes for an announced snapshot, and return whether the requirements changed.
+
+        Args:
+            manifest: The announcement.
+            lacks_shared: Whether the shared part needs a buffer, because no local rank has that part.
+        """
         copy = manifest.copy
         owner = (manifest.parts_address, manifest.parts_port)
         previous_needs = self._sizes_per_snapshot(None)
@@ -75,9 +80,10 @@ class CopyBuffers:
         return previous is None or previous.owner != owner or self._sizes_per_snapshot(None) != previous_needs
 
     def bytes_per_owner(self, last_local_rank: int) -> tuple[int, ...]:
-        """Return the bytes of one buffer for each owner, without what those before it need too.
+        """Order the owners by priority, and return the additional bytes that one snapshot of each owner needs.
 
-        The owner of the ranks ``after`` the local ones is first. So if each vault holds only some, every owner has one.
+        A part that several owners have in common is charged to the first of them. The order starts after
+        ``last_local_rank`` and wraps around, so that every owner gets a holder even if each vault fits only some.
         """
 
         def priority(rank: int) -> tuple[bool, bool, int]:
@@ -97,10 +103,17 @@ class CopyBuffers:
     def apply_budget(
         self, budget: MemoryBudget, refusal_reason: str, *, excluded: Collection[Segment], trim: bool, is_starved: bool
     ) -> list[BufferRequest]:
-        """Apply a budget that was made from the last ``needs``, and return the buffers that are missing.
+        """Apply a memory budget to the pool, and refuse the owners that do not fit.
 
-        ``why``: for the owners that do not fit. ``apart``: buffers that will not be free soon. ``trim``: all needs are
-        known, so buffers beyond them are freed. ``is_starved``: a copy waits for a buffer.
+        Args:
+            budget: A budget that was computed from the latest ``bytes_per_owner`` result.
+            refusal_reason: The explanation for the refused owners.
+            excluded: Buffers that do not count toward the budget, because they will not be free soon.
+            trim: Whether to free surplus buffers, which is appropriate once all sizes are known.
+            is_starved: Whether a peer copy is waiting for a buffer, which makes allocations urgent.
+
+        Returns:
+            The allocations for the missing buffers.
         """
         self.buffers_per_rank = budget.buffers
         for owner in self._owners[budget.hosts :]:
@@ -128,12 +141,12 @@ class CopyBuffers:
 
     @property
     def is_trimmed(self) -> bool:
-        """Whether every buffer is wanted."""
+        """Whether the pool has no buffers beyond the budget."""
         _, surplus_sizes = match_sizes(self._budgeted_sizes, (segment.capacity for segment in self._segments))
         return not surplus_sizes
 
     def free_surplus(self, excluded: Collection[Segment]) -> None:
-        """Give back the free buffers that the budget does not give."""
+        """Deallocate the unused buffers that exceed the budget. The ``excluded`` buffers are not counted."""
         existing_sizes = (segment.capacity for segment in self._segments if segment not in excluded)
         _, surplus_sizes = match_sizes(self._budgeted_sizes, existing_sizes)
         for size in surplus_sizes:
@@ -144,14 +157,14 @@ class CopyBuffers:
                 self._memory.free(segment)
 
     def take_all_free(self) -> list[Segment]:
-        """Return all free buffers. They belong to the caller from now on."""
+        """Remove all free buffers from the pool, and transfer their ownership to the caller."""
         free = self.free
         self.free = []
         self._segments = [segment for segment in self._segments if segment not in free]
         return free
 
     def take(self, rank: int, names: Iterable[str]) -> dict[str, Segment] | None:
-        """Return a free buffer for each of these parts of the rank, or None if one is missing."""
+        """Take a free buffer for each named part of a peer rank. If any is missing, take nothing and return None."""
         taken: dict[str, Segment] = {}
         for name in names:
             size = getattr(self._sizes[rank], name)
@@ -170,7 +183,7 @@ class CopyBuffers:
             self.free.append(segment)
 
     def _sizes_per_snapshot(self, owners: Collection[Owner] | None) -> Counter[int]:
-        """Return the sizes of the buffers for one snapshot of each rank of these owners, None for all."""
+        """Count, by size, the buffers for one snapshot of each rank of ``owners`` (None means all owners)."""
         sizes_by_rank = {rank: sizes for rank, sizes in self._sizes.items() if owners is None or sizes.owner in owners}
         shared_sizes: Counter[int] = Counter()
         for missing_digests in self._missing_shared_digests.values():

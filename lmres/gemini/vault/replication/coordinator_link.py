@@ -1,8 +1,8 @@
-"""This vault's place in the group: it reports to the coordinator, or it is the coordinator itself.
+"""Connect a vault to its group's coordinator, or host the coordinator in this vault.
 
-Reports go to the coordinator, and verdicts come back (``protocol.coordinator``). Each message replaces the last one, so
-a lost connection or a new coordinator costs only time. While the coordinator cannot be reached, no key becomes safe and
-no buffer is granted. Training continues.
+Vaults send reports to the coordinator and receive verdicts (see ``protocol.coordinator``). Each message supersedes the
+previous message, so a lost connection or a new coordinator only causes a delay. While the coordinator is unreachable,
+no key becomes safe and no buffer is freed for new captures, but training continues.
 """
 
 import time
@@ -25,18 +25,23 @@ from lmres.gemini.wire.channel import VaultChannel
 _MAX_EARLY_REPORTS = 4096
 _MAX_ANCHORS = 8
 _MAX_UNBATCHED_MEMBERS = 32
-"""A larger group's reports are collected for ``_BATCH_WINDOW_S``. Else the work would grow with the group's square."""
+"""Larger groups batch their reports for ``_BATCH_WINDOW_S``, to avoid work that is quadratic in the group size."""
 _BATCH_WINDOW_S = 0.02
 _HOLD_CHECK_INTERVAL_S = 1.0
 FIRST_WRITE_S = 60.0
 FIRST_WRITE_BYTES = 256 << 20
-"""A vault that holds so much orders its first checkpoint early. Its time shows whether the last one would fit."""
+"""From this much snapshot memory on, the first time-based checkpoint is requested within ``FIRST_WRITE_S``.
+
+The duration of that early write shows whether a final checkpoint would finish in time.
+"""
 
 
 class CoordinatorLink:
-    """The coordinator of the group if it is in this vault, or else the connection to it.
+    """Delivers this vault's reports to the local or remote coordinator, and receives its verdicts.
 
-    ``on_verdict`` gets each new verdict, and the one before.
+    Args:
+        services: The vault's shared resources.
+        on_verdict: Called with each new verdict and the previous verdict.
     """
 
     def __init__(self, services: VaultServices, *, on_verdict: Callable[[GroupVerdict, GroupVerdict], None]) -> None:
@@ -45,7 +50,7 @@ class CoordinatorLink:
         self.verdict = GroupVerdict()
         self._generation = 0
         self.local: Coordinator | None = None
-        """The coordinator of this generation, if it is in this vault."""
+        """The coordinator of the current generation if this vault hosts it, otherwise None."""
         self._link: VaultLink | None = None
         self._subscribers: dict[VaultChannel, str] = {}
         self._early_reports: dict[str, tuple[messages.Report, VaultChannel]] = {}
@@ -55,7 +60,7 @@ class CoordinatorLink:
         self._anchors: set[SnapshotKey] = set()
         self._certifier: Certifier | None = None  # also kept while another vault is the coordinator
         self._world_size = 0
-        self._last_checkpoint_request_s = 0.0  # when files were last ordered, in any generation
+        self._last_checkpoint_request_s = 0.0  # not reset between generations
         self._has_requested_checkpoint = False
 
     @property
@@ -67,7 +72,13 @@ class CoordinatorLink:
         return self.local is not None or (self._link is not None and self._link.is_connected)
 
     def assign(self, assignment: Assignment, safe: SnapshotKey | None, *, is_new_generation: bool) -> None:
-        """Become the coordinator, or connect to it. ``new``: the assignment begins a generation, from ``safe``."""
+        """Become the coordinator or connect to it, as the assignment specifies.
+
+        Args:
+            assignment: The vault's role in the generation.
+            safe: The key that the generation restores, or None if it starts at step 0.
+            is_new_generation: Whether this is the generation's first assignment, which resets the verdict.
+        """
         if not self._last_checkpoint_request_s:
             self._restart_checkpoint_timer()
         if is_new_generation:
@@ -100,9 +111,10 @@ class CoordinatorLink:
         self._subscribers.clear()
         if assignment.world_size != self._world_size:
             self._world_size = assignment.world_size
-            self._certifier = None  # it knows ranks by their numbers
+            self._certifier = None  # its history refers to rank numbers, which a resize invalidates
 
     def _become_coordinator(self, assignment: Assignment, safe: SnapshotKey | None) -> None:
+        """Create the local coordinator or update its members, and process the reports that arrived early."""
         options = self._services.options
         members = frozenset(assignment.members or [options.node_id])
         self._disconnect()
@@ -110,7 +122,8 @@ class CoordinatorLink:
         if self.local is None:
             certifier = None
             if options.compare != "off":
-                base = None if assignment.late or assignment.is_resized else safe  # no vault has digests of it
+                # After a vault restart or a resize, no vault has digests of the restored key.
+                base = None if assignment.late or assignment.is_resized else safe
                 certifier = Certifier(
                     members=members,
                     origin=self._generation,
@@ -143,13 +156,13 @@ class CoordinatorLink:
                 self.receive_report(channel, message)
 
     def report(self, report: VaultReport) -> None:
-        """Send the report to the coordinator if it has changed."""
+        """Send a report to the coordinator, unless it equals the previous report."""
         if report != self._last_report:
             self._last_report = report
             self._send_report()
 
     def receive_report(self, channel: VaultChannel, message: messages.Report) -> None:
-        """Handle the report of another vault. This vault is the coordinator, or will be soon."""
+        """Pass another vault's report to the local coordinator, or buffer it until this vault takes that role."""
         node_id = message.report.node_id
         if message.generation == self._generation and self.local is not None:
             new_channel = None if channel in self._subscribers else channel
@@ -162,13 +175,16 @@ class CoordinatorLink:
         self._subscribers.pop(channel, None)
 
     def leave_group(self) -> None:
-        """Stop reporting and deciding, since this vault has no agent. The next assignment ends that."""
+        """Stop reporting and coordinating until the next assignment, because this vault has lost its agent."""
         self._disconnect()
         self.local = None
         self._subscribers.clear()
 
     def _restart_checkpoint_timer(self) -> None:
-        """Only a report leads to an order, and the next snapshot may be minutes away. So one is repeated on time."""
+        """Restart the time-based checkpoint interval, and schedule the last report to be resent when it ends.
+
+        The coordinator requests checkpoints only in response to reports, and the next snapshot may be minutes away.
+        """
         self._last_checkpoint_request_s = time.monotonic()
         interval_s = self._services.options.durable_every_s
         if interval_s is not None:
@@ -177,7 +193,7 @@ class CoordinatorLink:
                 self._services.loop.call_later(FIRST_WRITE_S, self._send_report)
 
     def _on_connected(self) -> None:
-        """Start again, since the coordinator may be a new process. That counts from 0 and has no reports yet."""
+        """Reset the verdict number and resend the report, because a restarted coordinator has neither."""
         self.verdict = replace(self.verdict, number=-1)
         self._send_report()
 
@@ -196,7 +212,13 @@ class CoordinatorLink:
             self._link.send(messages.Report(self._generation, report))
 
     def _enqueue_report(self, coordinator: Coordinator, report: VaultReport, new_channel: VaultChannel | None) -> None:
-        """Hand a report to the coordinator, now or soon. ``fresh``: its connection, if that has had no verdict yet."""
+        """Pass a report to the local coordinator: immediately in a small group, or else with the next batch.
+
+        Args:
+            coordinator: The recipient. The report is dropped if this coordinator is replaced in the meantime.
+            report: The report of any vault.
+            new_channel: The sender's connection if it has not received a verdict yet, otherwise None.
+        """
         self._batch.append((coordinator, report, new_channel))
         if len(coordinator.members) <= _MAX_UNBATCHED_MEMBERS:
             self._process_reports()
@@ -224,7 +246,7 @@ class CoordinatorLink:
         return time.monotonic() - self._last_checkpoint_request_s >= interval_s
 
     def _emit_events(self, coordinator: Coordinator) -> None:
-        """Tell this vault's agent, for the whole group, what the checks have found and how the writes go."""
+        """Report the whole group's corruption findings and checkpoint health to this vault's agent."""
         if coordinator.certifier is not None:
             self._emit_corruption_events(coordinator.certifier)
         self._emit_checkpoint_events(coordinator)
@@ -269,7 +291,10 @@ class CoordinatorLink:
             self._services.emit(vault_events.CheckpointMissed(step=coordinator.missed_permanent_steps.pop(0)))
 
     def send_verdict(self, verdict: GroupVerdict, new_channels: Sequence[VaultChannel]) -> None:
-        """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
+        """Broadcast a new verdict to all vaults, or send an unchanged verdict only to ``new_channels``.
+
+        Nothing is sent until all members have reported.
+        """
         if self.local is None or not self.local.has_all_reports:
             return
         self._emit_events(self.local)
@@ -288,11 +313,12 @@ class CoordinatorLink:
             self._apply_verdict(message.verdict)
 
     def _apply_verdict(self, verdict: GroupVerdict) -> None:
+        """Adopt a verdict and call ``on_verdict``, unless the verdict is a duplicate or outdated."""
         if verdict.number <= self.verdict.number:
             return
 
         previous = self.verdict
-        if verdict.accepted_step < previous.accepted_step:  # a new coordinator has not heard of that step yet
+        if verdict.accepted_step < previous.accepted_step:  # a new coordinator does not know the forced step yet
             verdict = replace(verdict, accepted_step=previous.accepted_step)
         if verdict.persist and verdict.persist != self.verdict.persist:
             self._has_requested_checkpoint = True
@@ -307,10 +333,15 @@ class CoordinatorLink:
 def summarize_keys(
     by_rank: Sequence[tuple[int, dict[SnapshotKey, bool]]],
 ) -> tuple[frozenset[SnapshotKey], frozenset[SnapshotKey], int]:
-    """Return ``complete``, ``seen`` and ``settled_step`` of a ``VaultReport``.
+    """Combine the progress of the local ranks into the key fields of a ``VaultReport``.
 
-    ``by_rank``: for each local rank the last step it sealed, and its keys of this generation. The value of a key is
-    True if all required copies exist, and False if some are still missing.
+    Args:
+        by_rank: For each local rank, its last step and its keys of this generation. A key maps to True if it is sealed
+            and all required peer copies exist.
+
+    Returns:
+        ``(complete, seen, settled_step)``: the keys that are complete for all ranks, the keys that any rank has, and
+        the step up to which no further key can become complete.
     """
     seen = frozenset(key for _, keys in by_rank for key in keys)
     complete = frozenset(key for key in seen if all(keys.get(key, False) for _, keys in by_rank))
@@ -332,12 +363,12 @@ class _ReaderHold:
 
 
 class ReaderHolds:
-    """Has the coordinator keep steps for readers, such as ``lmres checkpoints export``, while the training goes on.
+    """Makes the coordinator retain steps for readers, such as ``lmres checkpoints export``, while training continues.
 
-    1. Only a key that every vault still must keep can be held in memory: the safe one, or one that is kept for replay.
-    2. With two buffers, one more step becomes safe, and later captures are skipped until the hold ends.
-    3. A hold ends with its connection, with the generation, and if the reader is silent for ``HOLD_S``.
-    4. A hold gives way if a forced step needs the buffer, since a drain or a stop would lose steps otherwise.
+    1. A key can be held in memory only if all vaults still retain it: the safe key, or a key in ``GroupVerdict.kept``.
+    2. With two buffers per rank, one more step becomes safe. Later captures are skipped until the hold ends.
+    3. A hold ends when its connection closes, the generation changes, or no ping arrives for ``HOLD_TIMEOUT_S``.
+    4. A hold is revoked if a forced snapshot needs the buffer, because a drain or stop would otherwise lose steps.
     """
 
     def __init__(self, services: VaultServices, link: CoordinatorLink) -> None:
@@ -346,7 +377,13 @@ class ReaderHolds:
         self._holds: dict[VaultChannel, _ReaderHold] = {}
 
     def add(self, channel: VaultChannel, step: int | None, *, in_memory: bool) -> None:
-        """Hold this step (None: the safe one) in place of the one that this reader has held, and answer it."""
+        """Hold a step for a reader, replacing its previous hold, and reply with ``StepHeld``.
+
+        Args:
+            channel: The reader's connection, which is refused if this vault is not the coordinator.
+            step: The step to retain, or None for the safe step.
+            in_memory: Whether to retain the snapshots in memory as well as the checkpoint files.
+        """
         coordinator = self._link.local
         if coordinator is None:
             channel.refuse("this vault is not currently the snapshot coordinator of the run")
@@ -376,12 +413,13 @@ class ReaderHolds:
             self._apply()
 
     def revoke_memory_holds(self) -> None:
-        """End the holds of keys in memory."""
+        """Disconnect the readers that hold a key in memory, so that its buffers can be reused."""
         for channel, hold in list(self._holds.items()):
             if hold.key is not None:
                 channel.refuse("the job needs this memory to save its newest step before a drain or shutdown")
 
     def _apply(self) -> None:
+        """Pass the current holds to the coordinator, and broadcast the resulting verdict."""
         if self._link.local is not None:
             holds = [hold for hold in self._holds.values() if hold.coordinator is self._link.local]
             keys = frozenset(hold.key for hold in holds if hold.key is not None)

@@ -1,6 +1,7 @@
-"""A lasting connection to another vault. It reconnects every second, and notices a dead peer within three seconds.
+"""Outgoing connections to other vaults: persistent control links, and clients for fetching parts.
 
-A dead host does not close its connections. So each side sends at least one message every second.
+A dead host does not close its connections, so a control link exchanges a ping every second. The link detects a dead
+peer within three seconds, and then tries to reconnect every second.
 """
 
 import math
@@ -24,7 +25,13 @@ _CONNECT_TIMEOUT_S = 2.0
 
 @dataclass(eq=False)
 class VaultLink:
-    """A connection to one vault. ``on_connected`` is called after each handshake, ``on_disconnected`` when the connection is lost."""
+    """A control connection to another vault that reconnects automatically until it is closed.
+
+    Attributes:
+        on_connected: Called after each successful handshake.
+        on_message: Called with each message other than handshake replies and pings.
+        on_disconnected: Called when an established connection is lost.
+    """
 
     services: VaultServices
     peer: VaultPeer
@@ -42,7 +49,7 @@ class VaultLink:
         self._connect()
 
     def send(self, message: VaultMessage) -> None:
-        """Send a message. It is dropped while there is no connection, since ``on_connected`` sends everything again."""
+        """Send a message, or drop it while disconnected. The owner must resend its state in ``on_connected``."""
         if self._channel is not None and self.is_connected:
             self._channel.send(message)
 
@@ -56,7 +63,7 @@ class VaultLink:
             self.services.connect_executor.run(self._open_socket, self._on_socket_opened)
 
     def _open_socket(self) -> socket.socket:
-        """Connect, in a thread. Raises OSError."""
+        """Connect and authenticate on a background thread. Raise OSError on failure."""
         with socket.create_connection((self.peer.address, self.peer.port), _CONNECT_TIMEOUT_S) as sock:
             if sock.getsockname() == sock.getpeername():
                 # The socket has connected to itself on a free local port.
@@ -98,6 +105,7 @@ class VaultLink:
                 self.on_message(message)
 
     def _ping(self, channel: VaultChannel) -> None:
+        """Send a ping every second, and close the channel if the peer is silent for more than ``IDLE_TIMEOUT_S``."""
         if channel.closed:
             return
         silent_s = self.services.loop.active_time_s - self._last_message_s
@@ -127,7 +135,15 @@ class VaultLink:
 def create_puller(
     services: VaultServices, address: str, port: int, copy_address: str | None, *, is_copy: bool
 ) -> Puller:
-    """Return a client for the parts of another vault. It uses the network for copies if both vaults have it."""
+    """Create a client that fetches snapshot parts from another vault.
+
+    Args:
+        services: This vault's shared resources.
+        address: The other vault's main address.
+        port: The port of the other vault's part server.
+        copy_address: The other vault's address in the copy network. Used only if this vault has such an address too.
+        is_copy: Whether the parts are for peer copies. If those are rate-limited, the per-chunk deadline is disabled.
+    """
     options = services.options
     is_rate_limited = is_copy and options.copy_bytes_per_s is not None
     if not options.copy_address:

@@ -1,4 +1,4 @@
-"""Ask vaults over their control ports, and find out which of them have which parts."""
+"""Query other vaults through their control ports, to find out which of them hold a snapshot part."""
 
 import socket
 import threading
@@ -21,7 +21,14 @@ _Answer = TypeVar("_Answer")
 
 
 class VaultQueryClient:
-    """A reader's connection to the control port of a vault. All methods raise VaultAway."""
+    """A blocking request-response connection to a vault's control port. All failures raise VaultAway.
+
+    Args:
+        peer: The vault to connect to.
+        run_id: The run to which the vault must belong.
+        secret: The shared secret for authentication, if any.
+        timeout_s: The timeout for connecting and for each socket operation.
+    """
 
     def __init__(self, peer: VaultPeer, *, run_id: str, secret: Secret | None, timeout_s: float) -> None:
         self._name = f"the vault of {peer.node_id} at {peer.address}:{peer.port}"
@@ -44,6 +51,7 @@ class VaultQueryClient:
         self.copy_address = welcome.copy_address
 
     def request(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
+        """Send a message and return the reply, which must be of the ``expected`` type."""
         try:
             self._sock.sendall(pack(message))
             answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
@@ -62,7 +70,13 @@ class VaultQueryClient:
 
 @dataclass(frozen=True, slots=True)
 class PartHolder:
-    """A vault that has a part. ``port``: where parts are fetched. ``ranks``: whose snapshots there contain the part."""
+    """A vault from which a specific part can be fetched.
+
+    Attributes:
+        port: The port of the vault's part server.
+        ranks: The ranks whose snapshots in that vault contain the part.
+        copy_address: The vault's address in the copy network, if it has one.
+    """
 
     peer: VaultPeer
     port: int
@@ -71,7 +85,16 @@ class PartHolder:
 
 
 class PartLocator:
-    """Asks all vaults at once when it is first needed, and waits at most ``QUERY_TIMEOUT_S`` for them. Any thread."""
+    """Finds the vaults that hold the parts for a restore. Thread-safe.
+
+    The first lookup queries all vaults concurrently, and waits at most ``QUERY_TIMEOUT_S`` for them.
+
+    Args:
+        sources: The vaults to query.
+        digests: The digests of all parts that may be looked up.
+        run_id: The run to which the vaults must belong.
+        secret: The shared secret for authentication, if any.
+    """
 
     def __init__(
         self, sources: Iterable[VaultPeer], digests: Iterable[str], *, run_id: str, secret: Secret | None
@@ -80,13 +103,14 @@ class PartLocator:
         self._request = messages.FindParts(sorted(set(digests)))
         self._lock = threading.Lock()
         self.query_count = 0
-        """How often the vaults were asked."""
+        """The number of times that the vaults have been queried."""
         self.unresponsive = tuple(sources)
-        """The vaults that did not answer. They may be stopped or cut off, and may have a missing part."""
+        """The vaults that have not answered yet. They may be suspended or partitioned, and may hold a missing part."""
         self._holders: dict[str, list[PartHolder]] = {}
         self._problems: dict[VaultPeer, str] = {}
 
     def holders(self, digest: str) -> list[PartHolder]:
+        """Return the vaults that reported having a part. The first call blocks for the initial query."""
         self.query(0)
         return list(self._holders.get(digest, ()))
 
@@ -98,7 +122,10 @@ class PartLocator:
         ]
 
     def query(self, seen_query_count: int) -> None:
-        """Ask the vaults that have not answered, unless more than ``rounds`` rounds were already made."""
+        """Query the vaults that have not answered yet.
+
+        Does nothing if ``query_count`` already exceeds ``seen_query_count``, so concurrent callers share one query.
+        """
         with self._lock:
             if self.query_count > seen_query_count:
                 return
@@ -116,7 +143,7 @@ class PartLocator:
             self.query_count += 1
 
     def _record_answer(self, peer: VaultPeer, answer: Future[dict[str, PartHolder]]) -> bool:
-        """Store an answer. Return whether it settles what this vault has."""
+        """Record a vault's answer or error. Return False if the vault may still answer a later query."""
         if answer.done():
             error = answer.exception()
         else:

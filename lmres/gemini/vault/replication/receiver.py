@@ -1,17 +1,14 @@
-"""Copies of other vaults' snapshots.
+"""The receiving side of replication: fetch and store copies of the snapshots that other vaults (*owners*) announce.
 
-Rules:
-
-1. Only the parts that this vault lacks are fetched. So a copy waits until the local ranks have sealed the same key: in
-   data-parallel training they have its shared part. The key cannot become safe before that anyway.
-2. A copy becomes readable when all its parts are here. The older copy stays until a newer key is safe. Parts that both
-   have in common are stored once, and pass to the newer copy when the older one is dropped.
-3. Each rank has as many buffers as the host's budget gives (``buffers``). Further snapshots wait until the
-   coordinator's verdict frees a buffer. The oldest is fetched first, so that all ranks use their last buffer for the
-   same key.
-4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault. Copies
-   that it has here already stay until their buffers are needed.
-5. Copies of a group of another size are kept apart from those of the same rank number.
+1. Only missing parts are fetched. A transfer waits until the local ranks have sealed the same key, because in
+   data-parallel training they have the same shared part. The key cannot become safe any earlier anyway.
+2. A peer copy becomes readable once all its parts are present. The previous copy is kept until a newer key is safe. A
+   part that both copies contain is stored once, and passes to the newer copy when the older copy is dropped.
+3. The budget limits the number of buffers per peer rank (see ``buffers``). Further snapshots wait until a verdict frees
+   a buffer. The oldest snapshot is fetched first, so that all ranks use their last buffer for the same key.
+4. If an owner's copies do not fit the budget, the owner is told the sizes and stops waiting for this vault. Its
+   existing copies are kept until their buffers are needed.
+5. Copies from different world sizes are tracked separately, even if their rank numbers are equal.
 """
 
 import time
@@ -35,7 +32,7 @@ from lmres.gemini.wire.channel import VaultChannel
 
 _MAX_OFFERS = 8
 _MIN_TIMED_BYTES = 1 << 20
-"""The time of a smaller part says little about the network."""
+"""Minimum part size for measuring bandwidth. The transfer time of a smaller part says little about the network."""
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +46,7 @@ class _PeerCopy:
 
 @dataclass(slots=True, eq=False)
 class _Offer:
-    """A snapshot that its owner has announced. The answer goes to ``channel``."""
+    """An announced snapshot that has not been fetched yet, with the channel on which its owner expects the reply."""
 
     manifest: messages.Manifest
     channel: VaultChannel
@@ -70,11 +67,17 @@ class _Offer:
 
 @dataclass(slots=True, eq=False)
 class _PeerRank:
-    """The copies of one rank of another vault. ``generation``: in which its owner has last announced a snapshot."""
+    """The peer copies of one remote rank.
+
+    Attributes:
+        records: The stored copies.
+        offers: The pending announcements, oldest first.
+        generation: The generation of the owner's latest announcement.
+    """
 
     rank: int
     records: list[_PeerCopy] = field(default_factory=list)
-    offers: dict[SnapshotKey, _Offer] = field(default_factory=dict)  # the oldest first
+    offers: dict[SnapshotKey, _Offer] = field(default_factory=dict)
     is_pulling: bool = False
     generation: int = 0
 
@@ -89,10 +92,12 @@ class _PeerRank:
 
 @dataclass(eq=False)
 class CopyReceiver:
-    """All copies for other vaults.
+    """Fetches, stores and drops the peer copies that this vault holds. Runs on the event loop thread.
 
-    ``local_shared_parts``: returns the shared parts of the local ranks at a key, None until all have sealed it. ``on_memory_needed``:
-    asks for a call of ``buffers.needs`` and ``fit``.
+    Args:
+        services: The vault's shared resources.
+        local_shared_parts: Returns the local ranks' shared parts for a key, or None until all ranks have sealed it.
+        on_memory_needed: Asks the allocator to recompute the budget and call ``apply_budget``.
     """
 
     services: VaultServices
@@ -102,20 +107,20 @@ class CopyReceiver:
     def __post_init__(self) -> None:
         self.buffers = CopyBuffers(self.services.memory)
         self._is_budgeted = False
-        self._is_starved = False  # a copy waits for a buffer
-        self._peer_ranks: dict[tuple[int, int], _PeerRank] = {}  # by the size of its group, and its number
+        self._is_starved = False  # whether a peer copy is waiting for a buffer
+        self._peer_ranks: dict[tuple[int, int], _PeerRank] = {}  # by (world size, rank)
         self._pullers: dict[tuple[str, int], Puller] = {}
         self._in_flight: set[str] = set()
         self._generation = 0
         self._verdict = GroupVerdict()
         self.has_new_key = False
-        """Whether an owner has captured a snapshot in this generation."""
+        """Whether any owner has announced a snapshot that was captured in the current generation."""
         self.pulled_bytes = 0
         self.bytes_per_s = 0
-        """How fast the newest large part has arrived, 0 before the first one."""
+        """The transfer rate of the most recent large part, or 0 before the first measurement."""
 
     def on_manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
-        """Handle the announcement of a sealed snapshot."""
+        """Queue an announced snapshot for fetching, or reject it if its generation is over."""
         copy = message.copy
         offer = _Offer(message, channel)
         if message.generation < self._generation:
@@ -124,7 +129,7 @@ class CopyReceiver:
 
         peer_rank = self._peer_ranks.setdefault((copy.world_size, copy.rank), _PeerRank(copy.rank))
         for record in peer_rank.records:
-            if record.copy.key == copy.key and not copy.finite:  # its owner has withdrawn it
+            if record.copy.key == copy.key and not copy.finite:  # the owner has withdrawn the snapshot
                 record.copy = replace(record.copy, finite=False)
         peer_rank.generation = message.generation
         if copy.origin == self._generation:
@@ -136,19 +141,20 @@ class CopyReceiver:
         self._process_rank_offers(peer_rank)
 
     def _is_obsolete(self, key: SnapshotKey) -> bool:
-        """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
+        """Return whether the copies of ``key`` may be dropped. With only two buffers, older anchors are not kept."""
         safe = self._verdict.safe
         is_old = safe is not None and key < safe
         return self._verdict.is_reusable(key) or (is_old and 0 < self.buffers.buffers_per_rank < BUFFERS_WITH_ANCHORS)
 
     def assign(self, assignment: Assignment) -> None:
+        """Apply an assignment. A new generation cancels older transfers and offers, but keeps the stored copies."""
         if assignment.generation != self._generation:
             self._generation = assignment.generation
             self._verdict = GroupVerdict()
             self.has_new_key = False
             self._is_starved = False
             self.buffers.begin_generation()
-            self.close()  # snapshots of the old generation are no longer needed
+            self.close()  # abort the old generation's transfers, whose snapshots are no longer needed
             for peer_rank in self._peer_ranks.values():
                 offers = peer_rank.offers.items()
                 peer_rank.offers = {
@@ -167,13 +173,14 @@ class CopyReceiver:
         self.process_offers()
 
     def drop_except(self, keep: Callable[[SnapshotKey], bool]) -> None:
+        """Drop each peer copy whose key ``keep`` rejects."""
         for rank_id, peer_rank in list(self._peer_ranks.items()):
             self._drop_where(peer_rank, lambda key: not keep(key))
             if peer_rank.is_empty:
                 del self._peer_ranks[rank_id]
 
     def apply_budget(self, budget: MemoryBudget, refusal_reason: str, *, trim: bool) -> list[BufferRequest]:
-        """See ``CopyBuffers.apply_budget``."""
+        """Apply a memory budget and return the needed allocations. See ``CopyBuffers.apply_budget``."""
         requests = self.buffers.apply_budget(
             budget, refusal_reason, excluded=self._stale_buffers(), trim=trim, is_starved=self._is_starved
         )
@@ -183,11 +190,11 @@ class CopyReceiver:
         return requests
 
     def free_surplus(self) -> None:
-        """Free the buffers that hold no copy and that the budget does not give."""
+        """Deallocate the unused buffers that exceed the budget."""
         self.buffers.free_surplus(self._stale_buffers())
 
     def drop_stale(self, ranks: Collection[int] | None) -> None:
-        """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""
+        """Drop the copies that are left over from earlier generations, for ``ranks`` or (if None) for all ranks."""
         for peer_rank in self._peer_ranks.values():
             if peer_rank.generation < self._generation and (ranks is None or peer_rank.rank in ranks):
                 self._drop_where(peer_rank, lambda _: True)
@@ -204,6 +211,7 @@ class CopyReceiver:
         return [record for peer_rank in self._peer_ranks.values() for record in peer_rank.records]
 
     def copies(self) -> list[SnapshotInfo]:
+        """Return the metadata of all peer copies, with ``has`` set to the parts that are still in this vault."""
         snapshots = []
         for record in self._records():
             available_parts = tuple(name for name, part in record.copy.parts() if self.services.part_index.has(part))
@@ -211,19 +219,20 @@ class CopyReceiver:
         return snapshots
 
     def close(self) -> None:
-        """End all pulls."""
+        """Abort all transfers and close their connections. Later transfers open new connections."""
         while self._pullers:
             _, puller = self._pullers.popitem()
             puller.close()
 
     def process_offers(self) -> None:
-        """Continue with the copies that wait, for example for a part that is sealed here now."""
+        """Retry the pending offers, for example after a buffer was freed or a local rank sealed a shared part."""
         was_starved = self._is_starved
         self._is_starved = False
         for peer_rank in list(self._peer_ranks.values()):
             self._process_rank_offers(peer_rank, was_starved=was_starved)
 
     def _process_rank_offers(self, peer_rank: _PeerRank, *, was_starved: bool = False) -> None:
+        """Start fetching a peer rank's oldest ready offer, or request memory if no buffer is free."""
         if peer_rank.is_pulling or not peer_rank.offers:
             return
         self._drop_where(peer_rank, self._is_obsolete)
@@ -249,6 +258,14 @@ class CopyReceiver:
             self._is_starved = True
 
     def _start_pull(self, peer_rank: _PeerRank, offer: _Offer, record: _PeerCopy, digests: set[str]) -> None:
+        """Start fetching the missing parts of an offer on a background thread.
+
+        Args:
+            peer_rank: The remote rank to which the snapshot belongs.
+            offer: The announcement, which is removed from the pending offers.
+            record: The new copy, with a target segment for each missing part.
+            digests: The digests of the missing parts, which no other transfer may fetch in the meantime.
+        """
         del peer_rank.offers[offer.copy.key]
         peer_rank.is_pulling = True
         self._in_flight |= digests
@@ -260,11 +277,11 @@ class CopyReceiver:
         self.services.pull_executor.run(pull, partial(self._on_pulled, peer_rank, offer, record, digests))
 
     def _triage_offer(self, peer_rank: _PeerRank, offer: _Offer) -> bool:
-        """Return whether this offer is to be fetched now. Drop one that is out of date or can be answered at once."""
+        """Return whether an offer is ready to fetch. Remove it if it is obsolete or can be answered immediately."""
         manifest = offer.manifest
         copy = offer.copy
         if manifest.generation > self._generation:
-            return False  # this vault will enter that generation in a moment
+            return False  # keep the offer, because this vault is about to enter that generation
 
         refusal = self.buffers.refused.get((manifest.parts_address, manifest.parts_port))
         if peer_rank.has_snapshot(copy):
@@ -279,7 +296,7 @@ class CopyReceiver:
         return False
 
     def _record_size(self, offer: _Offer) -> bool:
-        """Tell the budget what an offer needs. Return False if that is not known yet."""
+        """Record an offer's memory requirements. Return False if the local ranks have not sealed its key yet."""
         local_parts = self.local_shared_parts(offer.copy.key)
         if local_parts is not None:
             offer.is_size_recorded = True
@@ -289,13 +306,13 @@ class CopyReceiver:
         return offer.is_size_recorded
 
     def mark_certified(self, keys: Collection[SnapshotKey]) -> None:
-        """Mark the copies of these keys as verified by the group."""
+        """Mark the copies of these keys as certified by the group."""
         for record in self._records():
             if record.copy.key in keys:
                 record.copy = replace(record.copy, trust="verified")
 
     def _pull(self, puller: Puller, record: _PeerCopy) -> None:
-        """Fetch the missing parts, in a thread."""
+        """Fetch a copy's missing parts and measure the bandwidth. Runs on a background thread."""
         for name, segment in record.segments.items():
             part = record.copy.part(name)
             start_s = time.monotonic()
@@ -313,6 +330,16 @@ class CopyReceiver:
         _: None,
         error: Exception | None,
     ) -> None:
+        """Finish a transfer: store the copy or release its buffers, and report the outcome to the owner.
+
+        Args:
+            peer_rank: The remote rank to which the snapshot belongs.
+            offer: The announcement to answer, unless its generation is over.
+            record: The copy into which the parts were fetched.
+            digests: The digests of the fetched parts.
+            _: The executor's result, which is always None.
+            error: The transfer's exception, or None on success.
+        """
         peer_rank.is_pulling = False
         self._in_flight -= digests
 
@@ -341,9 +368,9 @@ class CopyReceiver:
         self.services.notify_changed()
 
     def _drop_refused(self) -> bool:
-        """Drop the copies of owners that have lost their place in the budget. Return whether there were any.
+        """Drop the copies of owners that no longer fit the budget, and return whether there were any.
 
-        Their buffers belong to other owners now, and without these no newer key could become safe.
+        Their buffers are now budgeted for other owners, without whose copies no newer key can become safe.
         """
         current = (peer_rank for peer_rank in self._peer_ranks.values() if peer_rank.generation >= self._generation)
         refused = [peer_rank for peer_rank in current if peer_rank.records and self.buffers.is_refused(peer_rank.rank)]

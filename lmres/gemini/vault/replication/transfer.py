@@ -1,15 +1,14 @@
-"""Transfer of parts between vaults, by digest. Copies and restored snapshots use it.
+"""Transfer snapshot parts between vaults over TCP, addressed by digest. Used for replication and for restores.
 
-Rules:
-
-1. A request names a range of bytes of a part. The answer is a message, followed by these bytes. The server sends them
-   without copying them, in a thread for each connection.
-2. The client cuts a large part into chunks and fetches several at once, directly into the memory that will hold them.
-   They are hashed in order as they arrive.
-3. Memory may be overwritten while it is sent. The client notices that by the digest, and does not use the bytes.
-4. If a connection is lost, a new one continues after the last byte received. A pull fails after several useless
-   connections in a row, and if a chunk takes too long. So a large part may take as long as it needs.
-5. A vault may serve at a second address, in a network for copies. If that fails twice, the client takes the first one.
+1. A request names a byte range of a part. The response is a message followed by the raw bytes. The server sends them
+   zero-copy, with one thread per connection.
+2. The client splits a large part into chunks, and fetches several concurrently, directly into the destination memory.
+   It hashes the chunks in order as they arrive.
+3. The server's memory may be overwritten during a transfer. The client then sees a digest mismatch and rejects the
+   data.
+4. After a lost connection, the client reconnects and resumes after the last byte received. A pull fails after several
+   consecutive attempts without progress, or if one chunk takes too long. A whole part has no deadline.
+5. A vault may also serve parts in a separate copy network. After two failures there, the client uses the main address.
 """
 
 import contextlib
@@ -37,10 +36,10 @@ from lmres.system.auth import Secret
 from lmres.system.handshake import PARTS, TIMEOUT_S, perform_handshake
 
 CHUNK_BYTES = 16 << 20
-STREAMS = 4  # on idle processors one stream is as fast, on busy ones less than half as fast
+STREAMS = 4  # a single stream is equally fast on idle CPUs, but less than half as fast on busy CPUs
 _MAX_MESSAGE_BYTES = 64 << 10
 _SEND_BYTES = 4 << 20
-_MIN_PROGRESS_BYTES = 64 << 10  # a connection that brought less was useless
+_MIN_PROGRESS_BYTES = 64 << 10  # a connection that breaks before delivering this much counts as a failed attempt
 _COPY_NETWORK_ATTEMPTS = 2
 _BACKOFF_S = 0.05
 _MAX_BACKOFF_S = 1.0
@@ -52,9 +51,12 @@ class _NotConnected(OSError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullLimits:
-    """When a pull fails. ``idle_s``: time without a byte. ``attempts``: useless connections in a row.
+    """The timeouts and the retry limit of a ``Puller``.
 
-    ``total_s``: the time for one chunk. The pull may end ``idle_s`` later if it is waiting for a byte then.
+    Attributes:
+        idle_s: How long a connection may go without receiving a byte.
+        attempts: The number of consecutive attempts without progress after which the pull fails.
+        total_s: The time limit for one chunk. A blocked read may exceed it by up to ``idle_s``.
     """
 
     idle_s: float = 10.0
@@ -64,20 +66,32 @@ class PullLimits:
 
 @dataclass(slots=True)
 class _Chunk:
-    """The bytes from ``start`` to ``end`` of a part. ``have``: the end of those that have arrived."""
+    """The byte range from ``start`` to ``end`` of a part, with its transfer progress.
+
+    Attributes:
+        received_end: The offset in the part up to which the chunk has been received.
+        base_offset: The offset in the part that corresponds to the start of the destination memory.
+    """
 
     start: int
     end: int
     received_end: int
-    base_offset: int  # the place in the part at which the receiving memory begins
+    base_offset: int
 
 
 @dataclass(eq=False)
 class Puller(AbstractContextManager["Puller"]):
-    """Fetches parts from one vault and reuses its connections. Any number of threads may pull at once.
+    """A thread-safe client that fetches parts from one vault's ``PartServer``, and reuses its connections.
 
-    ``copy_address``: the vault's second address, which is tried first. ``on_fallback`` gets the reason if only the other
-    one has worked. ``is_copy``: see ``GetPart``.
+    Args:
+        address: The vault's main address.
+        port: The port of the vault's part server.
+        run_id: The run to which the vault must belong.
+        secret: The shared secret for authentication, if any.
+        limits: The timeouts and the retry limit.
+        copy_address: The vault's address in the copy network, which is tried first.
+        on_fallback: Called with the reason when the copy network failed but the main address worked.
+        is_copy: Whether the parts are for peer copies, which the server may rate-limit.
     """
 
     address: str
@@ -97,9 +111,12 @@ class Puller(AbstractContextManager["Puller"]):
         self._closed = threading.Event()
 
     def pull(self, part: StatePart, into: memoryview, *, on_progress: Callable[[], None] = lambda: None) -> None:
-        """Read the part into ``into[:part.length]`` and check its digest.
+        """Fetch a whole part into ``into[:part.length]`` and check its digest. After an error, the data is invalid.
 
-        Raises ``PartMissing``, ``DigestMismatch`` or ``TransferError``. Then the bytes in ``into`` must not be used.
+        Raises:
+            PartMissing: If the vault does not have the part.
+            DigestMismatch: If the received bytes do not match the digest.
+            TransferError: If the transfer fails or is cancelled.
         """
         hasher = xxhash.xxh3_128()
 
@@ -115,14 +132,16 @@ class Puller(AbstractContextManager["Puller"]):
             )
 
     def read(self, part: StatePart, offset: int, into: memoryview) -> None:
-        """Fill ``into`` with the bytes of the part from ``offset`` on. The caller must check the digest.
+        """Fill ``into`` with the part's bytes, starting at ``offset``. The caller must check the digest.
 
-        Raises ``PartMissing`` or ``TransferError``.
+        Raises:
+            PartMissing: If the vault does not have the part.
+            TransferError: If the transfer fails or is cancelled.
         """
         self._fetch_range(part, offset, offset + len(into), into, lambda _: None)
 
     def close(self) -> None:
-        """End running pulls with ``TransferError``, and close all connections."""
+        """Close all connections. Running pulls fail with ``TransferError``."""
         self._closed.set()
         with self._lock:
             for sock in self._active_sockets:
@@ -141,7 +160,15 @@ class Puller(AbstractContextManager["Puller"]):
     def _fetch_range(
         self, part: StatePart, start: int, end: int, into: memoryview, on_chunk: Callable[[_Chunk], None]
     ) -> None:
-        """Fetch a range of the part, several chunks at once. ``arrived`` gets the chunks in their order."""
+        """Fetch a byte range of a part over up to ``STREAMS`` concurrent connections.
+
+        Args:
+            part: The digest and length of the part.
+            start: The start of the range within the part.
+            end: The exclusive end of the range.
+            into: The destination, whose first byte corresponds to ``start``.
+            on_chunk: Called on the calling thread with each completed chunk, in order.
+        """
         chunks = [
             _Chunk(start=offset, end=min(offset + CHUNK_BYTES, end), received_end=offset, base_offset=start)
             for offset in range(start, end, CHUNK_BYTES)
@@ -158,6 +185,7 @@ class Puller(AbstractContextManager["Puller"]):
             pool.shutdown(cancel_futures=True)
 
     def _fetch_chunk(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
+        """Fetch one chunk, retrying with backoff, and falling back from the copy network to the main address."""
         failed_attempts = 0
         deadline_s = time.monotonic() + self.limits.total_s
         copy_address = self.copy_address
@@ -187,7 +215,7 @@ class Puller(AbstractContextManager["Puller"]):
             self._closed.wait(min(backoff_s, self._check_deadline(part, deadline_s)))
 
     def _check_deadline(self, part: StatePart, deadline_s: float) -> float:
-        """Return the seconds that a chunk has left. Raises ``TransferError`` if there are none."""
+        """Return the seconds until a chunk's deadline, or raise ``TransferError`` if it has passed."""
         remaining_s = deadline_s - time.monotonic()
         if remaining_s <= 0:
             description = f"the next {format_size(min(CHUNK_BYTES, part.length))} of snapshot part {part.digest}"
@@ -197,6 +225,16 @@ class Puller(AbstractContextManager["Puller"]):
     def _request_chunk(
         self, sock: socket.socket, part: StatePart, into: memoryview, deadline_s: float, chunk: _Chunk
     ) -> None:
+        """Request and receive the remaining bytes of a chunk over one connection.
+
+        Args:
+            sock: An authenticated connection to the part server.
+            part: The digest and length of the part.
+            into: The destination of the whole range to which the chunk belongs.
+            deadline_s: The chunk's deadline, on the monotonic clock.
+            chunk: The chunk, whose ``received_end`` advances as bytes arrive.
+        """
+
         def receive(count: int) -> bytes:
             self._check_deadline(part, deadline_s)
             return sock.recv(count)
@@ -226,7 +264,7 @@ class Puller(AbstractContextManager["Puller"]):
 
     @contextlib.contextmanager
     def _connection(self, address: str, remaining_s: float, *, may_reuse: bool) -> Iterator[socket.socket]:
-        """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
+        """Yield a pooled or new connection that ``close`` can interrupt. Pool it afterwards, unless it failed."""
         timeout_s = min(self.limits.idle_s, remaining_s)
         sock = self._pop_idle_socket() if may_reuse else None
         is_new = sock is None
@@ -261,7 +299,7 @@ class Puller(AbstractContextManager["Puller"]):
                 self._idle_sockets.append(sock)
 
     def _pop_idle_socket(self) -> socket.socket | None:
-        """Return a kept connection that the other vault has not closed."""
+        """Take a pooled connection that the server has not closed, or return None if there is none."""
         while True:
             with self._lock:
                 if not self._idle_sockets:
@@ -278,10 +316,18 @@ class Puller(AbstractContextManager["Puller"]):
 
 @dataclass(eq=False)
 class PartServer:
-    """Serves the parts in ``contents`` to vaults of the same run, until ``close``.
+    """Serves this vault's snapshot parts to clients of the same run, on background threads, until ``close``.
 
-    ``idle_s``: how long a client may send no request; ``stall_s``: how long it may leave an answer unread. Clients over
-    ``max_connections`` wait in the listen queue. ``log`` gets a line for each failure. ``rate``: limits copies.
+    Args:
+        part_index: The parts to serve.
+        listener: The listening socket.
+        run_id: The run that each request must name.
+        log: Called with a message for each untrusted client and each unexpected error.
+        secret: The shared secret that clients must know, if any.
+        max_connections: The limit on concurrent connections. Further clients wait in the listen queue.
+        idle_s: How long a client may go without sending a request.
+        stall_s: How long a client may leave a response unread.
+        rate_limiter: Throttles the transfers of peer copies.
     """
 
     part_index: PartIndex
@@ -305,12 +351,12 @@ class PartServer:
         self.add_listener(self.listener)
 
     def add_listener(self, listener: socket.socket) -> None:
-        """Serve the clients of this socket too."""
+        """Start a thread that accepts clients on an additional socket."""
         self._listeners.append(listener)
         threading.Thread(target=self._accept, args=(listener,), name="parts-accept", daemon=True).start()
 
     def close(self) -> None:
-        """End all connections. Their threads end soon."""
+        """Shut down all listeners and connections, without waiting for their threads to exit."""
         self._closed.set()
         with self._lock:
             for sock in (*self._listeners, *self.connections):
@@ -324,7 +370,7 @@ class PartServer:
                 try:
                     sock, _ = listener.accept()
                     threading.Thread(target=self._serve, args=(sock,), name="parts-serve", daemon=True).start()
-                except (OSError, RuntimeError):  # closed, or there is no descriptor or thread now
+                except (OSError, RuntimeError):  # the listener was closed, or descriptors or threads ran out
                     self._connection_slots.release()
                     self._closed.wait(0.1)
 
@@ -339,7 +385,7 @@ class PartServer:
         except NotTrusted as error:
             self.log(f"refused to send snapshot data to an untrusted client: {error}")
         except (OSError, RecordError):
-            pass  # the client notices it and tries again
+            pass  # the client detects the failure and retries
         except Exception as error:
             self.log(f"failed to send snapshot data to another vault: {error!r:.300}")
         finally:
@@ -376,7 +422,7 @@ class PartServer:
 
 
 def _configure_socket(sock: socket.socket, *, read_s: float, write_s: float) -> None:
-    """Let the kernel limit the waits. Python's own timeout would cost a poll() before each call."""
+    """Make a socket blocking, with kernel-level timeouts. Python's timeouts would add a poll() to every call."""
     sock.settimeout(None)
     with contextlib.suppress(OSError):  # the peer may be gone already
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -388,7 +434,7 @@ def _configure_socket(sock: socket.socket, *, read_s: float, write_s: float) -> 
 
 
 def _receive_into(sock: socket.socket, view: memoryview) -> int:
-    """Receive at least one byte and at most ``len(view)``, as many as come within the socket's time limit."""
+    """Receive into ``view`` until it is full or the socket times out. Return the byte count, which is at least 1."""
     count = sock.recv_into(view, 0, socket.MSG_WAITALL)
     if not count:
         raise ConnectionError("the other end closed the connection")
