@@ -1,1 +1,1 @@
-"""What the processes of lmres need of the operating system: sockets, authentication, daemons, control groups."""
+"""Low-level utilities shared by all lmres processes: sockets, authentication, daemons and control groups."""

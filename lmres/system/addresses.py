@@ -1,14 +1,14 @@
-"""Identify this host, and find the address by which other hosts can reach it.
+"""Identify this host, and find the address at which other hosts can reach it.
 
-Host names are often unreliable when a cluster starts. The name of a pod resolves seconds after the pod has started. A
-host's own name resolves to ``127.0.1.1`` on one distribution and to an ``ip6.arpa`` name on another. Hence these rules:
+Host names are often unreliable when a cluster starts. A pod's name may resolve only seconds after the pod starts, and a
+host's own name resolves to ``127.0.1.1`` on one distribution and to an ``ip6.arpa`` name on another. Therefore:
 
-* A numeric address is used as it is. It is never looked up and never turned into a name.
-* A name is looked up again on each attempt, until it resolves or the time is over.
-* Only ``localhost`` and a loopback address mean loopback. Any other name may lead to this host from other hosts.
-* An endpoint is local if one of its addresses belongs to this host. The setting ``is_host`` overrides this.
-* The address given to peers is ``--local-addr``, otherwise the local address of the connection to the store. That
-  address is known to have a route to other hosts.
+* A numeric address is used as given, without a forward or reverse lookup.
+* A name is looked up again on each attempt, until it resolves or the timeout expires.
+* Only ``localhost`` and loopback addresses imply loopback. Other hosts may reach this host under any other name.
+* An endpoint is local if one of its addresses belongs to this host. The ``is_host`` setting overrides this.
+* The address advertised to peers is ``--local-addr`` if set. Otherwise it is the local address of the store connection,
+  which is known to have a route to other hosts.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 RETRY_FIRST_S: Final = 0.1
 RETRY_MAX_S: Final = 2.0
 WARN_AFTER_ATTEMPTS: Final = 4
-"""Number of tries without a log line, because the host of the store may start a moment later."""
+"""Number of failed lookups before a warning is logged. The store's host may simply be starting a little later."""
 MAX_NODE_ID_CHARS: Final = 128
 
 MACHINE_ID_VARIABLE: Final = "LM_RESILIENCY_MACHINE_ID_PATH"
@@ -45,10 +45,13 @@ _MACHINE_ID_PATHS: Final = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine
 
 
 def default_node_id() -> str:
-    """Return a node id made of host name and machine id. It stays the same after a reboot, so the node keeps its
-    record. Raises ConfigError if the user has named a file that holds no id.
+    """Derive a node id from the host name and the machine id.
 
-    Both are needed: containers of one image may share the machine id, and carelessly installed hosts the name.
+    The id is stable across reboots, so the node keeps its record in the store. Neither input is unique by itself:
+    containers of one image may share a machine id, and misconfigured hosts may share a name.
+
+    Raises:
+        ConfigError: If the machine id file that the user configured is unreadable or contains no id.
     """
     host = socket.gethostname()
     configured_path = os.environ.get(MACHINE_ID_VARIABLE)
@@ -71,8 +74,10 @@ def default_node_id() -> str:
 
 @functools.cache
 def pid_namespace_id() -> str:
-    """Return a name for this boot and process namespace, or "" if the system has none. A pid is meaningful only within
-    one of them."""
+    """Return an identifier for the current boot and PID namespace, or "" if it is unavailable.
+
+    A pid is only meaningful to processes that have the same identifier.
+    """
     boot_id = _first_line(Path("/proc/sys/kernel/random/boot_id"))
     if not boot_id:
         return ""
@@ -90,7 +95,10 @@ def local_addresses() -> frozenset[str]:
 
 
 def parse_address(text: str) -> IpAddress | None:
-    """Return the numeric address, or None for a name. The scope is removed, and an IPv4-mapped address becomes IPv4."""
+    """Parse a numeric IP address, or return None if the text is a host name.
+
+    The scope is dropped, and an IPv4-mapped IPv6 address is converted to IPv4.
+    """
     try:
         address = ipaddress.ip_address(_strip_scope(text.strip("[]")))
     except ValueError:
@@ -109,10 +117,14 @@ def system_lookup(name: str) -> tuple[str, ...]:
 
 
 def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
-    """Return the numeric addresses of a host. While its name does not resolve, try again for ``timeout_s`` seconds.
+    """Resolve a host to its numeric addresses, retrying for up to ``timeout_s`` seconds.
 
-    One lookup takes as long as the system's resolver allows (usually 5 to 20 s), so the function may return that much
-    later. Raises StoreUnavailable if the name did not resolve.
+    A single lookup blocks for as long as the system resolver allows (usually 5 to 20 s), so the call may exceed the
+    timeout by that much.
+
+    Raises:
+        StoreUnavailable: If the name did not resolve in time.
+        ConfigError: If the name is malformed.
     """
     if parse_address(host) is not None:
         return (host.strip("[]"),)
@@ -142,7 +154,12 @@ def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
 
 
 def is_local_endpoint(addresses: Iterable[str], *, override: bool | None) -> bool:
-    """Return whether one of the endpoint's addresses belongs to this host. ``override`` (``is_host``) wins if given."""
+    """Return whether any of an endpoint's addresses belongs to this host.
+
+    Args:
+        addresses: The endpoint's numeric addresses.
+        override: The ``is_host`` setting, which takes precedence unless it is None.
+    """
     if override is not None:
         return override
     host_addresses = set(map(parse_address, local_addresses())) - {None}
@@ -156,12 +173,12 @@ def is_loopback(text: str) -> bool:
 
 
 def is_loopback_host(host: str) -> bool:
-    """Return whether this name or address leads to loopback on every host."""
+    """Return whether this name or address refers to the loopback interface on every host."""
     return is_loopback(host) or host.lower().rstrip(".") in {"localhost", "localhost.localdomain", "ip6-localhost"}
 
 
 def current_addresses(host: str) -> tuple[str, ...]:
-    """Return the addresses of a host, none if its name does not resolve now."""
+    """Resolve a host without retrying. The result is empty if the lookup fails."""
     if parse_address(host) is not None:
         return (host.strip("[]"),)
     try:
@@ -171,10 +188,10 @@ def current_addresses(host: str) -> tuple[str, ...]:
 
 
 def gloo_interface(address: str) -> str | None:
-    """Return the interface with this address if gloo must be told to use it, else None.
+    """Return the network interface that has ``address``, or None if gloo's default needs no override.
 
-    gloo listens at the first address of the host's name, or on loopback if there is none. Other hosts can not reach it
-    there if that is a loopback address.
+    By default, gloo listens on the first address that the host name resolves to, or on loopback if the name does not
+    resolve. An override is needed when that gives a loopback address, which other hosts cannot reach.
     """
     hostname_addresses = current_addresses(socket.gethostname())
     target_addresses = current_addresses(address)
@@ -190,8 +207,10 @@ def gloo_interface(address: str) -> str | None:
 
 
 def default_route_address(family: socket.AddressFamily) -> str | None:
-    """Return the source address of the default route, or None. Sends nothing: connecting a UDP socket only picks a
-    route."""
+    """Return the source address of the default route, or None if there is no such route.
+
+    No packet is sent, because connecting a UDP socket only selects a route.
+    """
     # Addresses reserved for documentation (RFC 5737, RFC 3849): routed like any other, used by no host.
     target = "192.0.2.1" if family == socket.AF_INET else "2001:db8::1"
     try:
@@ -203,24 +222,34 @@ def default_route_address(family: socket.AddressFamily) -> str | None:
 
 
 def free_port(requested_port: int = 0) -> int:
-    """Return a port of the loopback address that is free for a server with SO_REUSEADDR. Raises OSError if the
-    ``wanted`` one is not.
+    """Reserve a free loopback port for a server that will bind it with SO_REUSEADDR.
 
-    The server may need seconds to start. A closed connection keeps the port for a minute (TIME_WAIT), so the kernel
-    does not choose it for another socket meanwhile.
+    The server may take seconds to start. To keep the kernel from assigning the port to another socket in the meantime,
+    this opens and closes a connection, which leaves the port in TIME_WAIT for a minute.
+
+    Args:
+        requested_port: The port to reserve, or 0 for any port.
+
+    Raises:
+        OSError: If the requested port is in use.
     """
     with socket.create_server(("127.0.0.1", requested_port)) as server, socket.create_connection(server.getsockname()):
         accepted, _ = server.accept()
-        accepted.close()  # the end that closes first keeps its port
+        accepted.close()  # the end that closes first enters TIME_WAIT
         _, port = server.getsockname()
         return int(port)
 
 
 def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_address: str) -> str:
-    """Return the address by which peers reach this host.
+    """Choose the address at which peers should connect to this host.
 
-    ``local_addr`` is the user's choice, ``connected_address`` the local address of the connection to the store. Raises
-    ConfigError if ``local_addr`` can not be used.
+    Args:
+        local_addr: The value of ``--local-addr``, if the user set it.
+        endpoint_host: The host part of the rendezvous endpoint.
+        connected_address: The local address of the connection to the store.
+
+    Raises:
+        ConfigError: If ``local_addr`` is unusable, or ``connected_address`` is needed and is not numeric.
     """
     if local_addr is not None:
         user_address = _validate_local_addr(local_addr)
@@ -243,7 +272,7 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     if not connected.is_loopback:
         return str(connected)
 
-    # This is the host of the store, and its own name resolves to 127.0.1.1. Peers need another address of that family.
+    # This host runs the store, and its name resolves to 127.0.1.1. Peers need another address of the same family.
     host_addresses = [parse_address(text) for text in local_addresses() if not is_loopback(text)]
     candidates = [address for address in host_addresses if address is not None and address.version == connected.version]
     family = socket.AF_INET if connected.version == 4 else socket.AF_INET6
@@ -255,7 +284,11 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
 
 
 def _validate_local_addr(local_addr: str) -> str | None:
-    """Return None for a name that leads to loopback only here: this host would listen where peers do not call."""
+    """Check ``--local-addr``, and return the address or name to advertise. Raises ConfigError if it is unusable.
+
+    Returns None for a name that resolves to loopback only on this host, because the host would then listen on a
+    different address than its peers connect to.
+    """
     address = parse_address(local_addr)
     if address is not None:
         if address.is_unspecified:
@@ -280,7 +313,7 @@ def _validate_local_addr(local_addr: str) -> str | None:
 
 
 def is_reverse_name(name: str) -> bool:
-    """Return whether a name belongs to the trees for reverse lookups. Such names have no address."""
+    """Return whether a name is in a reverse DNS zone. Such names do not resolve to an address."""
     return name.lower().rstrip(".").endswith((".ip6.arpa", ".in-addr.arpa"))
 
 

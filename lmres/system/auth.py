@@ -1,4 +1,4 @@
-"""The run's secret and its file. ``handshake`` has the proof that an end of a connection knows it."""
+"""Create and read the shared secret of a run, which ``handshake`` uses to authenticate connections."""
 
 import hmac
 import os
@@ -19,25 +19,29 @@ MAKE_SECRET_ADVICE = "run lmres secret FILE, copy the file to every host, and ad
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """What all agents of a run read from the same file."""
+    """The authentication key that all agents of a run read from their ``secret_file``."""
 
     key: bytes = field(repr=False)
 
     def digest(self, *parts: bytes) -> bytes:
-        """Return the keyed digest of these parts."""
+        """Return the HMAC-SHA256 of the byte strings, each prefixed with its length."""
         message = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
         return hmac.digest(self.key, message, "sha256")
 
 
 def read_secret(path: str | None) -> Secret | None:
-    """Read the secret, None without a path. Raises ConfigError if others could read the file too."""
+    """Load the secret from a file, or return None if ``path`` is None.
+
+    Raises:
+        ConfigError: If the file is unreadable, accessible to other users, too short or too long.
+    """
     if path is None:
         return None
 
     try:
         with open(path, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
-            # Kubernetes gives a Secret to the pod's fsGroup, on a mount on which no mode can be changed.
+            # Kubernetes makes a Secret readable by the pod's fsGroup, on a read-only mount where chmod fails.
             if os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY:
                 allowed_bits = stat.S_IRGRP
             else:
@@ -60,7 +64,7 @@ def read_secret(path: str | None) -> Secret | None:
 
 
 def make_secret(path: Path) -> None:
-    """Write a new random secret. Raises ConfigError if the file exists or can not be written."""
+    """Write a new random secret to ``path``. Raises ConfigError if the file exists or cannot be written."""
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(secrets.token_hex(32) + "\n")

@@ -16,7 +16,11 @@ _NO_LIMIT = 1 << 60  # version 1 shows "no limit" as a very large number
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryGroup:
-    """Memory of a group, in bytes. ``cached`` is the part of ``used`` that the kernel can reclaim (file pages)."""
+    """The memory limit and usage of a cgroup, in bytes.
+
+    Attributes:
+        cached: The file pages included in ``used``, which the kernel can reclaim.
+    """
 
     limit: int
     used: int
@@ -28,7 +32,7 @@ class MemoryGroup:
 
 
 def memory_groups(membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[MemoryGroup]:
-    """Yield the groups that have a memory limit, from this process's own group upwards."""
+    """Yield this process's cgroups that have a memory limit, innermost first."""
     for folder, version in cgroup_dirs("memory", membership, root):
         if version == 2:
             limit = read_counter(folder / "memory.max")
@@ -44,7 +48,7 @@ def memory_groups(membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[
 
 
 def cpu_throttled_us(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
-    """Return the time in microseconds that the CPU quota has stopped this process's groups; the maximum of any."""
+    """Return the longest total CPU throttling time among this process's cgroups, in microseconds. None if unknown."""
     throttled_us = []
     for folder, _ in cgroup_dirs("cpu", membership, root):
         stats = read_counters(folder / "cpu.stat")
@@ -56,7 +60,7 @@ def cpu_throttled_us(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | 
 
 
 def oom_kills(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
-    """Count the processes that the kernel killed for lack of memory, in the nearest group that has this counter."""
+    """Return the number of OOM kills in the innermost cgroup that counts them, or None if no cgroup does."""
     for folder, version in cgroup_dirs("memory", membership, root):
         file_name = "memory.events" if version == 2 else "memory.oom_control"
         events = read_counters(folder / file_name)
@@ -66,9 +70,10 @@ def oom_kills(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
 
 
 def limit_hits(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
-    """Count how often an allocation failed at the memory limit of this process's group or of a parent group.
+    """Count the allocations that failed at the memory limit of this process's cgroup or one of its ancestors.
 
-    A parent's total includes its other children, so only the parent's own events count. Version 1 is less exact.
+    Only an ancestor's local events count, because its total includes its other children. The count is less accurate
+    with cgroup v1. Returns None if no counter is readable.
     """
     hit_counts: list[int] = []
     for folder, version in cgroup_dirs("memory", membership, root):
@@ -85,7 +90,13 @@ def limit_hits(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
 
 
 def cgroup_dirs(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[tuple[Path, int]]:
-    """Yield the folder and version of each group of this process for a controller, the innermost group first."""
+    """Yield the directory and version of each cgroup that contains this process, innermost first.
+
+    Args:
+        controller: The cgroup controller, such as "memory" or "cpu".
+        membership: The file that lists this process's cgroups.
+        root: The mount point of the cgroup file system.
+    """
     for line in _read_text(membership).splitlines():
         hierarchy, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
@@ -106,13 +117,13 @@ def cgroup_dirs(controller: str, membership: Path = MEMBERSHIP, root: Path = ROO
 
 
 def read_counter(path: Path) -> int | None:
-    """Read a whole number from a file. Returns None if there is none."""
+    """Read a file that contains one integer. Returns None if the file is unreadable or contains anything else."""
     text = _read_text(path).strip()
     return int(text) if text.isdecimal() else None
 
 
 def read_counters(path: Path) -> dict[str, int]:
-    """Read a file with a name and a number in each line."""
+    """Parse a file of ``NAME VALUE`` lines, such as ``memory.stat``."""
     counters = {}
     for line in _read_text(path).splitlines():
         match line.split():

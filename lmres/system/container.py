@@ -1,7 +1,7 @@
-"""What an agent's end means for the container around it, and for the scheduler that reads its exit code.
+"""Detect whether an agent's exit terminates its container, and choose the exit code that the scheduler sees.
 
-When the first process of a container ends, the kernel kills all others. A store process there does not outlive its
-agent, although it has a session of its own.
+When PID 1 of a container exits, the kernel kills all other processes in it. In that case a store process cannot outlive
+its agent, even though it runs in a separate session.
 """
 
 from __future__ import annotations
@@ -18,13 +18,16 @@ from lmres.errors import ConfigError, ExitCode
 STORE_VARIABLE = "LMRES_STORE_ENDS_WITH_AGENT"
 LEAVE_VARIABLE = "LMRES_LEAVE_CODE"
 INIT_PROGRAMS = frozenset({"tini", "tini-static", "docker-init", "podman-init", "catatonit", "dumb-init", "bwrap"})
-"""These start one child and end with it. Their younger children are orphans."""
+"""Init processes that start one child and exit when it does. Any younger children are adopted orphans."""
 WRAPPER_PROGRAMS = frozenset({"sh", "bash", "dash", "ash", "zsh", "uv", "timeout"})
 
 
 def is_main_process(process: psutil.Process) -> bool:
-    """Return whether the container ends with this process: each one above it ends with its child."""
-    with contextlib.suppress(psutil.Error, OSError):  # a process has just ended, or belongs to another user
+    """Return whether the container terminates when ``process`` exits.
+
+    That is the case if every ancestor, up to and including PID 1, exits together with its child.
+    """
+    with contextlib.suppress(psutil.Error, OSError):  # a process just exited, or belongs to another user
         while process.ppid() != 0:
             parent = psutil.Process(process.ppid())
             if not _exits_with_child(parent, process):
@@ -34,7 +37,8 @@ def is_main_process(process: psutil.Process) -> bool:
 
 
 def _exits_with_child(parent: psutil.Process, child: psutil.Process) -> bool:
-    # The kernel names a script's process after the script; its command line begins with the shell.
+    """Return whether ``parent`` looks like an init process or a wrapper that only waits for ``child``."""
+    # The kernel names a script's process after the script, so the shell's name must come from the command line.
     command_line = parent.cmdline() or [parent.name()]
     name = Path(command_line[0]).name
     if name not in INIT_PROGRAMS | WRAPPER_PROGRAMS:
@@ -51,7 +55,10 @@ def _exits_with_child(parent: psutil.Process, child: psutil.Process) -> bool:
 
 
 def store_ends_with_agent(environ: Mapping[str, str] = os.environ) -> bool:
-    """Return whether a store that this process starts is killed when this process ends. Raises ConfigError."""
+    """Return whether a store started by this process would be killed when this process exits.
+
+    ``LMRES_STORE_ENDS_WITH_AGENT`` overrides the detection. Raises ConfigError if its value is invalid.
+    """
     value = environ.get(STORE_VARIABLE, "")
     if value not in ("", "0", "1"):
         raise ConfigError(f"{STORE_VARIABLE}: found {value!r}, expected 1 or 0; unset it for automatic detection")
@@ -61,7 +68,10 @@ def store_ends_with_agent(environ: Mapping[str, str] = os.environ) -> bool:
 
 
 def leave_exit_code(environ: Mapping[str, str] = os.environ) -> int:
-    """Return the exit code of an agent that leaves a run which another agent can continue. Raises ConfigError."""
+    """Return the exit code for an agent that leaves a run which another agent can continue.
+
+    ``LMRES_LEAVE_CODE`` overrides the default. Raises ConfigError if its value is invalid.
+    """
     value = environ.get(LEAVE_VARIABLE) or str(int(ExitCode.TRAINING_FAILED))
     is_short_number = value.isascii() and value.isdecimal() and len(value) <= 3
     if not (is_short_number and 1 <= int(value) <= 255):

@@ -1,8 +1,8 @@
-"""Start the processes of an agent that outlive it, its store and its vault, and what both do when they begin.
+"""Start and initialize the daemons that can outlive an agent: the store and the vault.
 
-Such a process leads its own session. It inherits only its log and a listening socket, which the parent has already
-bound, so that early clients wait in the listen queue. ``-S`` (no ``site``) makes the start a third faster, and keeps
-code of the training environment out of the process.
+A daemon runs in its own session, and inherits only its log file and a listening socket. The parent binds that socket,
+so clients that connect early wait in the listen queue. Running Python with ``-S`` (no ``site``) makes startup a third
+faster, and keeps code from the training environment out of the daemon.
 """
 
 import contextlib
@@ -25,12 +25,12 @@ MAX_LOG_LINE = 500
 _MAX_LOG_BYTES = 1 << 20
 _ROOT = str(Path(__file__).resolve().parents[2])
 _PATH_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|FSSPEC|SSL)_\w*(FILE|DIR|PATH|BUNDLE|CREDENTIALS)")
-"""Variables that tell the clients of object stores where their files are."""
+"""Matches the environment variables that point object store clients to files, such as credentials."""
 
 
 @contextlib.contextmanager
 def signals_blocked() -> Iterator[None]:
-    """Block ``JOB_SIGNALS``, so that a process that is started meanwhile does not get one before it ignores them."""
+    """Block ``JOB_SIGNALS``, so that a child started in this context cannot receive one before it ignores them."""
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     try:
         yield
@@ -48,19 +48,27 @@ def start_detached(
     oom_score: int,
     inherit_sys_path: bool = False,
 ) -> subprocess.Popen[bytes]:
-    """Start a Python process that calls ``main(arguments)`` of this module of lmres.
+    """Start a Python daemon that calls ``main(arguments)`` in the given module.
 
-    The arguments must contain the number of the listening socket. The socket is always closed in this process.
-    ``libraries``: the installed packages that the module needs. ``oom_score``: a constant of
-    ``lmres.system.oom_score``. ``imports_any``: it also needs packages that are not known here. Raises OSError.
+    Args:
+        module: The dotted name of an lmres module that defines ``main``.
+        arguments: The arguments for ``main``. They must include the file descriptor number of ``listener``.
+        libraries: The installed packages that the module imports.
+        listener: The listening socket that the daemon inherits. This process's copy is closed, even on failure.
+        log_path: The file to which the daemon's stdout and stderr are appended.
+        oom_score: The daemon's ``oom_score_adj``, one of the constants in ``lmres.system.oom_score``.
+        inherit_sys_path: Whether to pass on ``sys.path``, for a daemon whose imports are not all known in advance.
+
+    Raises:
+        OSError: If the log cannot be opened or the process cannot be started.
     """
     roots = {str(Path(str(library.__file__)).resolve().parent.parent): None for library in libraries}
     if inherit_sys_path:
-        roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # the first is the folder of the program
-    # These folders come last, so that no module in them hides a module of the standard library.
+        roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # skip the script's directory
+    # Append the directories, so that their modules cannot shadow the standard library.
     code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
 
-    # The process has another working directory.
+    # Relative paths would break, because the daemon has a different working directory.
     paths = {name: path for name, path in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}
     absolute_paths = {name: str(Path(path).absolute()) for name, path in paths.items() if os.path.lexists(path)}
 
@@ -81,14 +89,22 @@ def start_detached(
 
 
 def init_daemon(listener_fd: int, *, max_open_files: int) -> socket.socket:
-    """Prepare this process, which ``start_detached`` has started, and return its listening socket.
+    """Initialize a process that was started by ``start_detached``.
 
-    The process ignores ``JOB_SIGNALS``, because the agent gets them too and still needs it. SIGKILL always works.
-    ``files``: how many files it may have to open.
+    The daemon ignores ``JOB_SIGNALS``, because the agent receives them too and still needs the daemon while it handles
+    them. SIGKILL always works.
+
+    Args:
+        listener_fd: The file descriptor of the inherited listening socket.
+        max_open_files: The number of files that the daemon may need to have open.
+
+    Returns:
+        The listening socket, in non-blocking mode.
     """
     for signum in JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)  # inherited: a handler set later would never be called
+    # The inherited mask would keep any handler that is installed later from running.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)
     raise_open_file_limit(max_open_files)
 
     listener = socket.socket(fileno=listener_fd)
@@ -98,7 +114,7 @@ def init_daemon(listener_fd: int, *, max_open_files: int) -> socket.socket:
 
 
 def raise_open_file_limit(max_open_files: int) -> None:
-    """Let this process open so many files, as far as its hard limit allows."""
+    """Raise the soft limit on open files to ``max_open_files``, as far as the hard limit allows."""
     with contextlib.suppress(OSError, ValueError):
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft != resource.RLIM_INFINITY and soft < max_open_files:
@@ -107,14 +123,14 @@ def raise_open_file_limit(max_open_files: int) -> None:
 
 
 def trim_log() -> None:
-    """Empty the log (standard error) if it is full, since the newest lines matter."""
+    """Empty the daemon's log (stderr) if it exceeds the size limit, to make room for newer lines."""
     with contextlib.suppress(OSError, ValueError):
         if os.fstat(2).st_size > _MAX_LOG_BYTES:
             os.ftruncate(2, 0)
 
 
 def log(line: str) -> None:
-    """Append one line to the log."""
+    """Append a timestamped line to the daemon's log."""
     trim_log()
-    with contextlib.suppress(OSError, ValueError):  # a full disk must not end the process
+    with contextlib.suppress(OSError, ValueError):  # a full disk must not crash the daemon
         os.write(2, f"{time.strftime('%H:%M:%S')} {line[:MAX_LOG_LINE]}\n".encode(errors="replace"))

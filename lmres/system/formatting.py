@@ -1,10 +1,16 @@
-"""The grammar of messages."""
+"""Format counts, lists and step ranges for log lines and error messages."""
 
 from collections.abc import Iterable, Sequence
 
 
 def pluralize(number: float, singular: str, plural: str = "") -> str:
-    """Return "1 node" or "2 nodes". ``several``: if an s at the end is not enough, as for "node is"."""
+    """Format a count with its noun, as in "1 node" or "2 nodes".
+
+    Args:
+        number: The count.
+        singular: The text that follows a count of 1.
+        plural: The text that follows other counts, such as "nodes are". Defaults to ``singular`` plus "s".
+    """
     amount = f"{number}" if isinstance(number, int) else f"{number:g}"
     if number == 1:
         return f"{amount} {singular}"
@@ -14,7 +20,7 @@ def pluralize(number: float, singular: str, plural: str = "") -> str:
 
 
 def join_truncated(items: Iterable[object], max_items: int = 8) -> str:
-    """Return "a, b and 3 more", or "none"."""
+    """Join at most ``max_items`` items, as in "a, b and 3 more". Returns "none" if there are no items."""
     texts = list(map(str, items))
     shown = ", ".join(texts[:max_items]) or "none"
     if len(texts) > max_items:
@@ -23,7 +29,7 @@ def join_truncated(items: Iterable[object], max_items: int = 8) -> str:
 
 
 def format_step_ranges(ranges: Iterable[Sequence[int]]) -> str:
-    """Return "step 7" or "steps 7, 20-29" for pairs of a first and a last step."""
+    """Format inclusive ``(first, last)`` step ranges, as in "step 7" or "steps 7, 20-29"."""
     texts = [str(first) if first == last else f"{first}-{last}" for first, last in ranges]
     if len(texts) == 1 and texts[0].isdigit():
         return f"step {texts[0]}"

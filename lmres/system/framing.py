@@ -1,7 +1,7 @@
-"""Messages on a stream socket: a frame is the length of its body (4 bytes, big-endian), then the body.
+"""Length-prefixed message framing for stream sockets.
 
-``FrameReader`` does no I/O, so event loops and blocking clients share it. A length over the limit is refused before
-the body is stored.
+A frame consists of the body's length (4 bytes, big-endian), an optional fixed-size header, and the body.
+``FrameReader`` does no I/O itself, so both event loops and blocking clients can use it.
 """
 
 from collections.abc import Callable
@@ -12,14 +12,18 @@ LENGTH_BYTES = 4
 
 
 def frame(body: bytes, head: bytes = b"") -> bytes:
-    """Return the frame of a body. ``head``: see ``FrameReader``."""
+    """Encode ``body`` as a frame, with the optional protocol header ``head`` between the length and the body."""
     return len(body).to_bytes(LENGTH_BYTES, "big") + head + body
 
 
 class FrameReader:
-    """Splits received bytes into frames. ``limit``: the most bytes of a body; it may change between two frames.
+    """Splits a received byte stream into frames.
 
-    ``head_bytes``: the size of a protocol's own fields between length and body. They are returned with the body.
+    An oversized frame raises RecordError as soon as its length is parsed, so its body need not be buffered.
+
+    Args:
+        limit: The maximum body size in bytes. The attribute of this name may be changed between frames.
+        head_bytes: The size of the protocol header, which is returned in front of each body.
     """
 
     def __init__(self, limit: int, *, head_bytes: int = 0) -> None:
@@ -33,14 +37,14 @@ class FrameReader:
 
     @property
     def missing_bytes(self) -> int:
-        """How many bytes can be read without reading past the next frame. Raises RecordError."""
+        """The number of bytes that can be received without reading past the end of the next frame."""
         return max(0, self._frame_end() - len(self._received))
 
     def feed(self, data: bytes) -> None:
         self._received += data
 
     def next(self) -> bytearray | None:
-        """Take the next frame and return its body, or None if it is not complete. Raises RecordError."""
+        """Remove the next frame from the buffer and return its header and body, or None if it is incomplete."""
         end = self._frame_end()
         if len(self._received) < end:
             return None
@@ -49,8 +53,15 @@ class FrameReader:
         return body
 
     def read(self, receive: Callable[[int], bytes]) -> bytearray:
-        """Wait for the next frame. ``receive`` is called like ``socket.recv``, and may return more than it is asked
-        for. Raises RecordError, and ConnectionError at the end of the stream."""
+        """Block until the next frame is complete, and return its header and body.
+
+        Args:
+            receive: A function like ``socket.recv``. It may return more bytes than requested.
+
+        Raises:
+            RecordError: If the frame exceeds the size limit.
+            ConnectionError: If the stream ends first.
+        """
         while (body := self.next()) is None:
             data = receive(self.missing_bytes)
             if not data:

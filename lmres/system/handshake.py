@@ -1,9 +1,9 @@
-"""The beginning of a connection to the store, a vault or an agent: both ends name their protocol, and prove that they
-know the run's secret.
+"""The handshake that opens a connection to the store, a vault or an agent.
 
-::
+Both ends announce their protocol and version, and prove that they know the run's secret::
 
-    the end that connects                       the end that listens
+    client                                      server
+
     preamble, nonce C                       ──▶
                                             ◀── preamble, nonce L
     proof("connects", L, C)                 ──▶                             only with a secret
@@ -11,15 +11,13 @@ know the run's secret.
 
 Rules:
 
-1. The preamble has the same form in every version. It ends with an empty line, so a text service such as HTTP answers
-   at once, and the error can show its answer.
-2. An end without a secret sends zeros as its nonce. Either both ends have one, or neither.
-3. The end that listens answers before it refuses another version or secret, so that both ends can name the reason. To
-   a wrong proof it answers with zeros, and to a foreign service with nothing.
-4. A proof is a keyed digest (HMAC-SHA256, RFC 2104) of both nonces and the preamble, so a recorded one has no effect.
-   What follows on the connection is neither signed nor encrypted.
-
-``Handshake`` does no I/O and knows no time: whoever drives it sets the deadline.
+1. The preamble has the same format in every version. It ends with an empty line, so a text service such as HTTP replies
+   immediately, and the error message can quote that reply.
+2. An end without a secret sends an all-zero nonce. Either both ends must have a secret, or neither.
+3. The server replies before it rejects a different version or secret, so that both ends can report the reason. It
+   answers a wrong proof with zeros, and does not answer an unrelated protocol at all.
+4. A proof is an HMAC-SHA256 (RFC 2104) of both nonces and the preamble, so it cannot be replayed. Traffic after the
+   handshake is neither signed nor encrypted.
 """
 
 import contextlib
@@ -33,14 +31,17 @@ from lmres.errors import NotTrusted
 from lmres.system.auth import Secret
 
 TIMEOUT_S = 3.0
-_FIELD_BYTES = 32  # of a nonce, and of a proof
+_FIELD_BYTES = 32  # size of a nonce or a proof
 _ZEROS = bytes(_FIELD_BYTES)
 _ADVICE = "Give every agent the same secret_file"
 
 
 @dataclass(frozen=True, slots=True)
 class WireProtocol:
-    """What a connection speaks after the handshake. Raise ``version`` when an older peer would misread its bytes."""
+    """The name and version of the protocol that a connection uses after the handshake.
+
+    Increment ``version`` whenever an older peer would misinterpret the messages.
+    """
 
     name: str
     version: int
@@ -61,11 +62,20 @@ PARTS = WireProtocol("parts", 2)
 
 
 class ForeignService(NotTrusted):
-    """The other end does not speak this protocol, in any version that has a preamble."""
+    """The peer did not send this protocol's preamble, so it is another service or predates the preamble."""
 
 
 class Handshake:
-    """One end. Send ``take_output()`` at first and after each ``feed``, also one that raises, until ``is_done``."""
+    """The state machine for one end of a handshake. The caller performs all I/O and enforces the deadline.
+
+    Send the result of ``take_output()`` at the start and after each ``feed()``, even one that raises. Repeat until
+    ``is_done`` is true.
+
+    Args:
+        protocol: The protocol that both ends must use.
+        secret: The run's secret, or None for an unauthenticated connection.
+        is_server: Whether this end accepted the connection.
+    """
 
     def __init__(self, protocol: WireProtocol, secret: Secret | None, *, is_server: bool) -> None:
         self._protocol = protocol
@@ -75,24 +85,29 @@ class Handshake:
         self._hello = protocol.preamble + self._nonce
         self._output = b"" if is_server else self._hello
         self._received = b""
-        # both are known after the other end's hello
+        # Both proofs are computed when the peer's hello (preamble and nonce) arrives.
         self._proof = b""
         self._expected_proof = b""
         self.missing_bytes = len(self._hello)
-        """How many bytes can be read without reading past the handshake."""
+        """The number of bytes that can be received without reading past the handshake."""
 
     @property
     def is_done(self) -> bool:
         return not self.missing_bytes
 
     def take_output(self) -> bytes:
+        """Return the bytes that must be sent to the peer, and clear the output buffer."""
         output = self._output
         self._output = b""
         return output
 
     def feed(self, data: bytes) -> bytes:
-        """Take what was read, and return the bytes that follow the handshake. Raises NotTrusted, and ConnectionError
-        if ``data`` is empty, which is the end of the stream."""
+        """Process received bytes, and return any that follow the end of the handshake.
+
+        Raises:
+            NotTrusted: If the peer has a different protocol, version or secret.
+            ConnectionError: If ``data`` is empty, which indicates the end of the stream.
+        """
         if not data:
             raise ConnectionError("the other end closed the connection during the handshake")
 
@@ -112,6 +127,7 @@ class Handshake:
         return data
 
     def _read_hello(self) -> None:
+        """Process the peer's nonce, and compute both proofs if the connection uses a secret."""
         peer_nonce = self._received[-_FIELD_BYTES:]
         self._received = b""
         if self._is_server:
@@ -137,16 +153,17 @@ class Handshake:
             self._output += self._proof
 
     def _check_preamble(self) -> None:
-        """Refuse a foreign service at its first wrong byte, since it may send no more."""
+        """Validate the part of the peer's preamble that has arrived so far.
+
+        An unrelated service is rejected at its first wrong byte, since it may never send more.
+        """
         protocol = self._protocol
         magic = protocol.magic
         peer_preamble = self._received[: len(protocol.preamble)]
         if protocol.preamble.startswith(peer_preamble):
             return
-        if peer_preamble.startswith(magic) and len(peer_preamble) < len(
-            protocol.preamble
-        ):  # the version is still incomplete
-            return
+        if peer_preamble.startswith(magic) and len(peer_preamble) < len(protocol.preamble):
+            return  # the version is still incomplete
 
         digits = peer_preamble.removeprefix(magic).removesuffix(b"\r\n\r\n")
         if not (len(digits) == 3 and digits.isdigit() and peer_preamble.startswith(magic)):
@@ -177,8 +194,20 @@ def perform_handshake(
     is_server: bool = False,
     timeout_s: float = TIMEOUT_S,
 ) -> None:
-    """Do the handshake on a blocking socket within ``timeout_s``, also if the bytes arrive one by one. Raises
-    NotTrusted, TimeoutError, or another OSError."""
+    """Perform the handshake on a blocking socket.
+
+    Args:
+        sock: The connected socket. Its timeout is restored on success.
+        protocol: The protocol that both ends must use.
+        secret: The run's secret, or None for an unauthenticated connection.
+        is_server: Whether this end accepted the connection.
+        timeout_s: The timeout for the whole handshake, even if the bytes arrive one at a time.
+
+    Raises:
+        NotTrusted: If the peer has a different protocol, version or secret.
+        TimeoutError: If the handshake does not complete in time.
+        OSError: If the connection fails.
+    """
     previous_timeout = sock.gettimeout()
     deadline_s = time.monotonic() + timeout_s
     handshake = Handshake(protocol, secret, is_server=is_server)
@@ -197,7 +226,7 @@ def perform_handshake(
     except TimeoutError:
         raise TimeoutError(f"no handshake within {timeout_s:g} s") from None
     except NotTrusted:
-        with contextlib.suppress(OSError):  # the refusal says more
+        with contextlib.suppress(OSError):  # NotTrusted is more informative than a send error
             sock.sendall(handshake.take_output())
         raise
     sock.settimeout(previous_timeout)

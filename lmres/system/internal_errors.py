@@ -1,13 +1,13 @@
-"""Tell whether an exception that ends a process is a failure of lmres.
+"""Determine whether a fatal exception was caused by lmres rather than by the training program.
 
-Our wrappers are in nearly every traceback, so only the frame that has raised counts. The failure is ours if that frame
-is ours, unless it only passes on what is wrong elsewhere:
+lmres's wrappers appear in nearly every traceback, so only the frame that raised the exception counts. The error is
+internal if that frame belongs to lmres, except in these cases:
 
-- it was forwarding a call (``original(*args, **kwargs)``);
-- the system has refused something, or torch has refused the program's tensors (a RuntimeError of its C++ code);
-- it tells the program of a mistake: it raises a ValueError, a TypeError or a ``ProgramError`` on purpose.
+- The frame was forwarding a call (``original(*args, **kwargs)``).
+- The operating system refused an operation, or torch's C++ code rejected the program's tensors with a RuntimeError.
+- The frame deliberately raised a ValueError, a TypeError or a ``ProgramError`` to report a mistake in the program.
 
-It is also ours if torch calls one of our classes with arguments that the class does not take.
+An error is also internal if torch calls a method of an lmres class with arguments that the method does not accept.
 """
 
 import opcode
@@ -18,19 +18,26 @@ from lmres.system.classes import subclasses
 from lmres.system.torch_support import is_torch_module_name, missing_torch_api_message, unsupported_torch_message
 
 SKIPPED_CALL = "result of a call that the resume has skipped"
-"""The type name of the placeholder that such a call returns. An exception that names it is caused by the resume."""
+"""The type name of the placeholder that a call returns when a resume skips it.
+
+An exception whose message contains this name was caused by the resume.
+"""
 _NEVER_INTERNAL = (OSError, MemoryError, StopIteration, Warning, ProgramError)
 _SIGNATURE_MISMATCH = re.compile(r"(\w+)\.(\w+)\(\) (got an unexpected keyword|got multiple values|takes|missing) ")
 _MAX_CAUSES = 10
 
 
 def find_internal_error(error: BaseException) -> LmresError | None:
-    """Return what to report instead of this exception. None: it is not ours, or its class says so already."""
+    """Search an exception and its chain of causes for a failure of lmres.
+
+    Returns:
+        The error to report instead, or None if lmres is not at fault or ``error`` already has an lmres exception type.
+    """
     if _is_lmres_module(type(error).__module__):
         return None
 
     cause: BaseException | None = error
-    for _ in range(_MAX_CAUSES):  # a framework may have wrapped it
+    for _ in range(_MAX_CAUSES):  # a framework may have wrapped the original exception
         if cause is None or isinstance(cause, LmresError):
             return cause
         failure = _classify(cause)
@@ -41,12 +48,13 @@ def find_internal_error(error: BaseException) -> LmresError | None:
 
 
 def find_resume_error(error: BaseException, step: int, *, is_seeking: bool) -> ResumeError | None:
-    """Return what to report for an exception that the resume to ``step`` has caused, or None if it has another cause.
+    """Convert an exception that a resume caused into a ``ResumeError``, or return None if it has another cause.
 
     Args:
-        error: An exception of the program's code, or one with which the resume ends the program's calls.
-        step: That of the snapshot.
-        is_seeking: The setup has ended and the snapshot is not restored yet, so the resume has steered the program.
+        error: An exception raised by the program, or one that the resume raised to unwind the program's stack.
+        step: The step of the snapshot that is being restored.
+        is_seeking: Whether setup has finished but the snapshot is not yet restored. During that time, the resume steers
+            the program.
     """
     if _is_lmres_module(type(error).__module__):
         reason = "failed to return to the beginning of the training loop"
@@ -63,7 +71,7 @@ def find_resume_error(error: BaseException, step: int, *, is_seeking: bool) -> R
 
 
 def as_internal_error(error: BaseException) -> LmresError:
-    """Return what to report for an exception that is known to be ours."""
+    """Convert an exception that lmres is known to have caused into the ``LmresError`` to report."""
     if isinstance(error, LmresError):
         return error
     if message := missing_torch_api_message(error):
@@ -74,10 +82,11 @@ def as_internal_error(error: BaseException) -> LmresError:
 
 
 def _classify(error: BaseException) -> LmresError | None:
+    """Return the error to report if lmres caused this exception, or None. Chained causes are not examined."""
     innermost = None
     entry = error.__traceback__
     while entry is not None:
-        if entry.tb_frame.f_code.co_name != "__getattr__":  # for a missing attribute, the frame that has asked counts
+        if entry.tb_frame.f_code.co_name != "__getattr__":  # blame a missing attribute on the frame that accessed it
             innermost = entry
         entry = entry.tb_next
     if innermost is None or isinstance(error, _NEVER_INTERNAL):
@@ -105,6 +114,7 @@ def _classify(error: BaseException) -> LmresError | None:
 
 
 def _is_lmres_signature_mismatch(error: BaseException) -> bool:
+    """Return whether the error comes from passing wrong arguments to a method of an lmres subclass of a torch class."""
     if type(error) is not TypeError:
         return False
     match = _SIGNATURE_MISMATCH.match(str(error))

@@ -1,10 +1,11 @@
-"""System calls and constants of Linux that not every Python has. No other module takes them from the standard library.
+"""Linux system calls and constants that some Python builds lack.
 
-A Python has only what the headers of its build knew. That of conda-forge is built for old systems, so it lacks
-``memfd_create``, the pidfd calls and their constants, although the kernel has them. The kernel may lack pidfds too
-(before 5.3, or under seccomp): the callers expect OSError then.
+Python exposes only what the headers defined when it was built. conda-forge builds for old systems, so its Python lacks
+``memfd_create``, the pidfd calls and their constants even if the kernel supports them. Other modules must therefore
+take these from here, not from the standard library. The kernel may also lack pidfds (before 5.3, or under seccomp), so
+callers must expect OSError.
 
-Small processes and every worker import this module, so it imports only what is cheap.
+Every worker and the small helper processes import this module, so its imports must stay cheap.
 """
 
 import errno
@@ -13,11 +14,11 @@ import signal
 import time
 
 TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU)
-"""They tell a job to end."""
+"""Signals that ask a job to terminate."""
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
-"""They mean what the program's handler makes of them."""
+"""Signals whose meaning is defined by the program's handlers."""
 JOB_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS, signal.SIGALRM)
-"""A scheduler may send these to every process of a job. No helper process of lmres ends by them."""
+"""Signals that a scheduler may send to every process of a job. All lmres helper processes survive them."""
 
 P_PIDFD = 3
 PR_SET_PDEATHSIG = 1
@@ -30,7 +31,7 @@ F_SEAL_GROW = 4
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
 _M_MMAP_THRESHOLD = -3
-# calls since Linux 5.1 have one number on all of these processors
+# System calls added since Linux 5.1 have the same number on all architectures listed below.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 _PIDFD_GETFD = 438
@@ -43,7 +44,7 @@ _MAX_POLLS = 100
 
 
 def memfd_create(name: str, *, allow_sealing: bool = False) -> int:
-    """Return the descriptor of a new file in memory. It is closed on exec. Raises OSError."""
+    """Create an anonymous in-memory file, and return its close-on-exec descriptor. Raises OSError on failure."""
     flags = _MFD_CLOEXEC
     if allow_sealing:
         flags |= _MFD_ALLOW_SEALING
@@ -54,14 +55,14 @@ def memfd_create(name: str, *, allow_sealing: bool = False) -> int:
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor that becomes readable when the process ends. Raises OSError."""
+    """Open a descriptor that becomes readable when the process exits. Raises OSError on failure."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _syscall(_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, signum: int) -> None:
-    """Send a signal to the process of a descriptor. Raises OSError."""
+    """Send a signal to the process that ``pidfd`` refers to. Raises OSError on failure."""
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, signum)
     else:
@@ -69,7 +70,10 @@ def pidfd_send_signal(pidfd: int, signum: int) -> None:
 
 
 def copy_descriptor(pid: int, descriptor: int) -> int:
-    """Return a duplicate of another process's descriptor. Raises OSError, also before Linux 5.6."""
+    """Duplicate another process's file descriptor into this process.
+
+    Raises OSError on failure, and always before Linux 5.6.
+    """
     pidfd = pidfd_open(pid)
     try:
         return _syscall(_PIDFD_GETFD, pidfd, descriptor, 0)
@@ -83,9 +87,9 @@ def tgkill(pid: int, thread_id: int, signum: int) -> None:
 
 
 def thread_cpu_ns(thread_id: int) -> int | None:
-    """Return the processor time of a thread of this process, or None if there is no such thread.
+    """Return the CPU time of a thread in this process, or None if no thread has this native id.
 
-    ``time.pthread_getcpuclockid`` would crash if the thread has just ended.
+    This avoids ``time.pthread_getcpuclockid``, which crashes if the thread has just exited.
     """
     if thread_id <= 0:
         return None
@@ -96,18 +100,22 @@ def thread_cpu_ns(thread_id: int) -> int | None:
 
 
 def set_mmap_threshold(threshold_bytes: int) -> None:
-    """Make malloc return each freed block of this size to the kernel. glibc otherwise learns to keep up to 32 MiB."""
+    """Make malloc return freed blocks of at least ``threshold_bytes`` to the kernel.
+
+    By default, glibc raises the threshold dynamically, and retains blocks of up to 32 MiB.
+    """
     import ctypes
 
-    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # musl has none, and keeps no large block
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # musl has no mallopt, and retains no large blocks
         mallopt(_M_MMAP_THRESHOLD, threshold_bytes)
 
 
 def mtime_barrier() -> float:
-    """Return a time above that of each file written so far, and not above that of a later one. Waits for the clock's
-    next tick, and not much longer if the clock is set back.
+    """Return a timestamp that separates the files written before this call from those written after it.
 
-    A file gets its time from a clock that moves only every few milliseconds. So the present time does not divide them.
+    Earlier files have a smaller mtime, and later files an equal or larger one. The current time would not do, because
+    mtimes come from a coarse clock that ticks only every few milliseconds. This function waits for the next tick. The
+    wait is bounded, in case the clock is set back.
     """
     now_ns = time.clock_gettime_ns(time.CLOCK_REALTIME)
     for _ in range(_MAX_POLLS):
@@ -118,9 +126,10 @@ def mtime_barrier() -> float:
 
 
 def _syscall(number: int, *arguments: int | bytes) -> int:
+    """Invoke a system call by number through libc, and raise OSError if it fails."""
     import ctypes
 
-    if os.uname().machine not in _MEMFD_CREATE:  # the number may mean another call there
+    if os.uname().machine not in _MEMFD_CREATE:  # on an unknown architecture, the number may refer to a different call
         raise OSError(
             errno.ENOSYS,
             f"this Python lacks a system call, and lmres has no fallback for the {os.uname().machine} architecture",

@@ -1,4 +1,4 @@
-"""Take a free port, or one of those that the site opens between its hosts (``ports``)."""
+"""Bind sockets to a free port, optionally within the range that the site opens between hosts (the ``ports`` option)."""
 
 import errno
 import random
@@ -10,7 +10,7 @@ ANY_PORT: PortRange = (0, 0)
 
 
 def listen_on(address: str, ports: PortRange, *, backlog: int = 128) -> socket.socket:
-    """Return a socket that listens on this address. Raises OSError."""
+    """Return a TCP socket that listens on ``address``, at a free port in ``ports``. Raises OSError on failure."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -25,15 +25,17 @@ def listen_on(address: str, ports: PortRange, *, backlog: int = 128) -> socket.s
 
 
 def bind_free_port(sock: socket.socket, address: str, ports: PortRange) -> None:
-    """Bind a new socket to a free port of the range. Raises OSError.
+    """Bind a new socket to a free port in ``ports``. Raises OSError on failure.
 
-    With SO_REUSEADDR it would also get a port that another agent has reserved and that nobody listens on yet. So that
-    is tried only if all others are taken: a closed connection keeps its port for a minute.
+    With SO_REUSEADDR, the socket could take a port that another agent has reserved but does not listen on yet. The
+    option is therefore only a fallback for when all ports are taken, which can happen because a closed connection
+    occupies its port for a minute.
     """
     first, last = ports
     for may_reuse in (0, 1):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, may_reuse)
-        for port in random.sample(range(first, last + 1), last - first + 1):  # agents start together, and would collide
+        # Use a random order, because agents start together and would otherwise collide.
+        for port in random.sample(range(first, last + 1), last - first + 1):
             try:
                 sock.bind((address, port))
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,11 +1,11 @@
-"""Write a line of lmres inside a worker, which must not stop because nobody reads its output.
+"""Write log lines from inside a worker without stalling it when nobody reads its output.
 
-If an agent listens, it writes the line, once for all its workers. Otherwise the line goes to the standard error.
+If an agent is connected, it receives each line and logs it once for all its workers. Otherwise the line goes to stderr.
 
-The descriptor is shared with the program and with other processes, so it must not be made non-blocking. A pipe is
-therefore opened a second time. Anything else is asked whether it has room.
+That descriptor is shared with the program and with other processes, so it must not be made non-blocking. A pipe is
+therefore reopened in non-blocking mode, and any other file is just polled before each write.
 
-The worker imports this before anything of the user, so it must not import slow modules.
+Workers import this module before any user code, so its imports must stay cheap.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import select
 import stat
-from os import open as _open  # bound now: a program may replace it
+from os import open as _open  # bound at import time, because the program may patch os.open
 
 TYPE_CHECKING = False  # defined here because importing typing is slow
 if TYPE_CHECKING:
@@ -25,18 +25,33 @@ _agent_sink: Callable[[str, str], bool] | None = None
 
 
 def set_agent_log_sink(sink: Callable[[str, str], bool]) -> None:
-    """Give the lines of lmres to the agent from now on. ``tell(text, level)`` returns whether it has taken one."""
+    """Route subsequent lmres log lines to the agent.
+
+    Args:
+        sink: Called as ``sink(text, level)``. Returns whether the line was accepted.
+    """
     global _agent_sink
     _agent_sink = sink
 
 
 def log_via_agent(text: str, level: str) -> bool:
-    """Return whether an agent has taken this text for its log. ``level``: as in ``observe.log_level``."""
+    """Offer a log line to the agent, and return whether it was accepted.
+
+    Args:
+        text: The message, without the "lmres: " prefix.
+        level: A level name, as in the policy's ``observe.log_level``.
+    """
     return _agent_sink is not None and _agent_sink(text, level)
 
 
 def write_log_line(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
-    """Write the line and a line break. It is dropped if the descriptor is closed or stays full. Never raises."""
+    """Log a line through the agent, or else write it to a file descriptor. Never raises.
+
+    Args:
+        line: The text, without a trailing newline. Only lines that start with "lmres: " are offered to the agent.
+        descriptor: The fallback destination. The line is dropped if this descriptor is closed or stays full.
+        level: The level at which the agent logs the line.
+    """
     if line.startswith(_LMRES_PREFIX) and log_via_agent(line.removeprefix(_LMRES_PREFIX), level):
         return
 
@@ -46,7 +61,7 @@ def write_log_line(line: str, descriptor: int = 2, *, level: str = "warning") ->
         if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
             reopened_fd = _open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
-        pass  # it is closed, or the pipe of another user
+        pass  # the descriptor is closed, or the pipe belongs to another user
 
     target = descriptor if reopened_fd is None else reopened_fd
     poller = select.poll()
@@ -56,7 +71,7 @@ def write_log_line(line: str, descriptor: int = 2, *, level: str = "warning") ->
             written = os.write(target, unwritten[: select.PIPE_BUF])
             unwritten = unwritten[written:]
     except OSError:
-        pass  # there is no other place to say it
+        pass  # there is nowhere else to report the error
     finally:
         if reopened_fd is not None:
             os.close(reopened_fd)

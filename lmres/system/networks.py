@@ -1,4 +1,7 @@
-"""Find this host's address in a network that is named alike for all hosts, as ``NCCL_SOCKET_IFNAME`` does."""
+"""Select a local address by interface name or subnet.
+
+As with ``NCCL_SOCKET_IFNAME``, the same setting can then be used on all hosts.
+"""
 
 import ipaddress
 import socket
@@ -9,9 +12,13 @@ from lmres.system.addresses import IpAddress
 
 
 def address_in_network(network: str) -> str | None:
-    """Return this host's address in the first of the entries that it has; None if there is none.
+    """Return this host's address in the given network, or None if no interface matches.
 
-    A whole name comes before a longer one, and IPv4 before IPv6. A name after ``=`` must be whole.
+    An exact name match is preferred to a prefix match, and IPv4 to IPv6.
+
+    Args:
+        network: A comma-separated list in order of preference. Each entry is a subnet in CIDR notation, an interface
+            name prefix, or ``=NAME`` for an exact name.
     """
     usable = _usable_addresses()
     for entry in map(str.strip, network.split(",")):
@@ -26,7 +33,7 @@ def address_in_network(network: str) -> str | None:
 
 
 def describe_missing_network(network: str) -> str:
-    """Say that this host lacks the network, and what it has."""
+    """Build a message saying that no interface matches ``network``, with a list of the available interfaces."""
     interfaces = ", ".join(f"{name} {address}" for name, address in _usable_addresses())
     return f"no interface that is up matches {network} (found: {interfaces:.200})"
 
@@ -36,7 +43,10 @@ def _matches_name(name: str, entry: str) -> bool:
 
 
 def _usable_addresses() -> list[tuple[str, IpAddress]]:
-    """Return the addresses of the interfaces that are up. A link-local one of IPv6 would need the peer's scope."""
+    """Return ``(interface, address)`` pairs for the interfaces that are up.
+
+    Link-local IPv6 addresses are skipped, because they would need the peer's scope id.
+    """
     down = {name for name, state in psutil.net_if_stats().items() if not state.isup}
     entries_by_name = psutil.net_if_addrs()
 

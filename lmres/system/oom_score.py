@@ -1,17 +1,17 @@
-"""Choose which processes of a run the kernel ends first when memory runs out.
+"""Control which processes of a run the kernel's OOM killer chooses first.
 
-The kernel ends the process with the highest score: its share of the memory in thousandths, plus its ``oom_score_adj``.
-From first to last:
+The kernel kills the process with the highest score: its share of memory in thousandths, plus its ``oom_score_adj``.
+lmres sets the adjustments for this order:
 
-1. The process from which workers are forked. Without it, only the next start is slower.
-2. Workers and agents. Their value stays as the site has set it. A worker that dies is restored exactly from the vault.
-3. The vault. Most of its memory is shared with the workers, so the kernel frees little by ending it. The kernel would
-   then end a worker too, and this host would have no state left.
-4. The store and the guardian. Without the store the run ends; without the guardian, workers may outlive their agent.
-   Both are small, so ending them frees almost nothing.
+1. The fork server. Losing it only slows down the next worker start.
+2. Workers and agents, which keep the site's setting. A killed worker is restored exactly from the vault.
+3. The vault. Most of its memory is shared with the workers, so killing it frees little. The kernel would then kill a
+   worker too, and no copy of the state would remain on this host.
+4. The store and the guardian. The run cannot continue without the store, and workers may outlive their agent without
+   the guardian. Both are small, so killing them frees almost nothing.
 
-Any process may raise its value and undo that. To go below the initial value it needs the capability
-``CAP_SYS_RESOURCE``, which root usually has. Without it, vault, store and guardian keep the agent's value.
+Any process may raise its adjustment and lower it again. Going below the initial value requires ``CAP_SYS_RESOURCE``,
+which root usually has. Without that capability, the vault, the store and the guardian keep the agent's value.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ CRITICAL_SCORE = -900
 
 
 def set_oom_score(pid: int, value: int) -> None:
-    """Set the value of another process, if permitted. A more extreme value that the site has set is kept."""
+    """Set a child process's ``oom_score_adj``, if permitted. A more extreme inherited value takes precedence."""
     inherited_score = _read_score(os.getpid())
     if value > 0:
         score = max(inherited_score, value)
@@ -36,7 +36,7 @@ def set_oom_score(pid: int, value: int) -> None:
 
 
 def reset_oom_score(pid: int) -> None:
-    """Give the process the same value as this process again. Raises OSError if that is not permitted."""
+    """Reset a process's ``oom_score_adj`` to the caller's value. Raises OSError if that is not permitted."""
     inherited_score = _read_score(os.getpid())
     if _read_score(pid) != inherited_score:
         _score_path(pid).write_text(str(inherited_score))

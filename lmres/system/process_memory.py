@@ -1,4 +1,4 @@
-"""Read from ``/proc`` how much memory a process holds. A process that has ended or cannot be read holds none."""
+"""Read a process's memory usage from ``/proc``. All sizes are 0 for a process that has exited or is inaccessible."""
 
 import contextlib
 from pathlib import Path
@@ -7,13 +7,13 @@ _BLOCK_BYTES = 512
 
 
 def below_peak_bytes(pid: int) -> int:
-    """Return by how much the resident memory of a process is below its peak."""
+    """Return the difference between a process's peak and current resident memory."""
     sizes = _read_sizes(pid)
     return max(0, sizes.get("VmHWM", 0) - sizes.get("VmRSS", 0))
 
 
 def anonymous_bytes(pid: int) -> int:
-    """Return the resident memory of a process that no file and no shared segment backs."""
+    """Return a process's resident memory, excluding file-backed pages and shared memory."""
     return _read_sizes(pid).get("RssAnon", 0)
 
 
@@ -22,7 +22,7 @@ def segment_bytes(pid: int) -> int:
     segments: dict[int, int] = {}
     with contextlib.suppress(OSError):
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with contextlib.suppress(OSError):  # it was closed meanwhile
+            with contextlib.suppress(OSError):  # the descriptor was closed after the listing
                 if str(descriptor.readlink()).startswith("/memfd:"):
                     status = descriptor.stat()
                     segments[status.st_ino] = status.st_blocks * _BLOCK_BYTES

@@ -1,4 +1,4 @@
-"""The versions of Python whose running functions lmres can read and write."""
+"""Check that lmres can inspect and modify running frames in this version of Python, as a resume requires."""
 
 import sys
 

@@ -1,13 +1,14 @@
-"""Measure a peer's silence. Time in which this process was itself stopped is no peer's silence.
+"""Measure how long a peer has been silent, excluding any time during which this process was suspended.
 
-A scheduler suspends a job by stopping all its processes, and the clocks go on. A process can see that only as a gap
-between two of its looks at the clock. So:
+A scheduler suspends a job by stopping all its processes, while the clocks keep running. A process can detect this only
+as a gap between two of its clock checks. Therefore:
 
-1. The time between two looks counts for at most two turns.
-2. After a gap as long as the whole limit, the measurement begins again. The peer may have been stopped a moment before
-   this process, and may continue a moment after it.
+1. The time between two checks counts for at most two ticks.
+2. A gap longer than the whole timeout restarts the measurement, because the peer may have been suspended shortly before
+   this process and may continue shortly after it.
 
-So a limit may end late, but never because of a stop. Times are milliseconds of this process's monotonic clock.
+A timeout may thus expire late, but never because of a suspension. Times are in milliseconds on the local monotonic
+clock.
 """
 
 from dataclasses import dataclass
@@ -15,23 +16,29 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, kw_only=True)
 class SilenceTimer:
-    """``limit_ms``: how long the peer may be silent. ``tick_ms``: how often this process looks while it runs.
-    ``last_check_ms``: its last look; at first, when the wait begins."""
+    """A timeout for hearing from a peer, which does not advance while this process is suspended.
+
+    Attributes:
+        limit_ms: How long the peer may be silent.
+        tick_ms: The expected interval between calls to ``is_expired``.
+        last_check_ms: The time of the last check. Initialize it to the start of the wait.
+        silent_ms: The silence counted so far.
+    """
 
     limit_ms: float
     tick_ms: int
     last_check_ms: int
     silent_ms: int = 0
     suspended_ms: int = 0
-    """The time in all that did not count."""
+    """The total time that was not counted, because this process appeared to be suspended."""
 
     def reset(self, now_ms: int) -> None:
-        """Note a sign of the peer."""
+        """Restart the measurement after hearing from the peer."""
         self.last_check_ms = now_ms
         self.silent_ms = 0
 
     def is_expired(self, now_ms: int) -> bool:
-        """Look at the clock, and return whether the peer has been silent for the limit. That lasts until ``heard``."""
+        """Advance the timer to ``now_ms``, and return whether it has expired. It stays expired until ``reset``."""
         if self.silent_ms < self.limit_ms:
             gap_ms = max(0, now_ms - self.last_check_ms)
             counted_ms = min(gap_ms, 2 * self.tick_ms)

@@ -1,13 +1,11 @@
-"""Sockets with deadlines for the store's client and server: name lookup, connecting and keepalive.
+"""Socket operations with deadlines for the store's clients and server: name lookup, connecting and keepalive.
 
-Rules:
-
-1. Every step ends by its deadline, also the lookup of a name. The resolver of the C library has no timeout, so it runs
-   in a separate thread. A late answer is for the next lookup of the same name. Otherwise a host whose first name server
-   is dead, where each lookup takes 5 s, would never connect.
-2. Errors differ by what the caller can do: refused (no process listens there now) or unavailable (no answer).
-3. A connection of a socket to itself is refused. This can happen when a client connects to a free local port in the
-   range of ephemeral ports (TCP simultaneous open).
+1. Every operation returns by its deadline, including name lookup. The C resolver takes no timeout, so it runs in a
+   separate thread, and a late result is kept for the next lookup of the same name. Otherwise a host whose first name
+   server is down, where each lookup takes 5 s, would never connect.
+2. Callers can distinguish ``StoreRefused`` (no process is listening) from ``StoreUnavailable`` (no response).
+3. A socket that connects to itself is treated as refused. This can happen when a client connects to a free local port
+   in the ephemeral range (TCP simultaneous open).
 """
 
 import contextlib
@@ -27,13 +25,13 @@ LISTEN_BACKLOG = 1024
 KEEPALIVE_IDLE_S = 15
 KEEPALIVE_INTERVAL_S = 5
 KEEPALIVE_PROBES = 3
-"""The connection to a dead host ends after 15 + 3 * 5 = 30 s. Until then the store's process stays for it."""
+"""A connection to a dead host is dropped after 15 + 3 * 5 = 30 s. Until then, it keeps the store process alive."""
 _LOOKUP_POLL_S = 0.05
 _T = TypeVar("_T")
 
 
 class Deadline:
-    """A point in time on the local monotonic clock."""
+    """A deadline on the local monotonic clock, ``timeout_ms`` after the object is created."""
 
     def __init__(self, timeout_ms: int) -> None:
         self.timeout_ms = timeout_ms
@@ -44,8 +42,11 @@ class Deadline:
         return self._end_s - time.monotonic()
 
     def remaining_s_or_raise(self, failure: str) -> float:
-        """Return the seconds left. Raises StoreUnavailable if there are none; ``failure`` says what did not happen in
-        time."""
+        """Return the remaining seconds, or raise StoreUnavailable if the deadline has passed.
+
+        Args:
+            failure: The start of the error message, which says what did not happen in time.
+        """
         remaining_s = self.remaining_s()
         if remaining_s <= 0:
             raise StoreUnavailable(f"{failure} within {self.timeout_ms} ms")
@@ -65,15 +66,17 @@ class SocketAddress:
 
 
 _lookups: dict[tuple[str, int], Future[tuple[SocketAddress, ...]]] = {}
-"""Those that run, or whose answer nobody has read yet."""
+"""Name lookups that are in progress, or whose result has not been consumed yet, by host and port."""
 _lookups_lock = threading.Lock()
 
 
 class Connection:
-    """A connection of one thread that other threads may end. A subclass opens and uses it.
+    """Base class for a client connection that one thread uses and any other thread can abort.
 
-    ``name`` identifies the other end in messages. Drop a connection after its first error, because a late or invalid
-    reply may still arrive on it.
+    Discard a connection after its first error, because a late or invalid reply may still arrive on it.
+
+    Args:
+        name: Identifies the peer in error messages.
     """
 
     def __init__(self, name: str) -> None:
@@ -82,7 +85,7 @@ class Connection:
         self._aborted = False
 
     def local_address(self) -> str | None:
-        """Return this host's address on the connection, or None if there is none."""
+        """Return the socket's local IP address, or None if the connection is not open."""
         if self._sock is None:
             return None
         try:
@@ -91,11 +94,11 @@ class Connection:
             return None
 
     def abort(self) -> None:
-        """End the current call of another thread. The descriptor stays open, because that thread must close it."""
+        """Interrupt the thread that is using this connection. That thread is still responsible for closing it."""
         self._aborted = True
         if self._sock is not None:
             with contextlib.suppress(OSError):
-                # The method of SSLSocket would also forget the session that the other thread uses.
+                # SSLSocket.shutdown would also discard the TLS session that the other thread is using.
                 socket.socket.shutdown(self._sock, socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -103,6 +106,7 @@ class Connection:
             self._sock.close()
 
     def _register(self, sock: socket.socket) -> None:
+        """Make a new socket reachable by ``abort``. Raises StoreUnavailable if the connection is already aborted."""
         self._sock = sock
         if self._aborted:
             raise StoreUnavailable("the connection was closed")
@@ -115,7 +119,12 @@ class Connection:
 
     @contextlib.contextmanager
     def _with_deadline(self, deadline: Deadline, failure: str) -> Iterator[socket.socket]:
-        """Yield the socket for one call that ends by the deadline. ``failure`` says what then has not happened."""
+        """Yield the socket for one blocking call, and convert timeouts and socket errors to StoreUnavailable.
+
+        Args:
+            deadline: When the call must have returned.
+            failure: Describes what did not happen, for the error message.
+        """
         assert self._sock is not None
         try:
             self._sock.settimeout(deadline.remaining_s_or_raise(f"{self._name}: {failure}"))
@@ -130,7 +139,7 @@ class Connection:
 
 
 def enable_keepalive(sock: socket.socket) -> None:
-    """Send small frames without delay, and end the connection to a dead peer after about 30 s."""
+    """Enable TCP keepalive, which detects a dead peer after about 30 s, and disable Nagle's algorithm."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
@@ -142,17 +151,24 @@ def enable_keepalive(sock: socket.socket) -> None:
 
 
 def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event) -> tuple[SocketAddress, ...]:
-    """Return the addresses of a host, in the system's order of preference.
+    """Resolve a host to socket addresses, in the system's order of preference.
 
-    Raises StoreUnavailable if the name has no address or the lookup is late. A retry can succeed: a cluster's name
-    service may learn a host's name only when that host is up.
+    Args:
+        host: A host name or a numeric address.
+        port: The port to include in the addresses.
+        deadline: When to stop waiting for the resolver.
+        cancelled: An event that another thread can set to stop the wait early.
+
+    Raises:
+        StoreUnavailable: If the lookup fails, times out or is cancelled. A retry can succeed, because a cluster's DNS
+            may learn a host's name only once that host is up.
     """
     try:
         ipaddress.ip_address(host)
         return _getaddrinfo(host, port, socket.AI_NUMERICHOST)
     except OSError as error:  # for example an IPv6 address with an interface that this host lacks
         raise StoreUnavailable(f"address {host} cannot be used on this host: {error}") from error
-    except ValueError:  # it is a name
+    except ValueError:  # the host is a name, not a numeric address
         pass
 
     with _lookups_lock:
@@ -166,7 +182,7 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
     if cancelled.is_set():
         raise StoreUnavailable(f"the connection was closed during the lookup of name {host!r}")
 
-    with _lookups_lock:  # the next call looks the name up again, since it may have another address then
+    with _lookups_lock:  # do not cache the result, since the host's address may change
         if _lookups.get((host, port)) is future:
             del _lookups[host, port]
     try:
@@ -176,7 +192,7 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
 
 
 def run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
-    """Start a call to the network that may never return. The process does not wait for it when it ends."""
+    """Run a network call in a daemon thread, so that it cannot block the process's exit even if it never returns."""
     future: Future[_T] = Future()
 
     def run() -> None:
@@ -187,7 +203,7 @@ def run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
 
     try:
         threading.Thread(target=run, name="lmres-network", daemon=True).start()
-    except RuntimeError:  # the interpreter ends
+    except RuntimeError:  # the interpreter is shutting down
         run()
     return future
 
@@ -195,11 +211,16 @@ def run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
 def connect_any(
     targets: Sequence[SocketAddress], deadline: Deadline, on_socket: Callable[[socket.socket], None]
 ) -> socket.socket:
-    """Return the first connection that succeeds, trying the addresses in order. Each gets an equal share of the time
-    left.
+    """Try the addresses in order, and return the first socket that connects.
 
-    ``on_socket`` gets each socket before it connects, so that another thread can shut it down. Raises StoreRefused if
-    an address refused the connection and none timed out, else StoreUnavailable.
+    Args:
+        targets: The addresses to try.
+        deadline: The overall deadline. The remaining time is divided equally among the untried addresses.
+        on_socket: Called with each socket before it connects, so that another thread can shut it down.
+
+    Raises:
+        StoreRefused: If all attempts failed, at least one was refused, and none timed out.
+        StoreUnavailable: If all attempts failed in any other way.
     """
     errors: dict[SocketAddress, OSError] = {}
     for index, target in enumerate(targets):
@@ -226,8 +247,10 @@ def connect_any(
 
 
 def probe_hosts(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]:
-    """Return for each endpoint whether its host answers in time. Its kernel does so also if no process listens there,
-    or if the process is frozen."""
+    """Return, for each endpoint, whether its host responds to a TCP connection attempt within the timeout.
+
+    The kernel responds even if no process is listening on the port, or if that process is frozen.
+    """
     deadline = Deadline(timeout_ms)
     never_cancelled = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Shorten a stack or a traceback so that it still says where the program is. The innermost frames are often ours."""
+"""Shorten stack traces without losing the program's location, which is often buried under lmres's frames."""
 
 import re
 from collections.abc import Sequence
@@ -9,7 +9,11 @@ _FRAME = re.compile(r'  File "|\S.*:(\d+|\?\?\?) \S+$')
 
 
 def program_frame(lines: Sequence[str]) -> str | None:
-    """Return the innermost frame of the program; if that is installed too, the innermost of any package but ours."""
+    """Return the line of a stack trace that shows the innermost frame of user code.
+
+    If the program is itself an installed package, this falls back to the innermost frame of any installed package other
+    than lmres. Returns None if there is no such frame either.
+    """
     frames = [line for line in lines if _FRAME.match(line) and not LMRES_PATH_PATTERN.search(line)]
     for frame in reversed(frames):
         if not any(marker in frame for marker in LIBRARY_PATH_MARKERS):
@@ -22,7 +26,10 @@ def program_frame(lines: Sequence[str]) -> str | None:
 
 
 def truncate_stack(lines: Sequence[str], max_lines: int) -> tuple[str, ...]:
-    """Return the last ``most`` lines, at least 3. The program's frame takes the first place if it is not among them."""
+    """Return the last ``max_lines`` lines of a stack trace. The limit must be at least 3.
+
+    If the innermost frame of user code would be cut off, that frame and "..." replace the first two lines.
+    """
     last_lines = tuple(lines[-max_lines:])
     frame = program_frame(lines)
     if frame is None or frame in last_lines:

@@ -1,6 +1,7 @@
-"""Read the URL of a directory in an object store, or in another file system of fsspec.
+"""Validate and normalize the URL of a directory in an object store or another fsspec file system.
 
-The URL goes to logs, events, records and command lines. So one that may hold a secret is refused, and not shown.
+These URLs appear in logs, events, store records and command lines. A URL that may contain a secret is therefore
+rejected, and is not quoted in the error.
 """
 
 import importlib.util
@@ -11,8 +12,15 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class ObjectStoreService:
-    """An object store. ``extra``: the extra of lmres that installs ``package``. ``section``: its name in the
-    configuration of fsspec. The rest is advice for messages."""
+    """Describes how to install and configure the client for one kind of object store.
+
+    Attributes:
+        extra: The pip extra of lmres that installs ``package``.
+        package: The package that implements the fsspec file system.
+        section: The file system's name in fsspec's configuration.
+        credentials_hint: Where the credentials come from, for error messages.
+        endpoint_hint: The variables that select the server, for error messages.
+    """
 
     extra: Literal["s3", "gcs", "azure"]
     package: str
@@ -54,17 +62,17 @@ _UNSUPPORTED_SCHEMES = {
 }
 _URL = re.compile(r"\s*(?P<chain>(?:\w+::)*)(?P<scheme>[A-Za-z][A-Za-z0-9+._-]+):(?P<rest>/.*)", re.DOTALL)
 _MISTYPED = re.compile(rf"\s*({'|'.join(SERVICES)})(?::(?!/)|//)", re.IGNORECASE)
-_SECRET = re.compile(r"[?#]|:.*@|^(?!/)[^/]*:[^/]*[^/\d]", re.DOTALL)  # a query, a password, a port that is none
+_SECRET = re.compile(r"[?#]|:.*@|^(?!/)[^/]*:[^/]*[^/\d]", re.DOTALL)  # a query, a password or a non-numeric port
 _BUCKET = re.compile(r"[\w.-]+", re.ASCII)
 
 
 def is_url(text: object) -> bool:
-    """Return whether this is a URL as ``cleaned`` returns it, and not a path."""
+    """Return whether the value is a URL in the form that ``normalize_url`` returns, as opposed to a local path."""
     return isinstance(text, str) and re.match(r"[a-z][a-z0-9+._-]+://", text) is not None
 
 
 def may_contain_secret(text: str) -> bool:
-    """Return whether the text looks like a URL that messages must not show."""
+    """Return whether the text looks like a URL with embedded credentials, which messages must not quote."""
     match = _URL.match(text)
     if match is None:
         return bool(_MISTYPED.match(text) and re.search(r"[?#@]", text))
@@ -77,7 +85,11 @@ def may_contain_secret(text: str) -> bool:
 
 
 def normalize_url(text: str) -> str | None:
-    """Return the URL in its one spelling, or None if the text is a path. Raises ValueError, with what to do."""
+    """Return the canonical form of a storage URL, or None if the text is a local path.
+
+    Raises:
+        ValueError: If the URL is malformed, is unsupported or may contain a secret. The message says how to fix it.
+    """
     match = _URL.match(text)
     if match is None:
         if mistyped := _MISTYPED.match(text):
@@ -103,7 +115,7 @@ def normalize_url(text: str) -> str | None:
     if scheme == "file":
         raise ValueError("a file URL must name a local directory, as in file:///mnt/checkpoints")
 
-    location = match["rest"].rstrip().removeprefix("/").removeprefix("/")  # pathlib leaves one slash
+    location = match["rest"].rstrip().removeprefix("/").removeprefix("/")  # pathlib collapses "//" to one slash
     host, *segments = location.split("/")
     bucket = host
     if service is _AZURE:  # CONTAINER@ACCOUNT
@@ -116,7 +128,7 @@ def normalize_url(text: str) -> str | None:
 
 
 def missing_backend_message(url: str) -> str | None:
-    """Return what must be installed for this URL, or None. No connection is made."""
+    """Return an error message if no installed package supports this URL, or else None. No connection is made."""
     scheme = url.partition(":")[0]
     if service := SERVICES.get(scheme):
         if importlib.util.find_spec(service.package) is not None:

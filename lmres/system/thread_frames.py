@@ -1,7 +1,7 @@
-"""Look at the stacks of other threads without a deadlock.
+"""A deadlock-free wrapper for ``sys._current_frames``.
 
-Python 3.11 may collect garbage within ``sys._current_frames``, while it holds the lock of its list of threads. If a
-finalizer then lets another thread run, and that starts or ends a thread, the whole process hangs for good
+Python 3.11 may run the garbage collector inside that function, while it holds the lock on the interpreter's thread
+list. If a finalizer then yields to another thread that starts or ends a thread, the whole process deadlocks
 (https://github.com/python/cpython/issues/106883).
 """
 

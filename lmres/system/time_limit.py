@@ -1,4 +1,4 @@
-"""A limit for a wait for other processes, which does not run while this process is stopped (``silence.py``)."""
+"""Timeouts for waiting on other processes, which pause while this process is suspended (see ``silence.py``)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,13 @@ DEFAULT_TICK_S = 0.25
 
 
 class TimeLimit:
-    """Begins now. It runs only while a thread calls ``is_expired`` about every ``turn_s`` or more often."""
+    """A timeout that starts on creation, and excludes any time during which this process is suspended.
+
+    Args:
+        limit_s: The timeout in seconds.
+        tick_s: The polling interval. Some thread must call ``is_expired`` at least about this often, because longer
+            gaps are treated as suspensions.
+    """
 
     def __init__(self, limit_s: float, tick_s: float = DEFAULT_TICK_S) -> None:
         self.limit_s = limit_s
@@ -28,26 +34,30 @@ class TimeLimit:
         return self._timer.is_expired(_now_ms())
 
     def next_tick_s(self) -> float:
-        """Return how long the caller may block before it looks again."""
+        """Return how many seconds the caller may block before it must call ``is_expired`` again."""
         remaining_s = self.limit_s - self._timer.silent_ms / 1000
         return max(0.0, min(self._tick_s, remaining_s))
 
     def wait(self, wait_fn: Callable[[float], object]) -> bool:
-        """Return whether something comes within the limit. ``has_come`` waits for it so many seconds, as
-        ``Event.wait`` does."""
+        """Wait for a condition, and return whether it was met before the timeout expired.
+
+        Args:
+            wait_fn: Blocks for up to the given number of seconds and returns whether the condition is met, like
+                ``Event.wait``.
+        """
         while not wait_fn(self.next_tick_s()):
             if self.is_expired():
                 return False
         return True
 
     def suspended_s(self) -> float:
-        """Return for how long this process has not run, as far as it shows."""
+        """Estimate how many seconds this process has been suspended, from the gaps between checks."""
         self.is_expired()
         return self._timer.suspended_ms / 1000
 
     @contextlib.contextmanager
     def running(self) -> Iterator[TimeLimit]:
-        """Let a thread look at the clock during the block, for a call that blocks longer than a turn."""
+        """Advance the timeout from a background thread, for use around a call that blocks for longer than a tick."""
         has_ended = threading.Event()
         thread = threading.Thread(target=self.wait, args=(has_ended.wait,), name="lmres-limit", daemon=True)
         thread.start()

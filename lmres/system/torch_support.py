@@ -1,6 +1,7 @@
-"""Say that torch lacks a name that lmres uses. Many of these names are private, so a new version may drop one.
+"""Build error messages for versions of torch that lack an API which lmres uses.
 
-No list of them is kept: the error itself tells which one it is. This module does not import torch.
+Many of these APIs are private, so a new version may remove them. The missing name is taken from the exception, so no
+list of APIs has to be maintained. This module does not import torch.
 """
 
 import sys
@@ -8,16 +9,16 @@ from types import ModuleType
 
 MIN_TORCH_VERSION = "2.10"
 MAX_TORCH_VERSION = "2.16"
-"""The versions of torch that are tested."""
+"""The newest version of torch that lmres is tested with. ``MIN_TORCH_VERSION`` is the oldest."""
 
 
 def explain_error(error: BaseException) -> str:
-    """Return an error that our code has met, for a message."""
+    """Describe an exception caught in lmres's code, with version advice if a missing torch API caused it."""
     return missing_torch_api_message(error) or repr(error)
 
 
 def missing_torch_api_message(error: BaseException) -> str:
-    """Return a message if the error says that torch lacks a name; otherwise an empty text."""
+    """Return an "unsupported version" message if a missing torch API caused the error, or else ""."""
     name = _missing_name(error)
     if not name:
         return ""
@@ -25,7 +26,11 @@ def missing_torch_api_message(error: BaseException) -> str:
 
 
 def unsupported_torch_message(difference: str) -> str:
-    """Return the message for a version of torch that differs in this way from the tested ones."""
+    """Build the message that reports the installed version of torch as incompatible.
+
+    Args:
+        difference: A phrase that follows "torch VERSION" and describes the incompatibility, such as "has no X".
+    """
     version = getattr(sys.modules.get("torch"), "__version__", "(unknown version)")
     return (
         f"torch {version} {difference}. This lmres is tested with torch {MIN_TORCH_VERSION} to {MAX_TORCH_VERSION}:"
@@ -39,6 +44,7 @@ def is_torch_module_name(module: object) -> bool:
 
 
 def _missing_name(error: BaseException) -> str:
+    """Return the dotted name of the torch API that an ImportError or AttributeError refers to, or else ""."""
     if isinstance(error, ImportError) and is_torch_module_name(error.name):
         message_parts = str(error).split("'")
         if message_parts[0] == "cannot import name ":
@@ -55,7 +61,7 @@ def _missing_name(error: BaseException) -> str:
 
     owner_class = owner if isinstance(owner, type) else type(owner)
     torch_class = next((base for base in owner_class.__mro__ if is_torch_module_name(base.__module__)), None)
-    # A public name that an object lacks says more about the object than about torch.
+    # A missing public attribute points to a wrong object rather than to a change in torch.
     if torch_class and error.name.startswith("_"):
         return f"{torch_class.__module__}.{torch_class.__qualname__}.{error.name}"
     return ""
