@@ -1,4 +1,7 @@
-"""Choose the rendezvous of a launch. An option of ``lmres run`` comes first, then the command, then the scheduler."""
+"""Choose the rendezvous settings for an intercepted launch.
+
+The options of ``lmres run`` take precedence over the wrapped command, which takes precedence over the scheduler.
+"""
 
 import contextlib
 import hashlib
@@ -24,14 +27,24 @@ from lmres.system.formatting import pluralize
 from lmres.system.storage_url import is_url
 
 DEFAULT_RESTARTS = 100
-"""Added for each agent, if the command asks for none. They are used only to continue from a saved state."""
+"""Each agent's restart budget if the command sets none. These restarts are only used to resume from a saved state."""
 SHARED_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "panfs"})
 _POLICY_KEYS = ("lm_resiliency_worker_config", "policy")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RendezvousChoice:
-    """The options that ``lmres run`` gives to torchrun, and the checkpoint ``directory`` that follows from them."""
+    """The torchrun settings that ``lmres run`` has chosen for a launch.
+
+    Attributes:
+        size: The node counts for ``--nnodes``.
+        endpoint: The value of ``--rdzv-endpoint``.
+        run_id: The value of ``--rdzv-id``.
+        conf: The entries of ``--rdzv-conf``.
+        restarts: The value of ``--max-restarts``.
+        node_rank: The value of ``--node-rank``, if any.
+        directory: The checkpoint directory that results from these settings, if any.
+    """
 
     size: GroupSize
     endpoint: str
@@ -43,7 +56,10 @@ class RendezvousChoice:
 
 
 def effective_job(job: Job, command: LaunchCommand) -> Job:
-    """Ignore ``WORLD_SIZE`` and ``RANK`` if the command names its nodes. Scripts use them with several meanings."""
+    """Return ``job``, or an empty job if it was inferred from a ``WORLD_SIZE`` that contradicts ``--nnodes``.
+
+    Scripts use ``WORLD_SIZE`` and ``RANK`` with several meanings, so the command is more reliable.
+    """
     if job.scheduler == RANK_VARIABLES and command.nodes is not None:
         _, max_nodes = command.nodes
         if max_nodes not in (1, job.count):
@@ -52,7 +68,11 @@ def effective_job(job: Job, command: LaunchCommand) -> Job:
 
 
 def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> RendezvousChoice:
-    """Return the rendezvous, without its secret and before the ledger is consulted. Raises ConfigError."""
+    """Combine the options of ``lmres run``, the command and the scheduler's job into rendezvous settings.
+
+    The result is preliminary: ``Registration`` may still change the run id, and ``with_secret`` adds the secret. Raises
+    ConfigError if the settings are invalid or incomplete.
+    """
     if command.nodes is None and job.tasks_per_host > 1:
         command = replace(command, nodes=(1, 1))
 
@@ -93,7 +113,7 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
 
 
 def _user_conf(request: RunRequest, command: LaunchCommand) -> dict[str, str]:
-    """Return the keys of ``--rdzv-conf`` that the command and the options of ``lmres run`` set."""
+    """Return the ``--rdzv-conf`` entries that come from the command and from the options of ``lmres run``."""
     conf = {key: value for key, value in command.conf.items() if key in RDZV_CONF_KEYS or command.backend == BACKEND}
     if request.policy is not None or conf.keys().isdisjoint(_POLICY_KEYS):
         conf.pop("lm_resiliency_worker_config", None)
@@ -102,12 +122,20 @@ def _user_conf(request: RunRequest, command: LaunchCommand) -> dict[str, str]:
         conf["checkpoints"] = request.checkpoints
     if request.is_worker:
         conf["slot_variables"] = "true"
-    if command.backend == "static" and "timeout" in conf:  # there it limits the wait for the other nodes
+    if command.backend == "static" and "timeout" in conf:  # the static backend uses it as the join timeout
         conf.setdefault("join_timeout", conf["timeout"])
     return conf
 
 
 def _store_conf(command: LaunchCommand, job: Job, size: GroupSize, endpoint: str) -> dict[str, str]:
+    """Derive the ``--rdzv-conf`` entries for the store, the node id, the master port and the launch group.
+
+    Args:
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        size: The chosen node counts.
+        endpoint: The chosen store endpoint, or etcd endpoints separated by semicolons.
+    """
     conf = {}
     requests_etcd = command.backend.startswith("etcd") or command.conf.get("store_type") == "etcd"
     if ";" in endpoint or requests_etcd:
@@ -128,7 +156,7 @@ def _store_conf(command: LaunchCommand, job: Job, size: GroupSize, endpoint: str
         conf["master_port"] = str(command.port)
 
     is_shared_service = requests_etcd or ";" in command.endpoint
-    if command.run_id or not is_shared_service:  # else unrelated jobs could not be told apart
+    if command.run_id or not is_shared_service:  # on a shared store, only a run id distinguishes unrelated jobs
         conf["launch_group"] = hashlib.sha256(os.fsencode(command.run_id)).hexdigest()[:8]
     return conf
 
@@ -138,7 +166,13 @@ def _policy_path(conf: Mapping[str, str]) -> str:
 
 
 def with_secret(rendezvous: RendezvousChoice, job: Job, *, create: bool) -> RendezvousChoice:
-    """Add a secret, if all hosts can read one file. Without ``create`` the file is only named."""
+    """Add a ``secret_file`` to the settings of a multi-node run, if there is a directory that all hosts share.
+
+    Args:
+        rendezvous: The settings to extend. A secret that the user configured is kept.
+        job: The scheduler's job.
+        create: Whether to create the file. If false, only its path is added.
+    """
     path = _secret_path(rendezvous, job)
     if path is None:
         return rendezvous
@@ -148,6 +182,7 @@ def with_secret(rendezvous: RendezvousChoice, job: Job, *, create: bool) -> Rend
 
 
 def _secret_path(rendezvous: RendezvousChoice, job: Job) -> Path | None:
+    """Return a shared path for a generated secret, or None if none is needed or no shared directory is known."""
     if rendezvous.size.total == 1 or "secret_file" in rendezvous.conf:
         return None
 
@@ -166,23 +201,23 @@ def _secret_path(rendezvous: RendezvousChoice, job: Job) -> Path | None:
 
 
 def share_secret(path: Path) -> bool:
-    """Make the secret unless another host was first. Return whether this file system can keep one."""
+    """Create the secret file unless another host already has, and return whether the file is usable."""
     temp_path = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
-    with contextlib.suppress(OSError, ConfigError):  # it may be there all the same
+    with contextlib.suppress(OSError, ConfigError):  # the file may exist despite the error
         path.parent.mkdir(parents=True, exist_ok=True)
         make_secret(temp_path)
-        os.link(temp_path, path)  # the other hosts see it whole, or not at all
+        os.link(temp_path, path)  # atomic, so other hosts never see a partial file
     with contextlib.suppress(OSError):
         temp_path.unlink()
 
     try:
         return read_secret(str(path)) is not None
-    except ConfigError:  # the agent warns of a run without a secret
+    except ConfigError:  # the agent will warn that the run has no secret
         return False
 
 
 def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str:
-    """Return what was chosen, in one line."""
+    """Summarize the chosen settings in one line for the user. ``workers`` is the number of workers per host."""
     size = rendezvous.size
     conf = rendezvous.conf
     name = f"run {rendezvous.run_id}"
@@ -223,6 +258,7 @@ def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str
 
 
 def _has_only_other_runs(folder: str | None, run_id: str) -> bool:
+    """Return whether a directory contains checkpoints of other runs but none of this run. Buckets are not checked."""
     if not folder or is_url(folder):
         return False
     try:

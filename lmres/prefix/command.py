@@ -1,4 +1,4 @@
-"""Read which rendezvous a launch of torch asks for, and tell the user's values from torchrun's defaults."""
+"""Extract the rendezvous options of a torch launch, and distinguish the user's values from torchrun's defaults."""
 
 import argparse
 import os
@@ -15,19 +15,21 @@ from lmres.rendezvous.torch_agent import node_rank_from_args
 TORCH_TIMEOUT_S = 900
 TORCH_MASTER_PORT = 29500
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""The id that torchrun generates for a run on one host."""
+"""Matches the run id that torchrun generates for a single-host run."""
 _DEFAULT_ENDPOINTS = ("localhost:0", f"127.0.0.1:{TORCH_MASTER_PORT}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaunchCommand:
-    """The rendezvous options of the wrapped command. None and "" stand for options that it leaves open.
+    """The rendezvous options of the wrapped command. An option that the user did not set is None or "".
 
     Attributes:
-        nodes: The minimum and the maximum of ``--nnodes``.
+        nodes: The minimum and maximum of ``--nnodes``.
         port: The port on which torchrun would have served a ``TCPStore``.
-        is_master: In a static rendezvous, this host would have served that store, whatever its address.
-        program: The worker's command.
+        conf: The entries of ``--rdzv-conf``.
+        restarts: The value of ``--max-restarts``.
+        is_master: Whether a static rendezvous would have made this host serve that store, regardless of its address.
+        program: The worker's command line.
     """
 
     nodes: tuple[int, int] | None
@@ -67,14 +69,14 @@ def read_command(
     args: argparse.Namespace | None,
     argv: Sequence[str],
 ) -> LaunchCommand:
-    """Return what a launch asks for.
+    """Extract the rendezvous options that the user specified for a launch.
 
     Args:
         request: The options of ``lmres run``.
-        config: What torch is about to launch.
-        program: The worker's command.
-        args: torchrun's parsed arguments, or None if the launch has not come through torchrun.
-        argv: torchrun's command line.
+        config: The configuration that torch is about to launch.
+        program: The worker's command line.
+        args: torchrun's parsed arguments, or None if the launch did not come through torchrun.
+        argv: torchrun's raw arguments.
     """
     endpoint = config.rdzv_endpoint
     if endpoint in _DEFAULT_ENDPOINTS and (config.max_nodes == 1 or request.is_worker):
@@ -84,7 +86,7 @@ def read_command(
 
     nodes: tuple[int, int] | None = (config.min_nodes, config.max_nodes)
     rank = config.rdzv_configs.get("rank")
-    if args is not None and "accelerate.commands" in sys.modules:  # it always names the machines and their ranks
+    if args is not None and "accelerate.commands" in sys.modules:  # accelerate always sets the node count and rank
         rank = args.node_rank
     elif args is not None:
         has_default_rendezvous = request.is_worker or has_generated_id or (is_static and not endpoint)
@@ -119,6 +121,7 @@ def read_command(
 
 
 def _specifies_nnodes(args: argparse.Namespace, argv: Sequence[str]) -> bool:
+    """Return whether the user set the node count through ``--nnodes``, ``--standalone`` or ``PET_NNODES``."""
     script_index = len(argv) - len(args.training_script_args) - 1
     options = argv[:script_index]
     has_option = any(word.startswith("--nn") for word in options)

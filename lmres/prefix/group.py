@@ -1,4 +1,7 @@
-"""Choose the nodes and the store of a launch: the group that the command would have formed, minus the standbys."""
+"""Choose the group size, the store endpoint and the node id for a launch.
+
+The training group consists of the nodes that the command would have used without lmres, minus the standbys.
+"""
 
 import os
 import shutil
@@ -19,7 +22,13 @@ _ANY_ADDRESS = ("0.0.0.0", "::")
 
 @dataclass(frozen=True, slots=True)
 class GroupSize:
-    """``training`` nodes are expected to train, and ``total`` may join. ``elastic_min``: see ``elastic_min_nodes``."""
+    """The node counts of a run.
+
+    Attributes:
+        training: The number of nodes that are expected to train.
+        total: The maximum number of nodes that may join, including standbys.
+        elastic_min: The smallest group that may train (``elastic_min_nodes``), or None if the run is not elastic.
+    """
 
     training: int
     total: int
@@ -27,13 +36,16 @@ class GroupSize:
 
 
 def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy) -> GroupSize:
-    """Return the size of the group. Raises ConfigError.
+    """Decide how many nodes train and how many may join.
 
     Args:
-        command: What the launch asks for.
-        job: What the scheduler says.
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
         standbys: The value of ``--standbys``.
         policy: The run's policy.
+
+    Raises:
+        ConfigError: If all hosts would be standbys, or the command is elastic but quorum mode needs a fixed world size.
     """
     min_nodes, max_nodes = command.nodes or (job.count, job.count)
     is_elastic = min_nodes < max_nodes and command.backend not in (BACKEND, "static")
@@ -42,7 +54,7 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
     if job.count > 1 and job_fits:
         hosts = job.count
     elif min_nodes < max_nodes and not is_elastic and not standbys and command.node_rank is None:
-        # torch's static rendezvous needs node ranks, so this range was written for lmres
+        # torch's static rendezvous requires node ranks, so a range without them must be intended for lmres.
         return GroupSize(min_nodes, max_nodes)
 
     if standbys >= hosts:
@@ -61,7 +73,7 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
         return GroupSize(training, total, elastic_min=min(min_nodes, training))
     if job.count > 1 or standbys:
         return GroupSize(training, total)
-    if policy.quorum.world == "dynamic":  # there every node that joins becomes a replica
+    if policy.quorum.world == "dynamic":  # every node that joins becomes a replica
         return GroupSize(min_nodes, max_nodes)
     raise ConfigError(
         f"--nnodes={min_nodes}:{max_nodes} with the {command.backend} backend is elastic, but quorum mode needs a "
@@ -70,12 +82,19 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
 
 
 def is_this_host(host: str) -> bool:
-    """Return whether this name or address means the local host, wherever it is used."""
+    """Return whether this is a loopback or wildcard address, or a name like ``localhost``."""
     return is_loopback_host(host) or host in _ANY_ADDRESS
 
 
 def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
-    """Return the endpoint of the store, or those of etcd's members. Raises ConfigError."""
+    """Choose the store's endpoint for a run of up to ``total`` nodes.
+
+    Returns:
+        A single endpoint, or the endpoints of etcd members separated by semicolons.
+
+    Raises:
+        ConfigError: If the run has several nodes, and neither the command nor the scheduler names a host.
+    """
     if ";" in command.endpoint or command.conf.get("store_type") == "file":
         return command.endpoint
 
@@ -101,6 +120,7 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
 
 
 def _can_embed_etcd(command: LaunchCommand, job: Job, total: int) -> bool:
+    """Return whether the run can host its own etcd cluster, and the command's store settings allow that."""
     if command.conf.get("store_type", "etcd") != "etcd" or "is_host" in command.conf:
         return False
     return ETCD_MEMBERS <= len(job.hosts) <= job.count <= total and shutil.which("etcd") is not None
@@ -118,7 +138,7 @@ def _missing_endpoint_message(job: Job, total: int) -> str:
 
 
 def choose_node_id(command: LaunchCommand, job: Job, endpoint: str) -> str:
-    """Return a name that also differs between the agents of one host, or an empty string if the default does."""
+    """Return a node id that is unique even if several agents share a host, or "" if the default id suffices."""
     if job.node and job.count > 1:
         return job.node
 

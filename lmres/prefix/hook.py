@@ -1,4 +1,7 @@
-"""Wait in each Python below ``lmres run`` for a launch, and report a training that begins without one."""
+"""Import hooks for the Python processes that run under ``lmres run``.
+
+The hooks intercept torchrun launches, and warn if a process starts to train without one.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 SIGINT_WAIT_S = 600.0
 _UNPROTECTED = "the training may run without protection"
 _REPORTED_VARIABLE = "LMRES_BYPASS_REPORTED"
-"""Set for workers whose launcher has already said why they are not protected."""
+"""Set for workers whose launcher has already reported why they are unprotected, to avoid a second warning."""
 _ADVICE = {
     "llamafactory": "set FORCE_TORCHRUN=1, so that LLaMA-Factory uses torchrun",
     "swift": "set NPROC_PER_NODE, so that ms-swift uses torchrun",
@@ -29,7 +32,11 @@ _DEFAULT_ADVICE = "use 'lmres run --alone -- python PROGRAM', or --nproc-per-nod
 
 
 def advice_for(names: Container[str]) -> str:
-    """Return how to protect a program that does not use torchrun. ``names``: its modules, or its command's words."""
+    """Return advice on how to protect a program that does not use torchrun.
+
+    Args:
+        names: The program's imported modules or the parts of its command name, used to recognize the framework.
+    """
     for name, advice in _ADVICE.items():
         if name in names:
             return advice
@@ -37,7 +44,7 @@ def advice_for(names: Container[str]) -> str:
 
 
 def install() -> None:
-    """Called when the interpreter starts."""
+    """Register the import hooks. This is called at interpreter startup."""
     request = RunRequest.from_env()
     when_imported("torch.distributed.launcher.api", functools.partial(_rewrite_launches, request), _UNPROTECTED)
     when_imported("torch.optim.optimizer", functools.partial(_warn_on_first_optimizer, request), _UNPROTECTED)
@@ -46,11 +53,12 @@ def install() -> None:
 
 
 def _rewrite_launches(request: RunRequest, api: ModuleType) -> None:
+    """Patch torch's ``launch_agent`` so that each launch is reconfigured to use lmres."""
     original_launch_agent = api.launch_agent
 
     def launch_agent(config: object, entrypoint: object, words: list[object], **kwargs: object) -> object:
         launch = functools.partial(original_launch_agent, config, entrypoint, words, **kwargs)
-        if not isinstance(entrypoint, str):  # lmres does not attach to a function
+        if not isinstance(entrypoint, str):  # lmres cannot attach to workers whose entry point is a function
             text = (
                 "these workers are not protected, because torch starts them as a function. Remove --run-path, or pass "
                 "a command to elastic_launch"
@@ -68,7 +76,10 @@ def _rewrite_launches(request: RunRequest, api: ModuleType) -> None:
 
 
 def _warn_on_first_optimizer(request: RunRequest, module: ModuleType) -> None:
-    """No worker has this hook, so a process that makes an optimizer trains without lmres."""
+    """Patch ``Optimizer.__init__`` to warn once that this process trains without protection.
+
+    Workers started by lmres never install this hook, so any process that triggers it has bypassed lmres.
+    """
     original_init = module.Optimizer.__init__
 
     @functools.wraps(original_init)
@@ -89,7 +100,10 @@ def _warn_on_first_optimizer(request: RunRequest, module: ModuleType) -> None:
 
 
 def _use_torchrun_for_single_process(module: ModuleType) -> None:
-    """``accelerate launch`` starts a single process by itself, and kills it 5 s after a signal. Become torchrun."""
+    """Make a single-process ``accelerate launch`` exec torchrun.
+
+    accelerate would otherwise start the process directly, and kill it 5 s after a signal.
+    """
     original_prepare: Callable[[object], tuple[list[str], dict[str, str]]] = module.prepare_simple_launcher_cmd_env
 
     def prepare(args: object) -> tuple[list[str], dict[str, str]]:
@@ -103,7 +117,13 @@ def _use_torchrun_for_single_process(module: ModuleType) -> None:
 
 
 def torchrun_argv(python_args: Sequence[str], *options: str) -> list[str]:
-    """Return the command that starts ``python WORDS`` as workers. After ``--``, torchrun leaves the words alone."""
+    """Build the torchrun command line that runs a Python program as workers.
+
+    Args:
+        python_args: The arguments that would follow ``python``. They are placed after ``--``, so that torchrun does not
+            interpret them.
+        *options: Options for torchrun.
+    """
     torchrun = [sys.executable, "-m", "torch.distributed.run", *options]
     if python_args[0] == "-m":
         return [*torchrun, "-m", "--", *python_args[1:]]
@@ -111,7 +131,11 @@ def torchrun_argv(python_args: Sequence[str], *options: str) -> list[str]:
 
 
 def _extend_sigint_wait(module: ModuleType) -> None:
-    """After Ctrl-C, ``subprocess.run`` kills its child within 0.25 s. An agent ends by itself, when it has saved."""
+    """Patch ``Popen`` to give a child launcher enough time to exit after Ctrl-C.
+
+    ``subprocess.run`` normally kills its child after 0.25 s. An agent needs longer to save the training state, and then
+    exits on its own.
+    """
     original_init = module.Popen.__init__
 
     @functools.wraps(original_init)

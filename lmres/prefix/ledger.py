@@ -1,10 +1,10 @@
-"""Keep the list of trainings that were launched with one id, in a file that all their hosts share.
+"""The launch ledger, a file shared by all hosts that lists the training runs launched under one run id.
 
-The file is ``DIRECTORY/.lmres-launches/RUN.json``. POSIX record locks coordinate the hosts: byte 0 is a mutex for
-reading and writing, and each live launcher holds a shared lock on the byte of its training. The kernel releases that
-lock however the launcher ends. ``trainings`` has the rules.
+The file is ``DIRECTORY/.lmres-launches/RUN.json``. Hosts coordinate through POSIX record locks: byte 0 is a mutex for
+reads and writes, and each live launcher holds a shared lock on the byte that corresponds to its entry. The kernel
+releases that lock no matter how the launcher exits. The rules for matching a launch to an entry are in ``trainings``.
 
-A bucket has no locks, and neither have some file systems. Then the supervisor provides a file in memory, which knows
+Buckets and some file systems do not support locks. In that case the supervisor provides an in-memory file, which covers
 only the launches of its own command on this host.
 """
 
@@ -38,7 +38,7 @@ class _LedgerFile:
 
 
 def read_trainings(data: bytes, path: Path) -> list[LedgerEntry]:
-    """Return the entries of a ledger. Raises ConfigError."""
+    """Parse the contents of the ledger file at ``path``. Raises ConfigError if it is corrupt or has another version."""
     try:
         contents = msgspec.json.decode(data or b"{}", type=_LedgerFile)
     except msgspec.DecodeError as error:
@@ -55,7 +55,10 @@ def read_trainings(data: bytes, path: Path) -> list[LedgerEntry]:
 
 
 class Ledger:
-    """An open ledger. Closing it releases this process's training. All methods raise OSError and ConfigError."""
+    """An open ledger file. Closing it releases the lock that marks this process's entry as running.
+
+    Methods raise OSError if the file cannot be accessed or locked, and ConfigError if its contents are invalid.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -68,9 +71,11 @@ class Ledger:
         os.close(self._fd)
 
     def begin(self, launch: HostLaunch, *, is_exclusive: bool) -> str:
-        """Register a launch, and return the id of its training.
+        """Find or create the entry for a launch, mark it as running, and return its run id.
 
-        ``is_exclusive``: refuse the launch if another command is running a training with exactly its id.
+        Args:
+            launch: This host's launch.
+            is_exclusive: Whether to raise ConfigError if another command is currently training under the same run id.
         """
         with self._transaction() as trainings:
             running = {
@@ -100,10 +105,14 @@ class Ledger:
             return training.run_id
 
     def end(self, outcome: Outcome | None) -> None:
-        """Record how the launch has ended. None: it was refused, so the entry becomes what it was before."""
+        """Record the outcome of the launch that ``begin`` registered.
+
+        Args:
+            outcome: How the launch ended. None means that it was refused, which reverts the entry to its earlier state.
+        """
         with self._transaction() as trainings:
             if self._index >= len(trainings) or trainings[self._index].launches != self._launches:
-                return  # a faster host has begun the next launch
+                return  # a faster host has already begun the next launch
 
             training = trainings[self._index]
             if outcome is None and self._previous_entry is not None:
@@ -114,7 +123,7 @@ class Ledger:
             training.group = []
 
     def close_trainings(self, run_ids: Collection[str]) -> None:
-        """Record that the command which ran these trainings has succeeded."""
+        """Mark these finished training runs as closed, because the command that ran them has succeeded."""
         with self._transaction() as trainings:
             for training in trainings:
                 if training.run_id in run_ids and training.outcome == "finished":
@@ -122,6 +131,7 @@ class Ledger:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[list[LedgerEntry]]:
+        """Lock the file and yield its entries. Changes to them are written back unless the block raises."""
         deadline_s = time.monotonic() + LOCK_TIMEOUT_S
         backoff_s = 0.01
         while not self._try_lock(_MUTEX):
@@ -139,7 +149,7 @@ class Ledger:
 
             new_data = msgspec.json.encode(_LedgerFile(trainings=trainings))
             if new_data != old_data:
-                # A rename would drop the locks. With the padding, the file is valid JSON before the truncation too.
+                # Write in place, as a rename would lose the locks. Padding keeps the JSON valid until the truncation.
                 os.pwrite(self._fd, new_data.ljust(len(old_data)), 0)
                 os.ftruncate(self._fd, len(new_data))
                 os.fsync(self._fd)
@@ -147,6 +157,7 @@ class Ledger:
             fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _MUTEX)
 
     def _is_entry_locked(self, index: int) -> bool:
+        """Return whether another live launcher holds the lock of the entry at ``index``."""
         offset = _FIRST_ENTRY_LOCK + index
         if not self._try_lock(offset):
             return True

@@ -1,4 +1,4 @@
-"""Give a launch a training of its own for as long as it runs, and record how it ends."""
+"""Reserve a run id and a state directory for the duration of a launch, and record its outcome in the ledger."""
 
 import contextlib
 import hashlib
@@ -27,13 +27,13 @@ from lmres.system.storage_url import is_url
 
 
 class Registration:
-    """Finds the final run id of a launch.
+    """Determines the final run id of a launch by consulting the launch ledger.
 
     Args:
         request: The options of ``lmres run``.
-        command: What the launch asks for.
-        job: What the scheduler says.
-        chosen: The rendezvous, with the id that follows from the command alone.
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        rendezvous: The preliminary settings, whose run id does not yet take earlier launches into account.
     """
 
     def __init__(self, request: RunRequest, command: LaunchCommand, job: Job, rendezvous: RendezvousChoice) -> None:
@@ -53,7 +53,7 @@ class Registration:
         self._is_exclusive = self._launch.is_explicit and is_single_node and job.count == 1
 
     def predict(self) -> RendezvousChoice:
-        """Return the rendezvous that a launch would get if no other one is running. Writes nothing."""
+        """Return the settings that this launch would get if no other launch were running. Nothing is written."""
         path = self._shared_ledger_path()
         trainings = []
         if path is not None:
@@ -69,12 +69,16 @@ class Registration:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[RendezvousChoice]:
-        """Yield the final rendezvous; the body runs the agent. Raises ConfigError."""
+        """Register the launch, and yield its final settings. The caller runs the agent inside this context.
+
+        Raises ConfigError if the ledger is invalid, or if another job is using the same explicit run id.
+        """
         with self._ledger_entry() as run_id, _claim_state_dir(replace(self._rendezvous, run_id=run_id)) as rendezvous:
             yield rendezvous
 
     @contextlib.contextmanager
     def _ledger_entry(self) -> Iterator[str]:
+        """Hold this launch's ledger entry, if any, and yield the run id. Record the outcome on exit."""
         registered = None
         if self._rendezvous.directory:
             registered = self._register()
@@ -91,7 +95,7 @@ class Registration:
         except SystemExit as system_exit:
             if system_exit.code == ExitCode.BAD_CONFIGURATION:
                 outcome = None
-            elif not system_exit.code:  # a standby
+            elif not system_exit.code:  # a standby exits this way
                 outcome = _clean_exit_outcome()
             raise
         finally:
@@ -106,6 +110,11 @@ class Registration:
         send_to_supervisor(self._supervisor_socket, "training", json.dumps([str(ledger.path), run_id, outcome]))
 
     def _register(self) -> tuple[Ledger, str] | None:
+        """Register in the shared ledger, or fall back to the supervisor's in-memory ledger.
+
+        Returns:
+            The open ledger and the final run id, or None if neither ledger is usable.
+        """
         path = self._shared_ledger_path()
         if path is not None:
             try:
@@ -121,7 +130,7 @@ class Registration:
         if in_memory_path:
             try:
                 return self._register_in(Path(in_memory_path))
-            except OSError as error:  # for example in another process namespace
+            except OSError as error:  # for example, the supervisor is in another PID namespace
                 write_log_line(
                     f"lmres: cannot read the launch history of this command ({error}); continuing without it"
                 )
@@ -152,13 +161,17 @@ def _clean_exit_outcome() -> Outcome:
 
 
 def _group_names(request: RunRequest, command: LaunchCommand, rendezvous: RendezvousChoice) -> list[str]:
-    """Return ``HostLaunch.group``. A group of hosts is known by its store, whose host has several spellings."""
+    """Return the names by which the hosts of this launch recognize each other in the ledger (``HostLaunch.group``).
+
+    A multi-node group is identified by its store endpoint, with one name for each alias of the store's host.
+    """
     if rendezvous.size.total == 1:
         return [os.urandom(8).hex()]
 
     first_endpoint, _, _ = rendezvous.endpoint.partition(";")
     host, port = split_endpoint(first_endpoint)
-    if explicit_id(request, command):  # --id must also join hosts that reach the store by unrelated addresses
+    # With --id, hosts belong together even if they reach the store at unrelated addresses.
+    if explicit_id(request, command):
         return [str(port)]
 
     aliases = {host, *current_addresses(host)}
@@ -169,7 +182,10 @@ def _group_names(request: RunRequest, command: LaunchCommand, rendezvous: Rendez
 
 @contextlib.contextmanager
 def _claim_state_dir(rendezvous: RendezvousChoice) -> Iterator[RendezvousChoice]:
-    """Keep two launches with one id on this host apart, as they are under plain torchrun."""
+    """Claim the agent's state directory, and yield settings that avoid it if another launch on this host has it.
+
+    This keeps two launches with the same run id independent, as they are under plain torchrun.
+    """
     node_id = rendezvous.conf.get("node_id") or default_node_id()
     state_dir = default_state_dir(run_id=rendezvous.run_id, node_id=node_id)
     digest = hashlib.sha256(bytes(state_dir)).hexdigest()[:32]

@@ -1,7 +1,7 @@
-"""What ``lmres run`` and the processes below it tell each other. Each of those Pythons imports this module.
+"""Communication between the ``lmres run`` supervisor and its descendants, all of which import this module.
 
-A process sends one report to the supervisor's socket, and gets one answer. The socket has no file, so nothing is left,
-and the kernel lists it for ``lmres status``. Both ends must belong to one user.
+Each connection carries one message and one reply, and both ends must belong to the same user. The supervisor listens on
+an abstract Unix socket, which leaves no file behind, and which ``lmres status`` can find in ``/proc/net/unix``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,12 @@ _SOCKET_PREFIX = f"lmres-run-{os.geteuid()}-"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRequest:
-    """The options of ``lmres run``. ``is_worker``: the command is the worker. ``socket``: that of the supervisor."""
+    """The options of ``lmres run``, which its descendants inherit through an environment variable.
+
+    Attributes:
+        is_worker: Whether the user's command is the worker itself, rather than a command that launches workers.
+        socket: The name of the supervisor's abstract Unix socket.
+    """
 
     policy: str | None = None
     run_id: str | None = None
@@ -42,7 +47,12 @@ class RunRequest:
 
 @dataclass(frozen=True, slots=True)
 class LocalRun:
-    """A run that ``lmres run`` has started on this host. ``folders``: its ``context_dirs``."""
+    """The connection details of a run that ``lmres run`` started on this host.
+
+    Attributes:
+        conf: The ``--rdzv-conf`` entries that configure access to the store.
+        folders: The launcher's ``context_dirs()``.
+    """
 
     endpoint: str
     run_id: str
@@ -51,12 +61,15 @@ class LocalRun:
 
 
 def context_dirs() -> list[str]:
-    """Return the runtime, working and temporary folder. They tell which of several runs a command means."""
+    """Return this process's runtime, working and temporary directories.
+
+    A CLI command uses them to choose among several runs on the same host.
+    """
     return [os.environ.get("XDG_RUNTIME_DIR", ""), os.path.realpath("/proc/self/cwd"), os.environ.get("TMPDIR", "")]
 
 
 def peer_pid(connection: socket.socket) -> int:
-    """Return the process at the other end. Raises PermissionError if it is another user's."""
+    """Return the pid of a Unix socket's peer. Raises PermissionError if the peer belongs to another user."""
     pid, uid = peer_credentials(connection)
     if uid != os.geteuid():
         raise PermissionError(f"process {pid} belongs to another user (uid {uid})")
@@ -64,7 +77,16 @@ def peer_pid(connection: socket.socket) -> int:
 
 
 def send_to_supervisor(socket_name: str, kind: str, text: str = "") -> str | None:
-    """Send a report to the supervisor with this socket, and return its answer. None: it is not on this host."""
+    """Send one message to a supervisor, and wait for the reply.
+
+    Args:
+        socket_name: The name of the supervisor's socket.
+        kind: The message type (see ``Supervisor._handle_message``).
+        text: The payload.
+
+    Returns:
+        The reply, or None if the supervisor is unreachable, for example because it runs on another host.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.settimeout(SOCKET_TIMEOUT_S)
         try:
@@ -77,8 +99,10 @@ def send_to_supervisor(socket_name: str, kind: str, text: str = "") -> str | Non
 
 
 def local_runs() -> list[LocalRun]:
-    """Return the runs that this user has started on this host with ``lmres run``, but not those of another
-    runtime folder."""
+    """List the live runs that this user started on this host with ``lmres run``.
+
+    Runs that were started with a different ``XDG_RUNTIME_DIR`` are left out.
+    """
     try:
         sockets = Path("/proc/net/unix").read_text(errors="replace")
     except OSError:

@@ -1,4 +1,7 @@
-"""Change a launch of torch at its last moment, in the launcher's own process. All other settings stay."""
+"""Switch a torch launch to the lmres backend, inside the launcher's process and just before its agent starts.
+
+Only the rendezvous settings and the restart budget are changed.
+"""
 
 import argparse
 import contextlib
@@ -34,7 +37,18 @@ _RESTORED_VARIABLES = (RUN_VARIABLE, PTH_VARIABLE, "PYTHONPATH")
 
 @contextlib.contextmanager
 def rewrite_launch(request: RunRequest, config: LaunchConfig, program: Sequence[str]) -> Iterator[None]:
-    """Rewrite ``config``, and report the launch and its end. Exits with 64 if no rendezvous can be chosen."""
+    """Reconfigure a launch to use lmres, and report its start and exit to the supervisor.
+
+    The caller runs torch's ``launch_agent`` inside this context.
+
+    Args:
+        request: The options of ``lmres run``.
+        config: torch's launch configuration, which is modified in place.
+        program: The worker's command line.
+
+    Raises:
+        SystemExit: If no rendezvous can be chosen. The code is 64 for a configuration error.
+    """
     saved_env = {name: os.environ[name] for name in _RESTORED_VARIABLES if name in os.environ}
     send_to_supervisor(request.socket, "launch")
     try:
@@ -65,6 +79,14 @@ def _print_stderr(text: str) -> None:
 def _prepare(
     request: RunRequest, config: LaunchConfig, program: Sequence[str], stack: contextlib.ExitStack
 ) -> RendezvousChoice:
+    """Choose the final rendezvous settings, register the launch, and print a summary.
+
+    Args:
+        request: The options of ``lmres run``.
+        config: torch's original launch configuration.
+        program: The worker's command line.
+        stack: Keeps the launch registered until the caller closes this stack.
+    """
     command = read_command(request, config, program, find_torchrun_args(), sys.argv[1:])
     job = choice.effective_job(detect_job(os.environ), command)
     if _needs_roll_call(request, command, job) and not _all_hosts_run_same_command(
@@ -87,16 +109,26 @@ def _prepare(
 
 
 def _needs_roll_call(request: RunRequest, command: LaunchCommand, job: Job) -> bool:
-    """Return whether only the scheduler suggests a group, for a torchrun that would have trained alone."""
+    """Return whether the job has several hosts, although the command does not say how many nodes should train."""
     is_group_requested = request.is_worker or request.standbys > 0 or command.nodes is not None
     return not is_group_requested and job.count > 1 and job.tasks_per_host == 1 and bool(job.hosts)
 
 
 def _all_hosts_run_same_command(request: RunRequest, command: LaunchCommand, job: Job, workers: int) -> bool:
+    """Return whether all hosts of the job are launching the same command, and should therefore form one group.
+
+    The supervisor remembers a failed roll call, so that later launches of the same command skip it.
+
+    Args:
+        request: The options of ``lmres run``.
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        workers: The number of workers per host.
+    """
     if send_to_supervisor(request.socket, "is-alone") == "yes":
         return False
     if job.scheduler == RANK_VARIABLES and job.count == workers and is_loopback_host(job.hosts[0]):
-        return False  # WORLD_SIZE counts the workers of this host
+        return False  # WORLD_SIZE counts this host's workers, not hosts
 
     inputs = command_inputs(command)
     del inputs["PWD"]
@@ -117,7 +149,7 @@ def _all_hosts_run_same_command(request: RunRequest, command: LaunchCommand, job
     if verdict == "same":
         return True
     if verdict == "incomplete" and roll_call.is_listening(job.hosts[0], job.port):
-        return True  # the others have joined earlier, and this agent was restarted
+        return True  # the other hosts formed a group earlier, and this agent was restarted
 
     if verdict == "incomplete":
         reason = f"not all hosts started torchrun within {roll_call.ROLL_CALL_TIMEOUT_S:.0f} s"
@@ -152,6 +184,7 @@ def _with_reachable_endpoint(rendezvous: RendezvousChoice, command: LaunchComman
 
 
 def _apply(rendezvous: RendezvousChoice, config: LaunchConfig) -> None:
+    """Write the chosen settings to ``config``, and keep child processes from inheriting the ``lmres run`` hooks."""
     config.min_nodes = rendezvous.size.training
     config.max_nodes = rendezvous.size.total
     config.rdzv_backend = BACKEND
@@ -163,19 +196,24 @@ def _apply(rendezvous: RendezvousChoice, config: LaunchConfig) -> None:
     os.environ.pop(RUN_VARIABLE, None)
     hide_bootstrap(os.environ)
     if rendezvous.node_rank is not None:
-        os.environ["PET_NODE_RANK"] = str(rendezvous.node_rank)  # the agent cannot tell a 0 from torchrun's default
+        # In the arguments alone, the agent cannot distinguish an explicit 0 from torchrun's default.
+        os.environ["PET_NODE_RANK"] = str(rendezvous.node_rank)
         args = find_torchrun_args()
         if args is not None:
             args.node_rank = rendezvous.node_rank
 
 
 def dry_run(request: RunRequest, argv: Sequence[str]) -> tuple[str, str]:
-    """Return the line of choices for torchrun with these words, and the command that does the same by itself."""
+    """Work out how a torchrun launch with the arguments ``argv`` would be rewritten, without starting it.
+
+    Returns:
+        A one-line summary of the settings, and an equivalent torchrun command that does not need ``lmres run``.
+    """
     from torch.distributed import run
 
     parser = run.get_args_parser()
     args = parser.parse_args(argv)
-    # as torchrun does before its launch
+    # Apply the same defaults as torchrun does before a launch.
     effective_args = vars(args) | {"master_port": args.master_port or TORCH_MASTER_PORT}
     if args.standalone:
         effective_args |= {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "rdzv_id": "none"}
@@ -193,13 +231,14 @@ def dry_run(request: RunRequest, argv: Sequence[str]) -> tuple[str, str]:
 
     flags = _torchrun_flags(rendezvous, args, parser)
     if request.is_worker:
-        flags.append("--")  # or torchrun may take an argument of the program for an abbreviation
+        flags.append("--")  # otherwise torchrun may mistake a program argument for an abbreviated option
     return summary, shlex.join(["torchrun", *flags, args.training_script, *args.training_script_args])
 
 
 def _torchrun_flags(
     rendezvous: RendezvousChoice, args: argparse.Namespace, parser: argparse.ArgumentParser
 ) -> list[str]:
+    """Return the torchrun flags for the chosen settings, together with the user's other non-default options."""
     non_default = {name: value for name, value in vars(args).items() if value != parser.get_default(name)}
     options = {
         "nnodes": f"{rendezvous.size.training}:{rendezvous.size.total}",

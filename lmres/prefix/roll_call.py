@@ -1,7 +1,8 @@
-"""Learn from the other hosts, before the store exists, what one host cannot know by itself.
+"""Exchange information between the hosts of a job before the store exists.
 
-A roll call only decides between joining the others and training alone, as the command would have done. It carries
-digests and no secret. Hosts that join are authenticated and compared again at the store.
+In a roll call, the hosts compare digests of their commands. The result only decides whether they form a group or train
+separately, as they would without lmres. No secret is sent. Hosts that form a group are authenticated and compared again
+at the store.
 """
 
 import contextlib
@@ -26,7 +27,13 @@ Verdict = Literal["same", "different", "incomplete"]
 
 
 def compare_commands(job: Job, digest: str) -> Verdict:
-    """Return whether all hosts of the job are launching a command with this digest. The first host decides for all."""
+    """Check whether all hosts of the job are launching a command with this digest.
+
+    The first host collects the digests and decides for all hosts.
+
+    Returns:
+        "same" or "different", or "incomplete" if not all hosts could take part before the timeout.
+    """
     deadline_s = time.monotonic() + ROLL_CALL_TIMEOUT_S
     port = PORTS[job.port % len(PORTS)]
     if job.index != "0":
@@ -38,7 +45,7 @@ def compare_commands(job: Job, digest: str) -> Verdict:
         return "incomplete"
 
     verdicts = queue.SimpleQueue[Verdict]()
-    # After the first difference this host starts its training, while the thread still answers slower hosts.
+    # After the first mismatch, this host starts training while the thread keeps answering slower hosts.
     threading.Thread(target=_serve, args=(listener, job, digest, deadline_s, verdicts), daemon=True).start()
     try:
         return verdicts.get(timeout=ROLL_CALL_TIMEOUT_S + 4 * _MESSAGE_TIMEOUT_S)
@@ -49,7 +56,17 @@ def compare_commands(job: Job, digest: str) -> Verdict:
 def _serve(
     listener: socket.socket, job: Job, digest: str, deadline_s: float, verdicts: queue.SimpleQueue[Verdict]
 ) -> None:
-    """Answer the hosts' polls until each one has the verdict. No connection stays open, so any number can take part."""
+    """Answer the other hosts' polls until all of them have received the verdict, or the roll call times out.
+
+    No connection is kept open, so any number of hosts can take part.
+
+    Args:
+        listener: The listening socket, which this function closes.
+        job: The scheduler's job. Polls from other jobs are ignored.
+        digest: The digest of this host's command.
+        deadline_s: The monotonic time by which all hosts must have reported.
+        verdicts: Receives the verdict. A mismatch is queued as soon as it is found.
+    """
     seen_hosts: set[str] = set()
     notified_hosts: set[str] = set()
     verdict: Verdict | None = None
@@ -80,6 +97,14 @@ def _serve(
 
 
 def _poll_first_host(job: Job, port: int, digest: str, deadline_s: float) -> Verdict:
+    """Send this host's digest to the job's first host repeatedly, until that host replies with a verdict.
+
+    Args:
+        job: The scheduler's job.
+        port: The roll call port on the first host.
+        digest: The digest of this host's command.
+        deadline_s: The monotonic time at which to give up. It is extended once the first host has responded.
+    """
     extended_deadline_s = deadline_s + ROLL_CALL_TIMEOUT_S + 2 * _MESSAGE_TIMEOUT_S
     while time.monotonic() < deadline_s:
         with (
@@ -95,7 +120,7 @@ def _poll_first_host(job: Job, port: int, digest: str, deadline_s: float) -> Ver
                 case b"incomplete":
                     break
                 case b"wait":
-                    deadline_s = extended_deadline_s  # the first host counts on this one now
+                    deadline_s = extended_deadline_s  # the first host has counted this host, so await its verdict
         time.sleep(_RETRY_INTERVAL_S)
     return "incomplete"
 
@@ -109,11 +134,16 @@ def is_listening(host: str, port: int) -> bool:
 
 
 def address_seen_by_peers(port: int, timeout_s: float) -> str | None:
-    """Wait for the first agent that connects to this port, and return the local address that it has used.
+    """Wait for another agent to connect to ``port``, and return the local address that it connected to.
 
-    A master may call itself ``localhost`` while the other hosts use its name, because torch's store listens on all
-    interfaces. That agent tries again when the store is there. Returns None if the port is taken. Raises StoreLost
-    if nobody comes.
+    torch's store listens on all interfaces, so a master may call itself ``localhost`` while the other hosts use its
+    real name. The connection is dropped, and the other agent retries once the store is running.
+
+    Returns:
+        The address, or None if the port is already in use.
+
+    Raises:
+        StoreLost: If no agent connects within ``timeout_s``.
     """
     listener = bind_endpoint((), port, is_public=True)
     if listener is None:

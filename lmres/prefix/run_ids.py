@@ -17,13 +17,14 @@ from lmres.prefix.scheduler import Job
 from lmres.rendezvous.options import BACKEND
 
 _RANDOM_ID = re.compile(r"[0-9]+|[0-9a-f]{8}([0-9a-f]{24}|(-[0-9a-f]{4}){3}-[0-9a-f]{12})?")
-"""A number such as ``$RANDOM``, or a UUID or its first part, which launchers such as axolotl generate for each job."""
+"""Matches ids that launchers such as axolotl generate per job: a number like ``$RANDOM``, a UUID or a UUID prefix."""
 
 
 def explicit_id(request: RunRequest, command: LaunchCommand) -> str:
-    """Return the id with which the user has named one training, or an empty string.
+    """Return the run id that the user chose to identify this training run, or "" if there is none.
 
-    Under another backend, ``--rdzv-id`` only names a rendezvous, and scripts often have a constant there.
+    ``--rdzv-id`` counts only with the lmres backend. With other backends it merely names a rendezvous, and scripts
+    often hard-code it.
     """
     if request.run_id:
         return request.run_id
@@ -31,13 +32,13 @@ def explicit_id(request: RunRequest, command: LaunchCommand) -> str:
 
 
 def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str | None) -> str:
-    """Return the id of a launch that has no explicit one.
+    """Derive a run id from the rendezvous id, the job name or the script name, for a launch without an explicit id.
 
     Args:
-        command: What the launch asks for.
-        job: What the scheduler says.
-        total: The largest number of nodes.
-        directory: The checkpoint directory, if there is one.
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        max_nodes: The maximum number of nodes in the run.
+        directory: The checkpoint directory, if any. With a directory, the id includes a digest of the command.
     """
     args = command.program_args
     name = command.run_id
@@ -62,7 +63,7 @@ def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str 
             if not directory:
                 name += f"-{os.getpid()}"
 
-    if max_nodes == 1 and job.count > 1:  # each task has a run of its own
+    if max_nodes == 1 and job.count > 1:  # each task is a separate run
         name += f"-{job.index}"
     if directory:
         return f"{name}-{command_digest(args)}"
@@ -70,20 +71,24 @@ def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str 
 
 
 def command_digest(args: Sequence[str]) -> str:
-    """Return a digest of these words, and of the YAML and TOML files that they name. It is part of stored ids."""
+    """Hash a command's arguments, together with the contents of any YAML and TOML files that they name.
+
+    The digest is part of stored run ids, so the algorithm must not change.
+    """
     digest = hashlib.sha256(os.fsencode("\0".join(args)))
     for arg in args:
         path = Path(_option_value(arg))
-        with contextlib.suppress(OSError):  # the word names no file
+        with contextlib.suppress(OSError):  # the argument is not a readable file
             if arg.endswith((".yaml", ".yml", ".toml")) and path.is_file():
                 digest.update(path.read_bytes())
     return digest.hexdigest()[:8]
 
 
 def command_inputs(command: LaunchCommand) -> dict[str, str]:
-    """Return digests of the working directory, and of the variables that the command's scripts and configurations name.
+    """Return digests of the environment variables that the command's scripts and configuration files refer to.
 
-    This is all that is known of a training's inputs before its setup runs.
+    The result is keyed by variable name, and includes the working directory as ``PWD``. No other inputs of a training
+    run are known before its setup runs.
     """
     args = command.program_args
     files = [_option_value(arg) for arg in args if arg.endswith((".py", ".sh", *CONFIG_SUFFIXES))]
@@ -101,7 +106,7 @@ def _option_value(argument: str) -> str:
 
 
 def has_checkpoints(directory: str, run_id: str) -> bool:
-    """Return whether the directory has a folder of this run, or of its first replica."""
+    """Return whether the checkpoint directory has a non-empty folder for this run or for its first replica group."""
     for name in (run_id, f"{run_id}.0"):
         folder = run_folder(directory, name)
         with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read

@@ -1,4 +1,4 @@
-"""Read a job's hosts and its name from the variables of its scheduler or platform."""
+"""Detect the current job's name and hosts from the environment variables of its scheduler or cloud platform."""
 
 import itertools
 import json
@@ -14,31 +14,34 @@ from lmres.rendezvous.options import DEFAULT_PORT
 
 MAX_HOSTS = 100_000
 SLURM_PORTS = range(20_000, 28_000, 2)
-"""Jobs may share a host, so the port follows from the numbers of the job and its step. etcd needs the next one too."""
+"""Store ports for Slurm jobs, indexed by job and step id because jobs may share a host.
+
+Only every second port is used, because etcd also needs the following port.
+"""
 STEP_STRIDE = 1009
-"""Keeps the steps of a job away from the ports of the next jobs."""
+"""The offset into ``SLURM_PORTS`` per job step, which keeps a job's steps off the ports of the next jobs."""
 SAGEMAKER_PORT = 7777
 RANK_VARIABLES = "WORLD_SIZE and RANK"
-"""Stands for the scheduler where a platform only sets the variables of ``init_method="env://"``."""
+"""The value of ``Job.scheduler`` on platforms that set only the variables for ``init_method="env://"``."""
 _RANGES = r"\[(\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*)\]"
 _HOSTS = rf"(?:[\w.-]|{_RANGES})+"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """What the environment says about the job around this process.
+    """The scheduler job that this process belongs to. The defaults describe a single task without a scheduler.
 
     Attributes:
-        scheduler: Its name, for messages.
-        name: Identifies the job, and stays the same if the scheduler starts it again.
-        count: How many tasks run the command.
-        tasks_per_host: The largest number of them on one host.
-        hosts: The first hosts, as far as they are known.
-        port: A port for the store that all tasks agree on.
-        index: The number of this task.
-        node: The name of this host, if it has only one task.
-        allocated: The number of hosts of the whole job, 0 if that is not known.
-        attempt: Empty at first, and another text each time the job is requeued.
+        scheduler: The name of the scheduler, as shown in messages.
+        name: An identifier of the job that stays the same when the scheduler restarts it.
+        count: The number of tasks that run the command.
+        tasks_per_host: The maximum number of tasks on one host.
+        hosts: The job's hosts in order. Some schedulers reveal only the first few, or none.
+        port: A store port on which all tasks agree.
+        index: The index of this task.
+        node: The scheduler's name for this host, if the host runs only one task.
+        allocated: The number of hosts allocated to the whole job, or 0 if unknown.
+        attempt: Empty on the first attempt, and a different string after each requeue.
     """
 
     scheduler: str = ""
@@ -61,14 +64,9 @@ class Job:
 
 
 def detect_job(env: Mapping[str, str]) -> Job:
-    """Return the job of a process with these variables. Raises ConfigError."""
-    for detect in (
-        _detect_skypilot,
-        _detect_slurm,
-        _detect_kubeflow,
-        _detect_sagemaker,
-        _detect_vertex,
-    ):  # SkyPilot may run on Slurm
+    """Detect the scheduler and its job from environment variables. Raises ConfigError if they are malformed."""
+    # SkyPilot comes first, because it may run on top of Slurm.
+    for detect in (_detect_skypilot, _detect_slurm, _detect_kubeflow, _detect_sagemaker, _detect_vertex):
         job = detect(env)
         if job is not None:
             return _detect_mpi(env, job) or job
@@ -144,7 +142,8 @@ def _detect_kubeflow(env: Mapping[str, str]) -> Job | None:
 
     prefix, domain = pod.groups()
     hosts: tuple[str, ...] = (master,)
-    if domain:  # Kubeflow Trainer numbers its pods: JOB-node-0-INDEX.JOB. The older operator names only the first one.
+    # Kubeflow Trainer names its pods JOB-node-0-INDEX.JOB. With the older operator, only the first pod is known.
+    if domain:
         hosts = tuple(f"{prefix}-{index}{domain}" for index in range(min(3, int(max_nodes))))
     return Job(scheduler="Kubeflow", name=master, count=int(max_nodes), hosts=hosts, index=env.get("PET_NODE_RANK", ""))
 
@@ -169,7 +168,10 @@ def _detect_sagemaker(env: Mapping[str, str]) -> Job | None:
 
 
 def _detect_vertex(env: Mapping[str, str]) -> Job | None:
-    """The first two worker pools train. The others are parameter servers and evaluators."""
+    """Detect a Vertex AI job from ``CLUSTER_SPEC``.
+
+    Only the first two worker pools train. The remaining pools are parameter servers and evaluators.
+    """
     if not env.get("CLUSTER_SPEC"):
         return None
 
@@ -194,7 +196,12 @@ def _detect_vertex(env: Mapping[str, str]) -> Job | None:
 
 
 def _detect_mpi(env: Mapping[str, str], outer: Job) -> Job | None:
-    """Return the tasks of Open MPI, MPICH or PALS. They may run inside the job ``outer``, and on only a part of it."""
+    """Detect tasks started by Open MPI, MPICH or PALS.
+
+    Args:
+        env: The environment variables.
+        outer: The enclosing scheduler job, or an empty job. The tasks may run on only some of its hosts.
+    """
     tasks_per_host = _read_int(env, "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
     count = _read_int(env, "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
     index = _read_int(
@@ -208,11 +215,12 @@ def _detect_mpi(env: Mapping[str, str], outer: Job) -> Job | None:
 
     rank = index or 0
     job = replace(outer, scheduler="MPI", tasks_per_host=tasks_per_host or 1, index=str(rank), hosts=(), node="")
-    if count is None:  # the size is not known, so without a first host this leads to a refusal with advice
+    if count is None:  # the size is unknown; with no hosts listed, a launch without an endpoint fails with advice
         return replace(job, count=max(job.tasks_per_host, rank + 1, _pbs_host_count(env)))
 
     job = replace(job, count=count)
-    if outer.scheduler == "Slurm" and outer.allocated == count:  # the variables of the step describe MPI's daemons
+    # Use the whole allocation, because Slurm's step variables describe MPI's daemons.
+    if outer.scheduler == "Slurm" and outer.allocated == count:
         hosts = expand_hostlist(env.get("SLURM_JOB_NODELIST") or env["SLURM_NODELIST"])
         job = replace(job, hosts=hosts, port=SLURM_PORTS[int(outer.name) % len(SLURM_PORTS)])
     elif outer.scheduler != "Slurm" and outer.count == count:
@@ -228,7 +236,7 @@ def _pbs_host_count(env: Mapping[str, str]) -> int:
 
 
 def _detect_rank_variables(env: Mapping[str, str]) -> Job | None:
-    """Azure ML, Volcano and the older Kubeflow operator start each task with these variables."""
+    """Detect a job from ``WORLD_SIZE`` and ``RANK``, as set by Azure ML, Volcano and the older Kubeflow operator."""
     count = _read_int(env, "WORLD_SIZE")
     index = _read_int(env, "RANK", "NODE_RANK")
     if count is None or count <= 1 or index is None:
@@ -242,7 +250,7 @@ def _detect_rank_variables(env: Mapping[str, str]) -> Job | None:
     host_count = _read_int(env, "AZUREML_NODE_COUNT", "NNODES")
     if host_count and "LOCAL_RANK" in env:
         tasks_per_host = max(tasks_per_host, count // host_count)
-    elif host_count:  # a script has computed WORLD_SIZE from it
+    elif host_count:  # a script computed WORLD_SIZE from the host count
         count = host_count
 
     job = Job(scheduler=RANK_VARIABLES, count=count, tasks_per_host=tasks_per_host, index=str(index))
@@ -250,6 +258,7 @@ def _detect_rank_variables(env: Mapping[str, str]) -> Job | None:
 
 
 def _with_master(job: Job, env: Mapping[str, str]) -> Job:
+    """Replace the job's hosts and port with the master address from the environment, if one is set."""
     host = env.get("MASTER_ADDR")
     if not host:
         host, _, _ = env.get("AZ_BATCH_MASTER_NODE", "").partition(":")
@@ -259,14 +268,18 @@ def _with_master(job: Job, env: Mapping[str, str]) -> Job:
 
 
 def _is_srun_task(env: Mapping[str, str]) -> bool:
-    """A batch script and an interactive shell have most of a task's variables, but run only once."""
+    """Return whether this process belongs to a task that srun started.
+
+    A batch script or an interactive shell has most of the same variables, but runs only once per job.
+    """
     has_rank = "SLURM_PROCID" in env or "SLURM_NODEID" in env
     is_task = "SLURM_STEP_NODELIST" in env or (has_rank and env.get("ENVIRONMENT") != "BATCH")
-    return is_task and not ("SLURM_PTY_PORT" in env and os.isatty(0))  # the tasks of its sruns inherit the variable
+    # Tasks started from an interactive shell inherit SLURM_PTY_PORT, so check for a terminal too.
+    return is_task and not ("SLURM_PTY_PORT" in env and os.isatty(0))
 
 
 def expand_hostlist(hostlist: str) -> tuple[str, ...]:
-    """Return the hosts in one of Slurm's lists, such as ``gpu[08-10,12],big``. Raises ConfigError."""
+    """Expand a Slurm host list such as ``gpu[08-10,12],big``. Raises ConfigError if it is malformed."""
     if not re.fullmatch(rf"{_HOSTS}(?:,{_HOSTS})*", hostlist):
         raise ConfigError(
             f"Slurm's list of nodes: found {format_value(hostlist)}; expected a host list such as gpu[08-10,12]"
@@ -288,6 +301,7 @@ def expand_hostlist(hostlist: str) -> tuple[str, ...]:
 
 
 def _expand_ranges(ranges: str) -> list[str]:
+    """Expand ranges such as ``08-10,12`` into individual numbers, keeping the zero padding."""
     padded_numbers = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
@@ -302,7 +316,7 @@ def check_one_task_per_host(env: Mapping[str, str]) -> None:
     if job.tasks_per_host == 1:
         return
 
-    # Open MPI would bind each task, and so all workers of its host, to one core or socket.
+    # By default, Open MPI binds each task to one core or socket, which would confine all workers of the host.
     launchers = {"Slurm": "srun --ntasks-per-node=1", "MPI": "mpirun -N 1 --bind-to none"}
     launcher = launchers.get(job.scheduler, "one process per node, with")
     raise ConfigError(

@@ -1,7 +1,7 @@
-"""Run the command of ``lmres run``: pass on signals and the exit code, and say so if no launch has reached the plugin.
+"""The ``lmres run`` process, which runs the user's command and warns if no launch reaches the plugin.
 
-Programs between this process and the agent may end on a signal, and may turn the agent's exit code into 1. So the agent
-gets each signal directly, the supervisor waits for it too, and its code counts in both cases.
+Wrapper processes between the supervisor and the agent may die from a signal, or turn the agent's exit code into 1. The
+supervisor therefore signals the agent directly and waits for it too. In both cases, it returns the agent's exit code.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from lmres.system.linux import JOB_SIGNALS, PR_SET_PDEATHSIG, memfd_create
 from lmres.system.log_output import write_log_line
 
 WARN_AFTER_S = 60.0
-"""After so long without a launch the user is told. A script may still be preparing its data."""
+"""Seconds without a launch after which a warning is logged. It is no error, as a script may still be preparing data."""
 POLL_S = 0.1
 _SIGNALS = {*JOB_SIGNALS, signal.SIGCHLD}
 _REMOTE_LAUNCH_ADVICE = (
@@ -37,11 +37,14 @@ _REMOTE_LAUNCH_ADVICE = (
 
 
 class Supervisor:
-    """The main thread waits for signals, and another one answers the reports."""
+    """Runs a command with the ``lmres run`` hooks enabled, and propagates signals and the exit code.
+
+    The main thread waits for signals, while a background thread answers messages from the command's processes.
+    """
 
     def __init__(self, request: RunRequest) -> None:
         self._request = request
-        self._outcomes: dict[str, dict[str, str | None]] = {}  # of the command's trainings, by ledger and run id
+        self._outcomes: dict[str, dict[str, str | None]] = {}  # by ledger path, then by run id
         self._memory_ledgers: dict[str, int] = {}  # file descriptors, by run id
         self._trains_alone = False
         self._agents: list[ProcessInfo] = []
@@ -50,7 +53,15 @@ class Supervisor:
         self._shown_warnings: set[str] = set()
 
     def run(self, command: Sequence[str]) -> int:
-        """Return the exit code of the command, 128 + N if the signal N has ended it. Raises ConfigError."""
+        """Run the command, and wait until it and all of its local agents have exited.
+
+        Returns:
+            The command's exit code, or 128 + N if signal N killed it. If the command was killed or exited with 1, a
+            failure code reported by the agent takes precedence.
+
+        Raises:
+            ConfigError: If the command cannot be started.
+        """
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(f"\0{self._request.socket}")
             listener.listen()
@@ -81,7 +92,7 @@ class Supervisor:
         return code
 
     def _forward_signal(self, child: subprocess.Popen[bytes], received: signal.struct_siginfo) -> None:
-        """Pass on a signal that another process sent. The terminal's signals reach the command directly."""
+        """Forward a signal sent by another process. Signals from the terminal already reach the command directly."""
         is_from_kernel = received.si_code > 0
         if received.si_signo == signal.SIGCHLD or is_from_kernel:
             return
@@ -90,7 +101,10 @@ class Supervisor:
                 os.kill(pid, received.si_signo)
 
     def _signal_targets(self, child: subprocess.Popen[bytes], signum: int) -> set[int]:
-        """Return the processes that get a signal. A wrapper that traps SIGUSR1 or SIGUSR2 decides what it means."""
+        """Return the pids to forward a signal to, which are normally the command and the live agents.
+
+        If the command traps SIGUSR1 or SIGUSR2, it alone receives that signal and decides what to do.
+        """
         agents = {agent.pid for agent in self._agents if still_alive(agent)}
         if child.returncode is not None:
             return agents
@@ -101,7 +115,7 @@ class Supervisor:
         return agents | {child.pid}
 
     def _close_trainings(self) -> None:
-        """If all trainings of the command have finished, let its next run begin new ones."""
+        """Close the command's ledger entries if all have finished, so that its next invocation starts new runs."""
         for outcomes in self._outcomes.values():
             if any(outcome != "finished" for outcome in outcomes.values()):
                 return
@@ -116,8 +130,9 @@ class Supervisor:
                 self._warn_once(f"the command succeeded, but recording that in {path} failed: {error}")
 
     def _start(self, command: Sequence[str], mask: set[int | signal.Signals]) -> subprocess.Popen[bytes]:
+        """Start the command with the hooks enabled and the given signal mask. It is killed if the supervisor dies."""
         env = bootstrap_env({**os.environ, RUN_VARIABLE: self._request.encode(), PTH_VARIABLE: BOOTSTRAP_DIR})
-        if store_ends_with_agent():  # the agent cannot see through this process
+        if store_ends_with_agent():  # the agent cannot detect this with the supervisor among its ancestors
             env[STORE_VARIABLE] = "1"
         prctl = ctypes.CDLL(None).prctl
 
@@ -139,13 +154,14 @@ class Supervisor:
     def _serve(self, listener: socket.socket) -> None:
         while True:
             connection, _ = listener.accept()
-            with connection, contextlib.suppress(OSError):  # of another user, or of a process that has ended
+            with connection, contextlib.suppress(OSError):  # the peer has exited, or belongs to another user
                 connection.settimeout(SOCKET_TIMEOUT_S)
                 sender = read_process(peer_pid(connection))
                 kind, _, text = connection.recv(MAX_MESSAGE_BYTES).decode(errors="replace").partition(" ")
                 connection.send(self._handle_message(kind, text, sender).encode())
 
     def _handle_message(self, kind: str, text: str, sender: ProcessInfo | None) -> str:
+        """Handle one message from ``send_to_supervisor``, and return the reply."""
         match kind:
             case "launch" if sender is not None:
                 self._agents = [*self._agents, sender]
@@ -154,7 +170,7 @@ class Supervisor:
                 path, run_id, outcome = json.loads(text)
                 outcomes = self._outcomes.setdefault(path, {})
                 outcomes[run_id] = outcome
-                if outcome is None:  # a refused launch has not used the training
+                if outcome is None:  # a refused launch did not use its ledger entry
                     del outcomes[run_id]
             case "earlier":
                 return "\n".join(self._outcomes.get(text, ()))

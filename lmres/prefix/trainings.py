@@ -1,10 +1,12 @@
-"""Decide whether a launch continues an earlier training with its id, or begins a new one. Pure.
+"""Decide whether a launch continues an earlier training run in the ledger, or starts a new one.
 
-- A host joins the training that its own group is running.
-- A training that another group is running is never shared.
-- A training that has finished is not continued, unless the command that ran it has failed later or was requeued. That
-  command's next attempt passes through it, and so reaches its unfinished training.
-- Otherwise the launch is a retry of the most similar training. The worker verifies that against its real setup.
+The rules are pure functions:
+
+- A host joins the run that the other hosts of its group have already started.
+- A run that another group is currently training is never shared.
+- A finished run is not continued, unless the command that launched it later failed or was requeued. The command's next
+  attempt then passes through the finished run to reach the unfinished one.
+- Otherwise, the launch is a retry of the most similar run. The worker later checks this against its actual setup.
 """
 
 from collections.abc import Collection, Sequence
@@ -14,25 +16,25 @@ from typing import Literal
 from lmres.link.referenced_env import changed_names
 
 Outcome = Literal["unfinished", "stopped", "finished"]
-"""``stopped``: the program has exited with 0 before its last step, for example at a time limit."""
+"""How a launch ended. "stopped" means that the program exited with 0 before its last step, as at a time limit."""
 
 
 @dataclass(slots=True, kw_only=True)
 class LedgerEntry:
-    """One entry of a ledger.
+    """The ledger's record of one training run, which may span several launches.
 
     Attributes:
-        run_id: The id of its checkpoints.
-        digest: That of its worker's command.
-        task: The scheduler's index of its host, if each host of the job trains alone.
-        inputs: The ``command_inputs`` that are equal on all its hosts.
-        per_host: The names of the other inputs.
-        launches: How often it has been launched.
-        group: The ``HostLaunch.group`` that is running it. Empty if none is.
-        command: The ``HostLaunch.command`` that has launched it last.
-        attempt: The ``HostLaunch.attempt`` of that launch.
-        outcome: How that launch has ended.
-        is_closed: That whole command has succeeded.
+        run_id: The id under which the run's checkpoints are stored.
+        digest: The ``command_digest`` of the worker's command line.
+        task: The scheduler's task index if each task of the job trains separately, or else empty.
+        inputs: The ``command_inputs`` of the first host that registered the latest launch.
+        per_host: The names of the inputs that differ between hosts, which comparisons ignore.
+        launches: The number of times the run has been launched.
+        group: The ``HostLaunch.group`` that is currently training the run, or empty if there is none.
+        command: The ``HostLaunch.command`` of the latest launch.
+        attempt: The ``HostLaunch.attempt`` of the latest launch.
+        outcome: How the latest launch ended.
+        is_closed: Whether the whole command that contained the latest launch has succeeded.
     """
 
     run_id: str
@@ -50,14 +52,18 @@ class LedgerEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostLaunch:
-    """One host's launch. ``digest``, ``task`` and ``inputs`` are as in ``LedgerEntry``.
+    """Describes one host's launch, for matching against the ledger's entries.
 
     Attributes:
-        run_id: The id that the user has given (``is_explicit``), or that was derived from the command.
-        group: Names of its group. The hosts of one launch share a name, and launches beside each other do not.
-        command: Identifies the ``lmres run`` above this launch.
-        attempt: Empty, or a text that changes each time the scheduler requeues the job.
-        earlier: The ids that this ``lmres run`` has launched before.
+        run_id: The id that the user gave, or that was derived from the command.
+        is_explicit: Whether the user gave the run id.
+        digest: The ``command_digest`` of the worker's command line.
+        task: The scheduler's task index if each task of the job trains separately, or else empty.
+        inputs: The ``command_inputs`` on this host.
+        group: Names for the launch's group of hosts. Its hosts share at least one name; concurrent launches share none.
+        command: Identifies the ``lmres run`` invocation that contains this launch.
+        attempt: Empty, or a string that changes each time the scheduler requeues the job.
+        earlier_run_ids: The run ids that the same ``lmres run`` invocation has launched before.
     """
 
     run_id: str
@@ -71,14 +77,22 @@ class HostLaunch:
     earlier_run_ids: Collection[str] = ()
 
     def has_launched(self, training: LedgerEntry) -> bool:
+        """Return whether the same ``lmres run`` invocation has launched this training run before."""
         return training.command == self.command or training.run_id in self.earlier_run_ids
 
     def changed_inputs(self, training: LedgerEntry) -> list[str]:
+        """Return the names of the inputs that differ from the entry's, except those known to vary between hosts."""
         return [name for name in changed_names(training.inputs, self.inputs) if name not in training.per_host]
 
 
 def find_training(launch: HostLaunch, trainings: Sequence[LedgerEntry], running: Collection[str]) -> LedgerEntry | None:
-    """Return the training that a launch continues, or None for a new one. ``running``: the ids with a live agent."""
+    """Return the ledger entry that a launch should join or continue, or None if it should start a new run.
+
+    Args:
+        launch: This host's launch.
+        trainings: The ledger's entries.
+        running: The run ids that currently have a live agent.
+    """
     for training in trainings:
         if training.run_id in running and set(training.group) & set(launch.group):
             return training
@@ -92,6 +106,7 @@ def find_training(launch: HostLaunch, trainings: Sequence[LedgerEntry], running:
 
 
 def _may_continue(launch: HostLaunch, training: LedgerEntry) -> bool:
+    """Return whether a launch qualifies as a retry of a training run that is not currently running."""
     if training.task != launch.task:
         return False
 
@@ -109,7 +124,7 @@ def _may_continue(launch: HostLaunch, training: LedgerEntry) -> bool:
 
 
 def new_run_id(launch: HostLaunch, trainings: Sequence[LedgerEntry]) -> str:
-    """Return an id that none of these trainings has."""
+    """Return the launch's run id, with a suffix if needed to distinguish it from all existing entries."""
     stem = launch.run_id
     if launch.is_explicit and trainings and trainings[0].digest != launch.digest:
         stem += f"-{launch.digest}"
