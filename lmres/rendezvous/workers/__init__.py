@@ -1,18 +1,19 @@
-"""Start, watch, stop and clean up the worker processes, below torch's own agent loop.
+"""Start, monitor and stop worker processes on behalf of torch's elastic agent.
 
-torch starts a worker, polls its exit code ten times a second and reacts to it. This package hides the exit code from
-torch until the recovery plan has decided what to do. The parts:
+torch polls each worker's exit code ten times a second, and reacts as soon as it sees one. This package hides the exit
+code from torch until a recovery plan has decided what to do.
 
-- ``process``: a ``Popen`` whose ``poll`` returns the exit code only when torch may see it, and its reports.
-- ``progress``: a shared memory page in which a worker records its steps, its phase and its collectives.
-- ``stacks``: reads the stack of a worker's main thread without the worker's cooperation.
-- ``monitor``: starts the workers for torch; a thread sees their exits and reports immediately.
-- ``wrapped`` and ``admission``: attach the process that trains below a wrapper, such as a shell script.
-- ``stop``: sends SIGTERM, waits for the grace period, then kills the whole process tree.
-- ``device_memory``: waits until the driver has freed the GPU memory of the stopped workers.
-- ``guardian`` and ``guardian_main``: a small process that cleans up when the agent itself is killed or frozen.
-- ``proctree``: finds the processes that belong to a worker, and kills no others.
-- ``warm_start`` and ``warm_fit``: a process that has imported the program's modules, and forks workers in a moment.
+- ``process`` wraps a worker in a ``Popen``-like object that can hide its exit, and tracks what the worker reports.
+- ``monitor`` starts the workers for torch, and handles their exits and messages immediately in a background thread.
+- ``progress`` reads the shared memory page in which a worker records its steps, phase and collectives.
+- ``stacks``, ``threads`` and ``output`` read a worker's Python stacks, thread states and last output.
+- ``wrapped`` and ``admission`` attach to a training process that runs under a wrapper, such as a shell script.
+- ``task_variables`` and ``standard_input`` prepare a worker's environment variables and stdin.
+- ``stop`` sends SIGTERM, waits for the grace period, and then kills the whole process tree.
+- ``device_memory`` waits until the driver has freed the GPU memory of stopped workers.
+- ``guardian`` and ``guardian_main`` run a small process that kills the workers if the agent dies or freezes.
+- ``proctree`` finds and kills a worker's descendants without affecting other processes.
+- ``warm_start`` and ``fork_safety`` manage the fork server, which preloads the program's imports for fast restarts.
 
-This file imports nothing, so that each part can be imported without the others.
+This file imports nothing, so that each module can be imported independently.
 """

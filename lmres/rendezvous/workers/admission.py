@@ -1,7 +1,8 @@
-"""Attach the processes below one worker by the rules of ``wrapped``, and follow the attached one to its end.
+"""Handle attach requests from a worker's processes, and watch the attached process until it exits.
 
-All of this runs in the thread of the monitor. It adds three messages to those that the worker sends itself:
-``DescendantAttached``, ``AttachResolved``, and ``ProtectionLost`` with the reason why the training is not attached.
+``wrapped`` describes which process may attach. All code here runs in the ``WorkerMonitor`` thread. It adds three
+messages to those that the worker sends: ``DescendantAttached``, ``AttachResolved``, and a ``ProtectionLost`` that
+explains why the training process is not attached.
 """
 
 import asyncio
@@ -25,9 +26,9 @@ log = logging.getLogger("lmres")
 INSPECT_INTERVAL_S = 10.0
 """How often the processes of a worker are inspected while none is attached."""
 ATTACH_TIMEOUT_S = 30.0
-"""After this time, a worker without an attached process is reported even if no cause is visible."""
+"""Time after which a worker without an attached process is reported as unprotected, even if no cause is found."""
 WRAPPER_EXIT_WAIT_S = 0.1
-"""How long a wrapper may take to end with the exit code that names the signal."""
+"""How long to wait for a wrapper's exit code, which reveals the signal that killed the training process."""
 MAX_REQUEST_BYTES = 4096
 ATTACH_REQUIREMENTS = (
     "lmres attaches to a process when it imports torch, provided that its Python has lmres installed, is started"
@@ -40,17 +41,24 @@ _OPT_OUT_ADVICE = "If that process does not train, start it with LMRES_ATTACH=0"
 
 
 class DescendantAttached(LinkMessage, frozen=True):
-    """A process below the worker is attached, and runs this command."""
+    """Reports that a descendant of the worker has attached, and gives its command line."""
 
     command: str
 
 
 class AttachResolved(LinkMessage, frozen=True):
-    """It is known which process trains, or the wait for that is over. It comes once."""
+    """Reports that the training process has been identified, or that the wait for it is over. Sent once per worker."""
 
 
 class ExitWatch:
-    """Calls ``check`` in the loop when a process has ended. On a kernel without pidfds it calls it again and again."""
+    """Runs a callback in an event loop when a process exits.
+
+    Args:
+        loop: The event loop.
+        pid: The process to watch.
+        check: The callback. It must verify the exit itself, because it is called periodically if pidfds are
+            unavailable.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, pid: int, check: Callable[[], None]) -> None:
         self._loop = loop
@@ -74,7 +82,17 @@ class ExitWatch:
 
 
 class AttachServer:
-    """Serves the entrance of one worker."""
+    """Decides which of a worker's processes may attach, and hands it the report channel and the progress page.
+
+    Args:
+        worker: The worker that torch started, which may be a wrapper.
+        listener: The socket on which attach requests arrive.
+        loop: The monitor's event loop.
+        is_replica: Whether the worker belongs to a replica group in quorum mode.
+        read_reports: Processes all messages that the worker has sent so far.
+        report: Delivers a message to the agent on the worker's behalf.
+        on_failure: Called when the attached process has failed while the wrapper is still running.
+    """
 
     def __init__(
         self,
@@ -87,8 +105,6 @@ class AttachServer:
         report: Callable[[LinkMessage], None],
         on_failure: Callable[[], None],
     ) -> None:
-        """``read_reports`` delivers what the worker has sent so far. ``on_failure`` is called when the attached process
-        has failed and the wrapper still runs."""
         self._worker = worker
         self._listener = listener
         self._loop = loop
@@ -98,9 +114,9 @@ class AttachServer:
         self._on_failure = on_failure
         self._start_s = time.monotonic()
         self._pending_connections: set[socket.socket] = set()
-        self._exit_watch: ExitWatch | None = None  # of the attached process
+        self._exit_watch: ExitWatch | None = None  # watches the attached process
         self._command = ""
-        """That of the process that was attached last."""
+        """The command line of the most recently attached process."""
         self._is_worker_attached = False
         """Whether the worker itself has imported torch."""
         self._is_resolved = False
@@ -110,7 +126,7 @@ class AttachServer:
         loop.call_later(INSPECT_INTERVAL_S, self._inspect_processes)
 
     def on_message(self, message: LinkMessage) -> None:
-        """Note a message of the worker."""
+        """Update the attached process's state from one of its messages, such as whether it has started training."""
         attached = self._worker.attached
         if attached is None:
             return
@@ -124,7 +140,7 @@ class AttachServer:
             self._mark_resolved()
 
     def close(self) -> None:
-        """Stop serving."""
+        """Stop accepting requests, and stop watching the attached process."""
         self._is_closed = True
         if self._listener.socket.fileno() >= 0:
             self._loop.remove_reader(self._listener.socket)
@@ -157,8 +173,12 @@ class AttachServer:
         connection.close()
 
     def _handle_request(self, connection: socket.socket, pid: int) -> None:
-        """Answer one request: the pid as the process sees it, or ``!`` and why it cannot attach."""
-        with contextlib.suppress(ConnectionError):  # the process has ended
+        """Read one attach request, reply to it, and close the connection.
+
+        A request contains the sender's pid as seen in its own namespace, or ``!`` followed by the reason why the sender
+        cannot attach.
+        """
+        with contextlib.suppress(ConnectionError):  # the requesting process has exited
             request = connection.recv(MAX_REQUEST_BYTES).decode(errors="replace")
             if request:
                 self._read_reports()
@@ -169,7 +189,7 @@ class AttachServer:
         self._close_connection(connection)
 
     def _admit(self, pid: int, request: str) -> list[int]:
-        """Return the descriptors for this process; none if it is refused."""
+        """Attach a process, and return the descriptors to send to it. The list is empty if it is refused."""
         worker = self._worker
         process = read_process(pid)
         if process is None or worker.failure_status is not None:
@@ -183,7 +203,7 @@ class AttachServer:
         self._command = short_command_line(pid)
         if pid == worker.pid:
             self._is_worker_attached = True
-            if worker.attached is not None:  # a helper that it has started in the background
+            if worker.attached is not None:  # a helper that the worker started in the background
                 self._close_exit_watch()
                 worker.set_attached(None)
             self._mark_resolved()
@@ -196,7 +216,10 @@ class AttachServer:
         return [*worker.pipe.worker_fds, attached.exit_code_fd]
 
     def _reject(self, pid: int, refusal: str) -> None:
-        """Report that a process may not attach. Only log it if another process is known to be the one that trains."""
+        """Report the worker as unprotected because a process was refused.
+
+        If another process is known to be the training process, the refusal is only logged.
+        """
         reason = f"`{short_command_line(pid)}` is not attached: {refusal}"
         attached = self._worker.attached
         if self._is_worker_attached or (attached is not None and attached.has_trained and not attached.has_exited):
@@ -208,6 +231,7 @@ class AttachServer:
             attached.may_be_helper = True
 
     def _refusal_reason(self, request: str, pid: int) -> str:
+        """Return why a process may not attach, or "" if it may."""
         attached = self._worker.attached
         if request.startswith("!"):
             return request[1:]
@@ -223,7 +247,7 @@ class AttachServer:
             return f"`{self._command}` imported torch first, so lmres attached to it instead. {_OPT_OUT_ADVICE}"
         return ""
 
-    # -- the end of the attached process ------------------------------------------------------------------------------
+    # -- exit of the attached process ----------------------------------------------------------------------------------
 
     def _close_exit_watch(self) -> None:
         if self._exit_watch is not None:
@@ -231,6 +255,12 @@ class AttachServer:
         self._exit_watch = None
 
     def _check_exit(self, *, may_wait: bool = True) -> None:
+        """If the attached process has exited, decide whether the worker has failed or another process may attach.
+
+        Args:
+            may_wait: Whether to delay reporting a killed process, so that the wrapper's exit code can reveal the
+                signal.
+        """
         attached = self._worker.attached
         if self._exit_watch is None or attached is None or not attached.has_exited:
             return
@@ -257,9 +287,10 @@ class AttachServer:
             self._worker.record_failure()
             self._on_failure()
 
-    # -- no process attaches ------------------------------------------------------------------------------------------
+    # -- workers without an attached process ---------------------------------------------------------------------------
 
     def _inspect_processes(self) -> None:
+        """Periodically look for the reason why no process has attached, and report it or the timeout."""
         worker = self._worker
         if self._is_closed or self._is_worker_attached or self._has_reported_unprotected or worker.reported.stepped:
             return
@@ -293,6 +324,6 @@ class AttachServer:
 
 
 def not_attached_message(worker: WorkerProcess, cause: str) -> ProtectionLost:
-    """Return the report that the training of this worker is not protected."""
+    """Build the message that reports a worker as unprotected because its training process is not attached."""
     reason = f"no training process of rank {worker.identity.rank} is protected: {cause}"
     return ProtectionLost(reason[:2000], adapter="agent")

@@ -1,11 +1,11 @@
-"""Wait until the driver has freed the GPU memory of workers that have ended.
+"""Wait until the driver has freed the GPU memory of terminated workers.
 
-The driver may need seconds for that after the last thread is gone. A warm worker starts within milliseconds, and would
-run out of memory. In a container NVML names processes by the host's pids, so the wait does not look for the workers'
-own. It looks at the memory that no *other* process accounts for, until that is as low as it was without workers.
+The driver may need seconds for this after a worker's last thread exits. A forked worker starts within milliseconds, and
+would run out of memory. Inside a container, NVML reports the host's pids, so the workers cannot be looked up by pid.
+Instead, this module waits until the memory that no *other* process accounts for is back at its level without workers.
 
-NVML may block for ever on a broken GPU. So a separate thread makes all calls, and the caller waits with a limit.
-Without NVML nothing is waited for.
+NVML can block forever on a broken GPU, so a separate thread makes all NVML calls, and the caller waits with a timeout.
+If NVML is unavailable, there is no wait.
 """
 
 import logging
@@ -23,7 +23,7 @@ from lmres.scout.health.rules import format_bytes
 log = logging.getLogger("lmres")
 
 TOLERANCE_BYTES = 256 << 20
-"""The driver's own use varies by less than this."""
+"""Increases up to this size are ignored, because the driver's own memory usage fluctuates."""
 NVML_TIMEOUT_S = 5.0
 _LOG_AFTER_S = 1.0
 _POLL_S = 0.05
@@ -32,7 +32,13 @@ MemoryByGpu = Mapping[int, GpuMemory]
 
 
 def unreleased_bytes(idle: MemoryByGpu, current: MemoryByGpu, is_running: Callable[[int], bool]) -> dict[int, int]:
-    """Return the memory that ended workers still hold, by GPU. ``idle``: a reading from before they started."""
+    """Estimate how many bytes terminated workers still hold, by GPU index. GPUs within the tolerance are omitted.
+
+    Args:
+        idle: The memory usage before the workers started.
+        current: The current memory usage.
+        is_running: Returns whether a pid belongs to a live process.
+    """
     unreleased = {}
     for index in sorted(idle.keys() & current.keys()):
         before = idle[index]
@@ -48,7 +54,11 @@ def unreleased_bytes(idle: MemoryByGpu, current: MemoryByGpu, is_running: Callab
 
 
 class DeviceMemory:
-    """Reads the memory of the GPUs. Create it before the first worker. One thread at a time may ``await_free``."""
+    """Tracks GPU memory usage, so that a restart can wait for the previous workers' memory to be freed.
+
+    Create this object before the first worker starts, because it measures the idle usage on creation. Only one thread
+    at a time may call ``await_free``.
+    """
 
     def __init__(self, open_gpus: Callable[[], NvmlReader] = NvmlReader) -> None:
         self._open_gpus = open_gpus
@@ -61,8 +71,16 @@ class DeviceMemory:
         self._requests.put(None)
 
     def await_free(self, timeout_s: float, should_wait: Callable[[], bool] = lambda: True) -> dict[int, int]:
-        """Wait for at most ``timeout_s`` and ``NVML_TIMEOUT_S``. Return the bytes that are still held, by GPU."""
-        if not self._last_reading.done() or not self._idle_reading.result():  # NVML is stuck, or absent
+        """Block until the GPU memory of terminated workers has been freed.
+
+        Args:
+            timeout_s: The maximum wait. A stuck NVML call can add up to ``NVML_TIMEOUT_S``.
+            should_wait: Polled during the wait, which is cancelled if this returns False.
+
+        Returns:
+            The bytes still held at the timeout, by GPU index. Empty if the wait ended for any other reason.
+        """
+        if not self._last_reading.done() or not self._idle_reading.result():  # NVML is stuck or unavailable
             return {}
 
         start_s = time.monotonic()

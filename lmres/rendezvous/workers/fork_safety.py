@@ -1,11 +1,13 @@
-"""Check whether a fork of the fork server behaves as a new process would.
+"""Check whether a worker forked from the fork server would behave like a newly started process.
 
-1. The command is torchrun's own: ``PYTHON -u [-m] PROGRAM ...``. Other commands always start cold.
-2. The environment differs only in variables that belong to a rank, a place in the group or a generation, and no import
-   has read them. The list names the variables that may differ, not those that matter: torch 2.13 reads about 330
-   variables while it is imported, and its C++ code reads more that cannot be observed.
-3. The agent still passes on the same folder and limits.
-4. No imported file has changed, and the program's folder has no module that would be imported instead.
+All of these conditions must hold:
+
+1. The command has torchrun's standard form, ``PYTHON -u [-m] PROGRAM ...``. Other commands always start cold.
+2. The environments differ only in variables that depend on the rank, the slot or the generation, and no import has read
+   those variables. ``LAUNCH_VARIABLES`` is an allowlist, because the variables that matter cannot be listed: torch 2.13
+   reads about 330 during its import, and its C++ code reads more that cannot be observed.
+3. The agent's working directory, resource limits and other inherited settings are unchanged.
+4. No imported file has changed, and no module in the program's directories shadows a preloaded module.
 """
 
 import os
@@ -61,8 +63,11 @@ LAUNCH_VARIABLES = frozenset(
         "LM_RESILIENCY_GENERATION",
     }
 )
-"""Variables that differ between the workers of one program, or between its generations. torch and numpy read none of
-them during their import (checked with torch 2.13). Other packages may; the fork server then reports it."""
+"""Environment variables that may differ between the workers of a program, or between generations.
+
+torch and numpy read none of them at import time (checked with torch 2.13). If another package does, the fork server
+reports it.
+"""
 
 _INHERITED_STATUS_FIELDS = (
     "Umask",
@@ -75,11 +80,11 @@ _INHERITED_STATUS_FIELDS = (
     "Cpus_allowed",
     "Mems_allowed",
 )
-"""Lines of ``/proc/PID/status`` that a child shares with its parent."""
+"""Prefixes of the fields in ``/proc/PID/status`` that a child inherits from its parent."""
 
 
 def _inherited_settings() -> tuple[str, ...]:
-    """Return what a child inherits from this process, beyond the arguments of ``Popen``."""
+    """Return the process settings that a child inherits implicitly, such as the working directory and limits."""
     status = Path("/proc/self/status").read_text().splitlines()
     inherited_lines = [line for line in status if line.startswith(_INHERITED_STATUS_FIELDS)]
     limits = Path("/proc/self/limits").read_text()
@@ -88,8 +93,13 @@ def _inherited_settings() -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerLaunch:
-    """How torch starts, or will start, a worker. ``env`` is the worker's environment, with the bootstrap's folder first
-    in PYTHONPATH. ``inherited``: the agent's folder, limits and other settings."""
+    """The command, environment and process settings with which torch starts, or is expected to start, a worker.
+
+    Attributes:
+        args: The worker's command line.
+        env: The worker's environment, with lmres's bootstrap directory first in ``PYTHONPATH``.
+        inherited: The agent's working directory, resource limits and other settings that a child inherits.
+    """
 
     args: tuple[str, ...]
     env: Mapping[str, str]
@@ -97,32 +107,43 @@ class WorkerLaunch:
 
 
 class ImportReport(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="ready"):
-    """What the fork server with this ``pid`` reports after its imports."""
+    """The fork server's reply after successful imports, which describes what those imports depended on."""
 
     pid: int
     modules: int
-    """How many it has."""
+    """The number of modules loaded in the fork server."""
     by: dict[str, str]
-    """For each variable that was read, the import that read it first. ``ALL_VARIABLES`` stands for a listing."""
+    """Maps each environment variable that was read to the module whose import read it first.
+
+    The key ``ALL_VARIABLES`` means that an import enumerated the environment.
+    """
     set: frozenset[str]
-    """The values that variables have got, from the imports or from the agent, as ``$NAME=CHECKSUM``."""
+    """The environment variable assignments made by the imports or requested by the agent, as ``$NAME=CHECKSUM``."""
     tops: frozenset[str]
-    """The top-level modules."""
+    """The names of the loaded top-level modules."""
     files: dict[str, list[int]]
-    """The stamp of each imported file."""
+    """The ``file_stamp`` of each imported file, by path, for detecting later changes."""
 
 
 class UnsafeImport(msgspec.Struct, frozen=True, tag_field="kind", tag="unfit"):
-    """The last answer of a fork server whose import had a side effect. ``name``: the module to skip, if that helps."""
+    """The fork server's final reply if an import had a side effect that makes forking unsafe.
+
+    Attributes:
+        name: The module that the next server should skip, or None if skipping one would not help.
+        reason: A description of the side effect, for the log.
+    """
 
     name: str | None
     reason: str
 
 
 def cold_start_reason(server_launch: WorkerLaunch, imports: ImportReport, launch: WorkerLaunch) -> str | None:
-    """Return why the worker of ``launch`` must not be forked. None: it may.
+    """Return why a worker must start as a new process, or None if it can safely be forked.
 
-    ``started`` and ``imports`` describe the fork server.
+    Args:
+        server_launch: How the fork server was started.
+        imports: The fork server's report on its imports.
+        launch: How torch wants to start the worker.
     """
     reason = launch_difference(server_launch, launch)
     if reason is not None:
@@ -143,7 +164,7 @@ def is_from_torchrun(args: Sequence[str]) -> bool:
 
 
 def launch_difference(server_launch: WorkerLaunch, launch: WorkerLaunch) -> str | None:
-    """Return why a process ``started`` in one way must not be used for the ``wanted`` one. None: it may."""
+    """Describe how a worker's launch differs from the fork server's, or return None if the two are compatible."""
     if server_launch.args != launch.args:
         return "the command has changed"
     for name in sorted((server_launch.env.keys() | launch.env.keys()) - LAUNCH_VARIABLES):
@@ -155,9 +176,16 @@ def launch_difference(server_launch: WorkerLaunch, launch: WorkerLaunch) -> str 
 
 
 def variable_read_too_early(imports: ImportReport, set_by_program: Iterable[str]) -> str | None:
-    """Return a variable that an import has read before its value can be known. None: there is none.
+    """Find an environment variable that the fork server's imports read before it had its final value.
 
-    Its value belongs to one worker, or the program sets a value that the fork server has not had.
+    Such a variable either differs between workers, or is set by the program to a value that the server never had.
+
+    Args:
+        imports: The fork server's report on its imports.
+        set_by_program: The program's assignments, as ``$NAME=...`` entries (see ``lmres.link.modules``).
+
+    Returns:
+        The name of one such variable, or None if there is none.
     """
     program_variables = {env_name_of(entry) for entry in set_by_program if without_value(entry) not in imports.set}
     conflicts = sorted(imports.by.keys() & {*LAUNCH_VARIABLES, *program_variables, ALL_VARIABLES})
@@ -168,8 +196,16 @@ def variable_read_too_early(imports: ImportReport, set_by_program: Iterable[str]
 def _shadowing_reason(
     launch: WorkerLaunch, top_level_modules: Collection[str], imported: Collection[str]
 ) -> str | None:
-    """Return why a new worker might import a module from the program's folders instead of the installed one. None: it
-    does not. ``imported`` holds the paths of the imported files."""
+    """Check whether a new process would import a module from the program's directories instead of a preloaded one.
+
+    Args:
+        launch: How torch wants to start the worker.
+        top_level_modules: The names of the top-level modules loaded in the fork server.
+        imported: The paths of the files that the fork server imported.
+
+    Returns:
+        The reason for a cold start, or None if no module is shadowed.
+    """
     _bootstrap_path, *user_paths = launch.env.get("PYTHONPATH", "").split(os.pathsep)
     folders = {Path(entry).absolute() for entry in user_paths}
     target = launch.args[2]
@@ -179,14 +215,14 @@ def _shadowing_reason(
         script = Path(target).absolute()
         if script.is_dir():
             folders.add(script)
-        else:  # with and without following links
+        else:  # check the script's directory both before and after resolving symlinks
             folders |= {script.parent, script.resolve().parent}
 
     for folder in sorted(folders):
         try:
             names = {entry.name.partition(".")[0] for entry in folder.iterdir()}
         except FileNotFoundError:
-            continue  # nothing can be imported from it
+            continue  # a missing directory cannot shadow anything
         except OSError as error:
             return f"cannot list the files of {folder}: {error.strerror}"
 

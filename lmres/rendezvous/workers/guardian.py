@@ -1,7 +1,7 @@
-"""The agent's side of its guardian, a process that survives a SIGKILL of the agent (see ``guardian_main``).
+"""The agent's interface to its guardian, a process that kills the workers if the agent dies or freezes.
 
-Any thread may call any method, and none raises because of the guardian. If the guardian dies, it is restarted up to
-three times. After that the run continues without it. The log says so each time.
+The guardian (see ``guardian_main``) survives a SIGKILL of the agent. If the guardian itself dies, it is restarted up to
+three times, after which the run continues without it. Each death is logged.
 """
 
 import contextlib
@@ -24,26 +24,31 @@ log = logging.getLogger("lmres")
 MAX_RESTARTS = 3
 
 _PROGRAM = Path(__file__).with_name("guardian_main.py")
-# The first two would mark the guardian as a worker. A preloaded library would only increase its memory.
+# The first two would mark the guardian as a worker, and a preloaded library would only increase its memory usage.
 _NOT_INHERITED = (TOKEN_VARIABLE, WORKER_FDS_VARIABLE, "LD_PRELOAD")
 
 
 class Guardian:
-    """The guardian of this agent in this run."""
+    """Starts the guardian process, and sends it heartbeats and the current list of workers.
+
+    Methods may be called from any thread, and do not raise if the guardian process fails.
+
+    Args:
+        token: The value of ``LMRES_WORKER_TOKEN`` that identifies this agent's workers and their descendants.
+        timeout_s: The time without a heartbeat after which the guardian kills the workers. It equals the lease timeout.
+    """
 
     def __init__(self, *, token: str, timeout_s: float) -> None:
-        """``timeout_s``: if the agent sends no pulse for this long, the guardian kills its workers. It is the length
-        of the lease."""
         self._arguments = str(os.getpid()), token, str(timeout_s)
         self._lock = threading.RLock()
-        self._workers: dict[int, int] = {}  # pid: start time
-        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None  # with the channel to it
+        self._workers: dict[int, int] = {}  # start times by pid
+        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None  # the process and its socket
         self._restarts_left = MAX_RESTARTS
         self._last_heartbeat_s = time.monotonic()
 
     @property
     def pid(self) -> int | None:
-        """The pid of the guardian, or None while there is none."""
+        """The pid of the guardian process, or None if it is not running."""
         running = self._running
         if running is None:
             return None
@@ -51,7 +56,7 @@ class Guardian:
         return process.pid
 
     def start(self) -> None:
-        """Start the guardian. It begins to measure the agent's silence at the first pulse or worker."""
+        """Start the guardian process. Its timeout begins with the first heartbeat or worker registration."""
         agent_end, guardian_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         agent_end.setblocking(False)
         try:
@@ -77,16 +82,18 @@ class Guardian:
         self._running = process, agent_end
 
     def heartbeat(self) -> float | None:
-        """Report that this agent is alive. Never blocks, even if the guardian does not read.
+        """Tell the guardian that this agent is alive. Never blocks, even if the guardian is not reading.
 
-        Return how many seconds this agent was silent if the guardian has killed its workers for that, else None.
+        Returns:
+            The number of seconds for which the agent was silent, if that made the guardian kill the workers. Otherwise
+            None.
         """
         with self._lock:
             silent_s = None
             now_s = time.monotonic()
             if self._running is not None:
                 _, channel = self._running
-                with contextlib.suppress(OSError):  # there is no message
+                with contextlib.suppress(OSError):  # no message is pending
                     while message := channel.recv(64):
                         silent_s = max(float(message), now_s - self._last_heartbeat_s)
 
@@ -108,19 +115,19 @@ class Guardian:
                 self._send("workers")
 
     def close(self) -> None:
-        """End the guardian. The caller is responsible for the workers from now on."""
+        """Kill the guardian process. From then on, the caller is responsible for stopping the workers."""
         with self._lock:
             if self._running is None:
                 return
             process, channel = self._running
             self._running = None
 
-            process.kill()  # before its channel closes, which would look like the agent's death
+            process.kill()  # before closing the socket, which the guardian would take for the agent's death
             process.wait()
             channel.close()
 
     def _send(self, verb: str) -> None:
-        """Send a message, which names all workers. Restart a guardian that is gone. The caller holds the lock."""
+        """Send ``verb`` and the full worker list, restarting the guardian if it has died. Requires the lock."""
         if self._running is None:
             return
 
@@ -129,7 +136,7 @@ class Guardian:
         try:
             channel.send(" ".join(fields).encode(), socket.MSG_NOSIGNAL)
         except BlockingIOError:
-            pass  # it has not read for a long time; the next pulse says the same
+            pass  # the guardian has not read for a long time; the next heartbeat repeats the worker list
         except OSError:
             self._running = None
             channel.close()

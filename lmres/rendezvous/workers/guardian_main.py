@@ -1,19 +1,19 @@
-"""The guardian's process: it kills the workers when the agent cannot.
+"""The guardian process, which kills a node's workers when their agent is no longer able to.
 
-It holds one end of a socket pair; only the agent has the other end. Each message of the agent is the word ``pulse``
-or ``workers``, and then ``PID:STARTED`` for each worker.
+The guardian and the agent are connected by a private socket pair. Each message from the agent starts with ``pulse`` (a
+heartbeat) or ``workers``, followed by ``PID:STARTED`` for each worker.
 
-1. If the agent dies (its end closes, or its pidfd reports the exit), the guardian kills all workers with their
-   descendants, and ends.
-2. If the agent sends no pulse within the timeout (it is stopped or stuck), the guardian kills the workers and
-   continues to listen. By then the cluster has given their place to others. A message with the seconds of
-   silence waits in the socket until the agent runs again.
-3. Silence counts only while the guardian itself runs. If the guardian was stopped, or the machine slept or was
-   overloaded, the measurement starts again. So it may kill the workers late, but never wrongly.
-4. An agent that ends in order kills its guardian.
+1. If the agent dies (its socket closes, or its pidfd reports the exit), the guardian kills all workers and their
+   descendants, and exits.
+2. If a stopped or stuck agent sends no heartbeat within the timeout, the guardian kills the workers, whose slot has
+   been reassigned by then. It keeps listening, and leaves the duration of the silence in the socket for the agent to
+   read once it runs again.
+3. The timeout restarts if the guardian itself was stopped, or the machine was asleep or overloaded. The guardian may
+   therefore kill the workers late, but never by mistake.
+4. An agent that shuts down cleanly kills its guardian.
 
-It is started by path with ``python -I -S`` and imports only ``proctree`` and what that needs, without any other
-package. So it needs only about 10 MB. It ignores the terminal's and the job's signals to stop.
+This file is run by path with ``python -I -S``, and imports only ``proctree`` and its dependencies, so the process needs
+only about 10 MB. It ignores termination signals from the terminal and the scheduler.
 """
 
 import os
@@ -36,7 +36,14 @@ _MAX_GAP_TICKS = 4
 
 
 class GuardianProcess:
-    """The state and the rules of the guardian."""
+    """Tracks the agent's heartbeats and workers from inside the guardian process.
+
+    Args:
+        channel: The file descriptor of the non-blocking socket to the agent.
+        agent_pid: The pid of the agent.
+        token: The value of ``LMRES_WORKER_TOKEN`` that identifies the workers and their descendants.
+        timeout_s: The time without a heartbeat after which the workers are killed.
+    """
 
     def __init__(self, channel: int, agent_pid: int, token: str, timeout_s: float) -> None:
         process = proctree.read_process(agent_pid)
@@ -47,12 +54,12 @@ class GuardianProcess:
         self.agent_started = process.started if process is not None else 0
         self.workers: dict[int, int] = {}
         self.tick_s = min(_MAX_TICK_S, timeout_s / _TICKS_PER_TIMEOUT)
-        self.last_heartbeat_s = 0.0  # 0: no message yet, so silence does not count
+        self.last_heartbeat_s = 0.0  # 0 until the first message, which starts the timeout
         self.last_tick_s = time.monotonic()
         self.fenced = False
 
     def read_messages(self) -> bool:
-        """Read all messages of the agent. Return False if it is gone."""
+        """Process all pending messages from the agent. Return False if the connection is closed or broken."""
         try:
             while message := os.read(self.channel, _MESSAGE_BYTES):
                 verb, *workers = message.split()
@@ -80,7 +87,7 @@ class GuardianProcess:
             try:  # noqa: SIM105 (importing contextlib would cost more than this whole file)
                 os.write(self.channel, b"%.3f" % silent_s)
             except OSError:
-                pass  # the agent is gone or does not read; the next turn notices it
+                pass  # the agent is gone or is not reading; the next tick handles that
             self.last_tick_s = time.monotonic()
 
     def kill_workers(self) -> None:
@@ -89,6 +96,7 @@ class GuardianProcess:
 
 
 def main() -> None:
+    """Watch the agent until it dies, and then kill its workers. The arguments come from ``Guardian.start``."""
     channel = int(sys.argv[1])
     agent_pid = int(sys.argv[2])
     token = sys.argv[3]
@@ -100,14 +108,14 @@ def main() -> None:
     os.set_blocking(channel, False)
     poller = select.poll()
     poller.register(channel, select.POLLIN)
-    pidfd = proctree.open_pidfd(agent_pid)  # a fork of the agent may keep its end of the socket open
+    pidfd = proctree.open_pidfd(agent_pid)  # needed because a fork of the agent may keep the socket open
     if pidfd >= 0 and os.getppid() == agent_pid:
         poller.register(pidfd, select.POLLIN)
 
     guardian = GuardianProcess(channel, agent_pid, token, timeout_s)
     events: dict[int, int] = {}
     while True:
-        ticks = _MAX_GAP_TICKS - 1 if events else 1  # as a rule the next pulse comes within that time
+        ticks = _MAX_GAP_TICKS - 1 if events else 1  # the next heartbeat usually arrives within the longer wait
         events = dict(poller.poll(int(ticks * guardian.tick_s * 1000)))
         if not guardian.read_messages() or pidfd in events:
             guardian.kill_workers()
@@ -120,4 +128,4 @@ if __name__ == "__main__":
         main()
     finally:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(2)  # the process must end even if nothing reads its traceback
+        signal.alarm(2)  # the process must exit even if writing its traceback blocks

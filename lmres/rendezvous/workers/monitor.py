@@ -1,13 +1,14 @@
-"""Start workers and notice immediately when they exit or report something.
+"""Start workers for torch, and react immediately when they exit or send a message.
 
-One daemon thread waits for the pidfd and the report channel of every worker. Rules:
+One daemon thread waits on the pidfd and the report channel of every worker. It guarantees the following:
 
-1. A report that a worker sent before its end is delivered before its exit, in whatever order the kernel shows them.
-2. Callbacks run in this thread and must be short. An error in a callback or in the thread ends the thread and is
-   passed to ``on_error``. After that, exit codes stay hidden from torch, but exits are no longer noticed early.
-3. The monitor never reaps a process. Only torch's poll, once it may see the exit, and ``wait`` do.
-4. A worker is watched from its start. ``set_generation`` forgets the workers that are already reaped.
-5. Each worker has one exit. If its attached process fails, that is the exit, even if the wrapper goes on.
+1. All messages that a worker sent are delivered before its exit, regardless of the order of the kernel's events.
+2. An exception in the thread or in one of its callbacks stops the thread and is passed to ``on_error``. After that,
+   exit codes stay hidden from torch, but exits are no longer detected immediately.
+3. The monitor never reaps a process. Only ``wait`` does, and torch's ``poll`` once the exit is visible.
+4. A worker is watched from the moment it starts. ``set_generation`` drops the workers that have been reaped.
+5. Each worker's exit is reported once. A failure of the attached process counts as that exit, even if the wrapper keeps
+   running.
 """
 
 from __future__ import annotations
@@ -42,21 +43,25 @@ _installed_monitor: WorkerMonitor | None = None
 
 @dataclass(eq=False, kw_only=True)
 class WorkerMonitor:
-    """The workers of one agent. Any thread may call any method, but not while it holds a lock that a callback needs."""
+    """Starts the workers of one agent, and passes their messages and exits to callbacks.
+
+    ``on_exit``, ``on_report`` and ``on_error`` run in the monitor thread and must return quickly. Methods may be called
+    from any thread, but not while holding a lock that a callback needs.
+    """
 
     token: str
-    """Marks the environment of every worker. It is unique to this agent and run."""
+    """The value of ``LMRES_WORKER_TOKEN`` in every worker's environment. It is unique to this agent and run."""
     on_exit: Callable[[WorkerProcess, int, int], None]
-    """Gets each worker that has ended, once, with its status as in ``Popen.returncode`` and the time in ms."""
+    """Called once per exited worker, with its status as in ``Popen.returncode`` and the monotonic time in ms."""
     on_report: Callable[[WorkerProcess, LinkMessage], None]
     on_error: Callable[[BaseException], None]
     is_exit_visible: ExitFilter
     on_start: Callable[[WorkerProcess], None] = lambda worker: None
-    """Gets a worker right after its start, in the thread that has started it."""
+    """Called right after a worker starts, in the thread that started it."""
     prepare_env: Callable[[dict[str, str]], dict[str, str]] = dict
-    """Gets torch's environment with that of the generation, and returns the worker's."""
+    """Computes a worker's final environment from torch's variables merged with the generation's."""
     fork_server: ForkServer | None = None
-    """Is asked to fork a worker before a new process is started. The caller closes it."""
+    """If set, workers are forked from this server whenever possible. The caller is responsible for closing it."""
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
@@ -75,7 +80,7 @@ class WorkerMonitor:
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread and close all descriptors. The worker processes are not touched."""
+        """Stop the monitor thread and close all descriptors. The worker processes keep running."""
         with self._lock:
             if self._closing:
                 return
@@ -96,7 +101,7 @@ class WorkerMonitor:
             worker.close()
 
     def set_generation(self, generation: int, env: Mapping[str, str]) -> None:
-        """Set the generation of the next workers and the variables ``env`` that are added to torch's environment."""
+        """Set the generation and the extra environment variables of subsequent workers, and drop reaped workers."""
         with self._lock:
             self._generation = generation
             self._extra_env = dict(env)
@@ -106,7 +111,7 @@ class WorkerMonitor:
             self._schedule(self._forget, worker)
 
     def workers(self, generation: int | None = None) -> tuple[WorkerProcess, ...]:
-        """Return the known workers of one generation, or of all, in the order of their start."""
+        """Return the workers of the given generation, or of all generations if it is None, in start order."""
         with self._lock:
             return tuple(worker for worker in self._workers if generation in (None, worker.identity.generation))
 
@@ -119,7 +124,17 @@ class WorkerMonitor:
         stdout: Stream = None,
         stderr: Stream = None,
     ) -> WorkerProcess:
-        """Start a worker of the current generation and watch it. Raises what ``Popen`` raises."""
+        """Start a worker of the current generation, from the fork server if possible, and begin watching it.
+
+        Exceptions from ``Popen`` are propagated.
+
+        Args:
+            args: The worker's command line.
+            env: The environment that torch has prepared for the worker.
+            local_rank: The worker's local rank.
+            stdout: The destination of the worker's stdout, or None to inherit the agent's.
+            stderr: The destination of the worker's stderr, or None to inherit the agent's.
+        """
         with self._lock:
             generation = self._generation
             worker_env = {**env, **self._extra_env}
@@ -143,10 +158,10 @@ class WorkerMonitor:
         self._schedule(self._watch, worker)
         return worker
 
-    # -- the thread ---------------------------------------------------------------------------------------------------
+    # -- monitor thread ------------------------------------------------------------------------------------------------
 
     def _schedule(self, action: Callable[[WorkerProcess], None], worker: WorkerProcess) -> None:
-        """Let the thread do this."""
+        """Queue ``action(worker)`` to run in the monitor thread."""
         with contextlib.suppress(RuntimeError):  # the monitor is closed
             self._loop.call_soon_threadsafe(action, worker)
 
@@ -178,11 +193,12 @@ class WorkerMonitor:
             )
 
     def _forget(self, worker: WorkerProcess) -> None:
-        if worker in self._watched:  # its exit was not noticed yet
+        if worker in self._watched:  # the worker's exit has not been handled yet
             self._check_exit(worker)
         worker.close()
 
     def _check_exit(self, worker: WorkerProcess) -> None:
+        """If the worker has exited, deliver its remaining messages, stop watching it, and report the exit."""
         now_ms = time.monotonic_ns() // 1_000_000
         status = worker.exit_status()
         if status is None:
@@ -198,7 +214,8 @@ class WorkerMonitor:
             admission.close()
             failed = worker.failed_process()
             if failed is not None and failed.exception is not None:
-                self.on_report(worker, failed.exception)  # it came early, but the process was no helper
+                # The exception was raised before training began, but the process turned out not to be a helper.
+                self.on_report(worker, failed.exception)
 
         self._report_exit(worker, status, now_ms)
         self._exited.discard(worker)
@@ -209,8 +226,9 @@ class WorkerMonitor:
             self.on_exit(worker, status, at_ms)
 
     def _read_reports(self, worker: WorkerProcess) -> None:
+        """Read the worker's pending messages without blocking, and pass them to ``on_report``."""
         reader, _ = self._watched[worker]
-        for _ in range(4):  # bounded, so that one busy worker cannot block the reports of the others
+        for _ in range(4):  # bounded, so that one busy worker cannot starve the other workers
             try:
                 data = worker.pipe.channel.recv(_READ_BYTES)
             except BlockingIOError:
@@ -237,13 +255,15 @@ class WorkerMonitor:
 
 
 def install(monitor: WorkerMonitor) -> None:
-    """Start torch's workers through ``monitor`` from now on. This is the only change to torch.
+    """Make torch start all subsequent workers through ``monitor``.
 
-    torch calls ``SubprocessHandler._popen`` to get the ``Popen`` that it then polls and kills. The method is replaced
-    once in this process. While no monitor is installed, it calls torch's own code.
+    torch calls ``SubprocessHandler._popen`` to create the ``Popen`` that it later polls and kills. That method is the
+    only part of torch that this package patches. The patch is applied once per process, and calls the original method
+    while no monitor is installed.
 
-    Raises ``ConfigError`` if this version of torch starts workers in an unknown way, and ``RuntimeError`` if another
-    monitor is still installed in this process.
+    Raises:
+        ConfigError: If this version of torch starts workers in an unknown way.
+        RuntimeError: If another monitor is still installed in this process.
     """
     global _installed_monitor
     with _lock:
@@ -254,7 +274,7 @@ def install(monitor: WorkerMonitor) -> None:
 
 
 def uninstall(monitor: WorkerMonitor) -> None:
-    """Let torch start its workers itself again, if ``monitor`` is the installed one."""
+    """Restore torch's default way of starting workers, if ``monitor`` is currently installed."""
     global _installed_monitor
     with _lock:
         if _installed_monitor is monitor:

@@ -1,4 +1,4 @@
-"""Read what a worker printed last: from torchrun's files, if it writes any, and from ``bootstrap.exit_capture``."""
+"""Read a worker's last output from torchrun's log files, if any, and from the buffer of ``bootstrap.exit_capture``."""
 
 import os
 import re
@@ -24,9 +24,12 @@ def last_lines(logs: Sequence[Path]) -> tuple[str, ...]:
 
 
 def last_progress(logs: Sequence[Path], *, has_traceback: bool) -> tuple[str, ...]:
-    """Return the last lines of all logs, which usually show step and loss.
+    """Return the last lines of each log, which usually show the step and the loss.
 
-    ``has_traceback``: an exception has ended the worker. Its traceback is left out, because the evidence has it.
+    Args:
+        logs: The worker's log files.
+        has_traceback: Whether the worker died from an exception. If so, the traceback is omitted, because the fault's
+            evidence already includes it.
     """
     recent_lines: list[str] = []
     for path in logs:
@@ -40,7 +43,17 @@ def last_progress(logs: Sequence[Path], *, has_traceback: bool) -> tuple[str, ..
 
 
 class AbortMessageReader:
-    """The buffer that a running process has reported. It stays readable after its end. Raises OSError."""
+    """Reads the in-memory buffer that captures a process's abort message.
+
+    The reader must be created while the process is running, and remains usable after the process exits.
+
+    Args:
+        pid: The process that owns the buffer.
+        fd: The buffer's file descriptor in that process.
+
+    Raises:
+        OSError: If the descriptor cannot be opened, or refers to another file.
+    """
 
     def __init__(self, pid: int, fd: int) -> None:
         path = Path(f"/proc/{pid}/fd/{fd}")
@@ -55,14 +68,14 @@ class AbortMessageReader:
 
 
 def log_tail(logs: Sequence[Path]) -> str:
-    """Return the end of the first log. It is long enough for a C++ exception with its stack."""
+    """Return enough of the end of the first log to include a C++ exception and its stack trace."""
     if not logs:
         return ""
     return "\n".join(_tail(logs[0], ABORT_BUFFER_BYTES))
 
 
 def _tail(path: Path, max_bytes: int = MAX_LINES * MAX_CHARS) -> list[str]:
-    """Return the lines in the last ``count`` bytes of a file, without empty ones."""
+    """Return the non-empty lines in the last ``max_bytes`` of a file, sanitized and shortened for display."""
     try:
         with open(path, "rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))

@@ -1,18 +1,18 @@
-"""A worker process that torch polls and that this package controls.
+"""The worker process handle that torch polls in place of a ``subprocess.Popen``.
 
-It has what torch uses of ``subprocess.Popen``. Behind it is either a new process (``start_cold``) or a fork of the fork
-server. It adds three things:
+The underlying process is either newly started (``start_cold``) or forked from the fork server. It differs from a plain
+torchrun worker in three ways:
 
-1. **A hidden exit.** ``poll()`` returns None until torch may see the exit status. That is read without reaping the
-   process (``WNOWAIT``), so the zombie keeps its pid and its process group, and torch's ``killpg`` cannot hit another
-   process. ``exit_status()`` and ``wait()`` return the status at any time.
-2. **A tie to the agent.** The kernel kills the worker when the thread that started it ends (``PR_SET_PDEATHSIG``).
+1. **Its exit can be hidden.** ``poll()`` returns None until torch may see the exit status. The status is read without
+   reaping the process (``WNOWAIT``), so the zombie keeps its pid and process group, and torch's ``killpg`` cannot hit
+   an unrelated process. ``exit_status()`` and ``wait()`` never hide the status.
+2. **It dies with the agent.** The kernel kills the worker when the thread that started it exits (``PR_SET_PDEATHSIG``).
    That is the agent's main thread, which also adopts forked workers.
-3. **Connections.** The worker inherits a socket for reports and a progress page. ``LMRES_WORKER_FDS=REPORT,PAGE``
-   holds their descriptors. A program that does not use them is not affected.
+3. **It is connected to the agent.** The worker inherits a report socket and a progress page, whose descriptors are
+   given in ``LMRES_WORKER_FDS=REPORT,PAGE``. A program that does not use them is unaffected.
 
-The process may be a wrapper, and the training one of its descendants (``wrapped``). ``pid`` is always the process that
-torch has started, and ``training_pid`` the one that trains. The failure of either is the exit status.
+The process may be a wrapper that runs the training in a descendant (see ``wrapped``). ``pid`` always refers to the
+process that torch started, and ``training_pid`` to the training process. The worker fails if either of them fails.
 """
 
 import contextlib
@@ -40,23 +40,22 @@ from lmres.rendezvous.workers.wrapped import AttachedProcess, AttachListener
 from lmres.system import linux
 
 STATUS_LOST = 255
-"""Exit status of a worker whose real status was taken by other code (for example because SIGCHLD is ignored). It
-counts as a failure."""
+"""The failure status reported for a worker that was reaped elsewhere, for example because SIGCHLD is ignored."""
 
 Stream = IO[str] | IO[bytes] | int | None
-"""Where the output of a worker goes, as for ``Popen``."""
+"""A destination for a worker's stdout or stderr, as accepted by ``Popen``."""
 ExitFilter = Callable[["WorkerProcess", int], bool]
-"""Returns whether torch may see this exit status of the worker now. The thread that polls calls it."""
+"""A predicate that decides whether torch may see a worker's exit status yet. It runs in the polling thread."""
 
 MAX_SAVES = 8
 MAX_FACT_CHARS = 200
 MAX_FACTS = 16
-"""Facts are part of each heartbeat, so they are few and short."""
+"""Maximum number of status entries per worker. They are sent with every heartbeat, so they must be few and short."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerIdentity:
-    """The place of a worker in the job. ``rank`` is -1 if torch's environment does not contain it."""
+    """The generation and ranks of a worker. ``rank`` is -1 if torch did not set ``RANK``."""
 
     generation: int
     rank: int
@@ -64,8 +63,16 @@ class WorkerIdentity:
 
 
 class WorkerPipe:
-    """The connections to one worker: the agent's end of the channel, the progress page, the two descriptors for the
-    worker, and the socket at which a process below it may ask for them."""
+    """The communication channels between the agent and one worker.
+
+    Args:
+        accepts_attach: Whether to create an ``attach_listener``.
+
+    Attributes:
+        channel: The agent's non-blocking end of the report socket.
+        progress: The worker's progress page.
+        attach_listener: The socket on which the worker's descendants can request ``worker_fds``, or None.
+    """
 
     def __init__(self, *, accepts_attach: bool = False) -> None:
         with contextlib.ExitStack() as cleanup:
@@ -81,7 +88,7 @@ class WorkerPipe:
         return self._worker_end.fileno(), self.progress.fd
 
     def close_worker_end(self) -> None:
-        """Close this process's copy of the worker's end. Call it when the worker has its own."""
+        """Close the agent's copy of the worker's socket. Call this once the worker has received the descriptor."""
         self._worker_end.close()
 
     def close(self) -> None:
@@ -94,7 +101,7 @@ class WorkerPipe:
 
 @dataclass(eq=False, slots=True)
 class ForkedChild:
-    """A child of this process that another one has forked, with the part of ``Popen`` that ``WorkerProcess`` uses."""
+    """A minimal ``Popen`` substitute for a worker that the fork server forked and the agent adopted as its child."""
 
     pid: int
     returncode: int | None = None
@@ -113,44 +120,46 @@ Child = subprocess.Popen[bytes] | ForkedChild
 
 @dataclass(slots=True)
 class ReportedState:
-    """What one process of a worker has reported about itself. The thread of the monitor writes it."""
+    """The state of one worker process, accumulated from its messages. The monitor thread updates it."""
 
     attached: bool = False
-    """The bootstrap runs in it."""
+    """Whether lmres's bootstrap code is running in the process."""
     stepped: bool = False
-    """It has completed a new step."""
+    """Whether the process has completed a new training step."""
     is_seeking: bool = False
-    """It restores a state, and its set-up has ended."""
+    """Whether the process has finished its setup and started seeking to the restore point."""
     restore_bytes: int = 0
+    """The size of the training state that the process has loaded for a restore."""
     unwatched_reason: str | None = None
-    """Why its progress can not be recorded, empty if it can. None until the program has imported torch."""
+    """Why progress cannot be recorded, or "" if it can. None until the program imports torch."""
     stack_dump_target: tuple[int, int] | None = None
-    """The signal that makes it write its stacks, and the descriptor that it writes them to."""
+    """The signal that triggers a stack dump, and the process's file descriptor that receives the dump."""
     unprotected: bool = False
-    """It takes no snapshots."""
+    """Whether the process has permanently stopped taking snapshots."""
     kept_open: frozenset[int] | None = None
-    """Checksums of the files that it keeps open for writing. None before its first step."""
+    """Path checksums of the files that the process keeps open for writing. None before the first step."""
     usual_places: frozenset[int] = frozenset()
-    """Checksums of the places that each of its steps passes. Empty before its third step."""
+    """Checksums of the call sites that every step passes through. Empty before the third step."""
     saved_paths: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
-    """The paths of the program's last own checkpoints."""
+    """The paths of the most recent user checkpoints that the program started to save."""
     loading_path: str = ""
-    """The last such path that its set-up has begun to load."""
+    """The path of the last user checkpoint that the program's setup started to load."""
     facts: dict[str, str] = field(default_factory=dict)
-    """For ``lmres status``. It is replaced and never changed, because another thread reads it."""
+    """Entries shown by ``lmres status``. The dict is replaced rather than mutated, because another thread reads it."""
     signal: str = ""
-    """The last one that it has received, unless its training has reached its end since."""
+    """The name of the last signal received. It is cleared if training subsequently runs to completion."""
     loop_end: messages.LoopEnded | None = None
     failed: bool = False
-    """Its fault is known, so its exit is no second one."""
+    """Whether a fault of this process is already known, so that its exit must not count as a second fault."""
     awaits_release: bool = False
-    """It has printed its traceback and waits for its end."""
+    """Whether the process has printed its traceback and is waiting for permission to exit."""
     is_replica_removed: bool = False
-    """A rank of its node has taken their replica out of the training, so it will end by itself."""
+    """Whether a local rank has removed this replica group from the quorum, so the process will exit on its own."""
     has_exited: bool = False
-    """Its exit was noticed, so all of its messages are read."""
+    """Whether the exit has been handled, which implies that all of the process's messages have been read."""
 
     def record(self, message: messages.LinkMessage) -> None:
+        """Update the state from one of the process's messages."""
         match message:
             case messages.Attached():
                 self.attached = True
@@ -195,7 +204,7 @@ class ReportedState:
                 self.awaits_release = True
 
     def record_fault(self) -> None:
-        """Note that a fault of this process is reported, so that its exit is no second one."""
+        """Mark the process's fault as reported, so that its exit does not count as a second fault."""
         self.failed = True
 
     def record_replica_removed(self) -> None:
@@ -208,8 +217,17 @@ class ReportedState:
 
 
 class WorkerProcess:
-    """A worker, with the interface of ``Popen``. ``child`` is its process. It must not be reaped yet, and from now on
-    only this object may poll it."""
+    """A ``Popen``-like handle for a worker, which can hide the worker's exit from torch.
+
+    Args:
+        child: The underlying process. It must not have been reaped, and only this object may poll it from now on.
+        pipe: The report socket and the progress page of the worker.
+        args: The worker's command line.
+        identity: The worker's generation and ranks.
+        token: The value of ``LMRES_WORKER_TOKEN`` that identifies the worker's descendants.
+        is_exit_visible: Decides whether ``poll`` may return an exit status.
+        logs: The files to which torchrun redirects the worker's stderr and stdout, if any.
+    """
 
     def __init__(
         self,
@@ -222,7 +240,6 @@ class WorkerProcess:
         is_exit_visible: ExitFilter,
         logs: tuple[Path, ...],
     ) -> None:
-        """``logs``: the files to which torchrun writes its standard error and its output, if any."""
         self.args = args
         self.identity = identity
         self.token = token
@@ -231,16 +248,16 @@ class WorkerProcess:
         self.pipe = pipe
         self.progress = pipe.progress
         self.attached: AttachedProcess | None = None
-        """The attached process, if that is not this one."""
+        """The attached descendant, or None if the worker itself or no process is attached."""
         self.failed_early: AttachedProcess | None = None
-        """The last attached process, if it failed before it trained and no other has come since."""
+        """The last attached descendant, if it failed before training and no process has tried to attach since."""
         self.failure_status: int | None = None
-        """The exit status of the attached process, once it is known to be the worker's."""
+        """The exit status of a failed descendant, once that failure is known to count as the worker's."""
         self._child_reported = ReportedState()
         self.reported = self._child_reported
         self.abort_message: AbortMessageReader | None = None
         self.is_overdue = False
-        """Whether it has made no progress for longer than its timeout."""
+        """Whether the worker has exceeded its timeout without making progress."""
         self._child = child
         self._is_exit_visible = is_exit_visible
         self._child_status: int | None = None
@@ -250,7 +267,7 @@ class WorkerProcess:
 
     @property
     def training_pid(self) -> int:
-        """The pid of the attached process, or without one that of the worker itself."""
+        """The pid of the training process: the attached descendant if there is one, or else the worker itself."""
         attached = self.attached
         if attached is None and self.failure_status:
             attached = self.failed_early
@@ -258,7 +275,7 @@ class WorkerProcess:
 
     @property
     def has_left_loop(self) -> bool:
-        """Whether the program has left its training loop, and has made no step since."""
+        """Whether the program has left its training loop and has not completed a step since."""
         return self.reported.loop_end is not None and self.reported.loop_end.step == self.progress.step
 
     def set_overdue(self, is_overdue: bool) -> None:
@@ -268,11 +285,15 @@ class WorkerProcess:
         self.failed_early = failed
 
     def open_abort_message(self, fd: int) -> None:
-        """Keep the buffer that the training process has reported. Raises OSError."""
+        """Open the abort message buffer at the training process's descriptor ``fd``. Raises OSError on failure."""
         self.abort_message = AbortMessageReader(self.training_pid, fd)
 
     def set_attached(self, attached: AttachedProcess | None) -> None:
-        """Give the progress page to this process, and forget the last one's reports. None: to the worker itself."""
+        """Assign the progress page to another process, and discard the previous descendant's reported state.
+
+        Args:
+            attached: The newly attached descendant, or None to switch back to the worker itself.
+        """
         previous = self.attached
         self.reported = ReportedState()
 
@@ -281,7 +302,7 @@ class WorkerProcess:
         elif self._child_reported.attached:
             writer_pid = self.pid
         else:
-            writer_pid = 0  # any process
+            writer_pid = 0  # any process may claim the page
         self.progress.clear(writer_pid)
 
         self.attached = attached
@@ -291,7 +312,7 @@ class WorkerProcess:
             previous.close()
 
     def failed_process(self) -> AttachedProcess | None:
-        """Return the process below this one whose failure is the worker's if the worker ends now."""
+        """Return the descendant whose failure would count as the worker's if the worker exited now, or None."""
         attached = self.attached
         if attached is None:
             return self.failed_early
@@ -301,7 +322,7 @@ class WorkerProcess:
         return None
 
     def record_failure(self) -> None:
-        """Set ``failure`` if a process below this one has failed."""
+        """Set ``failure_status`` if an attached descendant has failed."""
         if self.failure_status is not None:
             return
         failed = self.failed_process()
@@ -316,7 +337,10 @@ class WorkerProcess:
         return self.exit_status()
 
     def exit_status(self) -> int | None:
-        """Return the exit status (negative: the signal) without reaping the process. None: it still runs."""
+        """Return the exit status without reaping the process, or None if the process is still running.
+
+        A negative status is the signal that killed the process. A failed descendant's status overrides its wrapper's.
+        """
         if self._exit_status is None:
             status = self._peek_child_status()
             if status is not None:
@@ -325,13 +349,13 @@ class WorkerProcess:
         return self._exit_status
 
     def _peek_child_status(self) -> int | None:
-        """Return the status of the process itself. It is stored before this class reaps the process."""
+        """Return the direct child's exit status without reaping it. The status is cached for use after the reap."""
         if self._child_status is not None:
             return self._child_status
 
         try:
             result = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-        except ChildProcessError:  # another thread has just reaped it, or other code
+        except ChildProcessError:  # the process was just reaped by another thread, or by code outside this class
             if self._child_status is None:
                 self._child_status = STATUS_LOST
             return self._child_status
@@ -353,7 +377,11 @@ class WorkerProcess:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until the process ends, and reap it, also if its status is hidden. Raises ``TimeoutExpired``."""
+        """Wait for the process to exit, reap it, and return its status, even if ``poll`` would hide it.
+
+        Raises:
+            subprocess.TimeoutExpired: If the process is still running after ``timeout`` seconds.
+        """
         deadline_s = math.inf if timeout is None else time.monotonic() + timeout
         while self.exit_status() is None:
             remaining_s = deadline_s - time.monotonic()
@@ -368,7 +396,7 @@ class WorkerProcess:
         return self.returncode
 
     def release(self) -> None:
-        """Allow a worker to exit that waits after an exception, or holds a signal back."""
+        """Allow the worker to exit if it is waiting after an exception or is deferring a signal."""
         self.progress.mark_stopping()
         with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
             self.pipe.channel.send(Release().encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
@@ -382,10 +410,10 @@ class WorkerProcess:
 
 
 def torch_handled_signals() -> frozenset[signal.Signals]:
-    """Return the signals that torch's agent handles once it starts workers. A worker then starts with their default
-    actions.
+    """Return the signals for which torch's agent installs handlers when it starts workers.
 
-    Before that they may be ignored. For example, a shell that starts the agent in the background ignores SIGINT.
+    Workers must start with the default action for these signals. Until torch installs its handlers, a child could
+    inherit them as ignored. For example, a shell ignores SIGINT for an agent that it starts in the background.
     """
     setting = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT")
     names = (name.strip() for name in setting.split(","))
@@ -393,7 +421,17 @@ def torch_handled_signals() -> frozenset[signal.Signals]:
 
 
 def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stderr: Stream) -> tuple[Child, WorkerPipe]:
-    """Start a worker as a new process. Raises what ``Popen`` raises."""
+    """Start a worker as a new process, without the fork server. Exceptions from ``Popen`` are propagated.
+
+    Args:
+        args: The worker's command line.
+        env: The worker's environment. The variables that connect it to the agent are added to a copy.
+        stdout: The destination of the worker's stdout, or None to inherit the agent's.
+        stderr: The destination of the worker's stderr, or None to inherit the agent's.
+
+    Returns:
+        The process and its communication channels.
+    """
     pipe = WorkerPipe(accepts_attach=has_bootstrap(env.get("PYTHONPATH", "")))
     report_fd, page_fd = pipe.worker_fds
     worker_env = dict(env)
@@ -407,7 +445,7 @@ def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stde
         pipe.close()
         raise
 
-    if pipe.attach_listener is None:  # else a process below the worker may need the descriptors
+    if pipe.attach_listener is None:  # otherwise a descendant may still request the descriptors
         pipe.close_worker_end()
     return child, pipe
 
@@ -415,7 +453,15 @@ def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stde
 def start_with_pdeathsig(
     args: Sequence[str], env: Mapping[str, str], *, stdout: Stream, stderr: Stream, pass_fds: Sequence[int]
 ) -> subprocess.Popen[bytes]:
-    """Start a process as torch does, in its own session. The kernel kills it when the calling thread ends."""
+    """Start a process in a new session, as torch does, and have the kernel kill it when the calling thread exits.
+
+    Args:
+        args: The command line.
+        env: The complete environment of the process.
+        stdout: The destination of stdout, or None to inherit it.
+        stderr: The destination of stderr, or None to inherit it.
+        pass_fds: Additional file descriptors for the process to inherit.
+    """
     # The agent has several threads, so the child must not take a lock or import anything between fork and exec. All
     # names are bound in advance, and ``PyDLL`` does not touch the interpreter lock.
     libc = ctypes.PyDLL(None)
@@ -426,7 +472,7 @@ def start_with_pdeathsig(
     set_handler.restype = ctypes.c_void_p
     prctl_args = (linux.PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
 
-    # A scheduler may send a warning to all processes. A program without a handler for it must go on.
+    # A scheduler may send a warning signal to all processes, which must not kill a program that has no handler.
     handlers = [(int(signum), int(signal.SIG_IGN)) for signum in linux.USER_SIGNALS]
     handlers += [(int(signum), int(signal.SIG_DFL)) for signum in torch_handled_signals()]
 

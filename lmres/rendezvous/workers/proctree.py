@@ -1,19 +1,19 @@
-"""Find the processes that belong to a worker, and kill exactly those.
+"""Find and kill the processes that belong to a worker, without affecting any other process.
 
-A worker leads its own session. Its children may leave that session (``setsid``), lose their parent (a double fork), or
-both. So a process belongs to the family if one of these is true:
+A worker is a session leader, but its children may leave the session (``setsid``), lose their parent (a double fork), or
+both. A process therefore belongs to a ``ProcessTree`` if any of these conditions holds:
 
-1. It was found as a member before (same pid and same start time).
-2. Its session or its process group is that of a root, which is a worker.
-3. Its parent belongs to the family.
-4. Its environment contains the family's marker ``LMRES_WORKER_TOKEN=...``, which children inherit.
+1. An earlier scan found it to be a member (same pid and start time).
+2. It is in the session or process group of one of the workers.
+3. Its parent is a member.
+4. Its environment contains the workers' ``LMRES_WORKER_TOKEN=...``, which children inherit.
 
-A process is identified by its pid and the start time in ``/proc/PID/stat``, never by the pid alone. The start time is
-checked again after the pidfd is open and before the signal is sent. A process is not found if it cleared its
-environment, left the session and lost its parent before the first search.
+Pids can be reused, so a process is identified by its pid and its start time in ``/proc/PID/stat``. The start time is
+checked again between opening the pidfd and sending a signal. A process escapes detection if it cleared its environment,
+left the session and lost its parent before the first scan.
 
-The guardian imports this file and must stay small. So the file uses only modules that are cheap to import: no
-dataclasses, no typing, and no psutil, which alone would double the guardian's size.
+The guardian imports this module and must stay small. The module therefore avoids dataclasses, typing and psutil, the
+last of which alone would double the guardian's memory usage.
 """
 
 import os
@@ -29,7 +29,12 @@ _RESCAN_INTERVAL_S = 0.5
 
 
 class ProcessInfo:
-    """One entry of the process table. ``started`` is in clock ticks since boot."""
+    """An entry of the process table. ``started`` is the start time in clock ticks since boot.
+
+    Args:
+        pid: The process id.
+        fields: The fields of ``/proc/PID/stat`` that follow the command name.
+    """
 
     __slots__ = ("group", "parent", "pid", "session", "started", "state", "threads")
 
@@ -44,16 +49,16 @@ class ProcessInfo:
 
     @property
     def alive(self) -> bool:
-        """False for a zombie, unless other threads of the process still run."""
+        """Whether the process was alive when this entry was read. A zombie counts if other threads still run."""
         return self.state not in "ZX" or self.threads > 1
 
 
 def read_process(pid: int) -> ProcessInfo | None:
-    """Return the process that has this pid now, or None."""
+    """Read the current process table entry for ``pid``, or return None if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             line = file.read()
-        # The command's name is in parentheses and may contain any character, also parentheses.
+        # The command name is in parentheses, and may contain any character, including parentheses.
         fields_start = line.rindex(b")") + 2
         return ProcessInfo(pid, line[fields_start:].split())
     except (OSError, ValueError, IndexError):
@@ -61,7 +66,11 @@ def read_process(pid: int) -> ProcessInfo | None:
 
 
 def scan_processes(known: dict[int, ProcessInfo] | None = None) -> dict[int, ProcessInfo]:
-    """Return the process table by pid, including zombies. ``known``: older entries, which are not read again."""
+    """Return the process table by pid, including zombies.
+
+    Args:
+        known: Entries from an earlier scan, which are reused instead of being read again.
+    """
     pids = (int(name) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208 (no pathlib here)
     table = {}
     for pid in pids:
@@ -83,7 +92,10 @@ def has_env_entry(pid: int, marker: bytes) -> bool:
 
 
 def open_pidfd(pid: int) -> int:
-    """Return a descriptor that becomes readable when the process ends; -1 if it is gone, or the kernel gives none."""
+    """Open a descriptor that becomes readable when the process exits.
+
+    Returns -1 if the process is gone or the kernel does not provide pidfds.
+    """
     try:
         return linux.pidfd_open(pid)
     except OSError:
@@ -91,7 +103,7 @@ def open_pidfd(pid: int) -> int:
 
 
 def send_signal(process: ProcessInfo, signum: int) -> bool:
-    """Send a signal to exactly this process. Return False if it is gone or the signal is not permitted."""
+    """Signal a process, guarding against pid reuse. Return False if it is gone or the signal is not permitted."""
     pidfd = open_pidfd(process.pid)
     try:
         current = read_process(process.pid)
@@ -110,13 +122,13 @@ def send_signal(process: ProcessInfo, signum: int) -> bool:
 
 
 def still_alive(process: ProcessInfo) -> bool:
-    """Return whether exactly this process still runs."""
+    """Return whether the process is still running, guarding against pid reuse."""
     current = read_process(process.pid)
     return current is not None and current.started == process.started and current.alive
 
 
 def wait_for_exits(processes: list[ProcessInfo], timeout_s: float) -> list[ProcessInfo]:
-    """Wait until all processes have ended, for at most ``timeout_s``. Return those that still run."""
+    """Wait up to ``timeout_s`` for all processes to exit, and return those that are still running."""
     deadline_s = time.monotonic() + timeout_s
     for process in processes:
         poller = select.poll()
@@ -125,7 +137,7 @@ def wait_for_exits(processes: list[ProcessInfo], timeout_s: float) -> list[Proce
             poller.register(pidfd, select.POLLIN)
 
         try:
-            # Checked after the pidfd is open, because another process may have had the pid by then.
+            # Check after opening the pidfd, because the pid may have been reused before that.
             while still_alive(process):
                 wait_s = deadline_s - time.monotonic()
                 if wait_s <= 0:
@@ -141,14 +153,19 @@ def wait_for_exits(processes: list[ProcessInfo], timeout_s: float) -> list[Proce
 
 
 class ProcessTree:
-    """The processes that belong to some workers (the roots). Each search also remembers what it found."""
+    """A set of workers and all their descendants. A process that one scan finds remains a member in later scans.
+
+    Args:
+        roots: The workers' start times, by pid.
+        tokens: The values of ``LMRES_WORKER_TOKEN`` that mark a process as a member.
+        min_started: The earliest possible start time of a member, in clock ticks since boot.
+        agent_pid: The pid of the agent, which is never a member.
+        exempt_pid: A process to exclude together with its session and descendants, or 0 for none.
+    """
 
     def __init__(
         self, roots: dict[int, int], tokens: set[str], min_started: int, *, agent_pid: int = 0, exempt_pid: int = 0
     ) -> None:
-        """``roots``: their start times by pid. ``markers``: the tokens of rule 4. ``since``: a process that started
-        earlier cannot belong. ``agent`` is no member, even if a rule applies. Nor are ``spare``, its session and its
-        descendants."""
         self._roots = roots
         self._min_started = min_started
         self._exempt_pid = exempt_pid
@@ -157,7 +174,7 @@ class ProcessTree:
         self._excluded = {os.getpid(), 1, agent_pid}
 
     def members(self) -> list[ProcessInfo]:
-        """Return every member that runs now, including the roots, in order of pid."""
+        """Scan the process table, and return all live members, including the workers, ordered by pid."""
         table = scan_processes()
         spared: set[int] = set()
         if self._exempt_pid:
@@ -172,10 +189,12 @@ class ProcessTree:
         return members
 
     def kill(self, deadline_s: float) -> tuple[set[int], list[ProcessInfo]]:
-        """Send SIGKILL to every member until none is left or the monotonic clock reaches ``end``.
+        """Send SIGKILL to all members until none is left or the monotonic clock reaches ``deadline_s``.
 
-        Each round searches again, because a member may have forked. Return the pids that were killed and the processes
-        that still run.
+        The process table is rescanned after each pass, because a member may have forked.
+
+        Returns:
+            The pids of the killed processes, and the processes that are still running.
         """
         killed: set[int] = set()
         while True:
@@ -195,7 +214,7 @@ class ProcessTree:
         if self._seen.get(process.pid) == process.started:
             return True
 
-        # A root's session or group keeps its number after the root's end, until another process gets the pid.
+        # A worker's pid identifies its session and group even after it exits, until the pid is reused.
         for leader in self._roots.keys() & {process.session, process.group}:
             if leader not in table or table[leader].started == self._roots[leader]:
                 return True
@@ -203,7 +222,7 @@ class ProcessTree:
 
 
 def with_descendants(pids: set[int], table: dict[int, ProcessInfo]) -> set[int]:
-    """Return those of these pids that are in the process table, and all processes below them."""
+    """Return the given pids and those of all their descendants, leaving out pids that are not in ``table``."""
     subtree: set[int] = set()
     children = pids & table.keys()
     while children:

@@ -1,14 +1,14 @@
-"""The progress page: shared memory in which a worker records what it does.
+"""Create and read the progress page, the shared memory in which a worker publishes what it is doing.
 
-The agent creates the page as an anonymous ``memfd``, so nothing remains on a disk. It can read the page at any time,
-also while the worker is stopped and after its death, when the last step is evidence. The worker writes with plain
-stores, without system calls. There is one writer, values are whole machine words, and times are from CLOCK_MONOTONIC.
-The byte order is native, because the page never leaves the host. ``lmres.link.page`` declares the
+The page is an anonymous ``memfd``, so it leaves nothing on disk. The agent can read it at any time, even while the
+worker is stopped, or after the worker has died and its last step is needed as evidence. The worker updates the page
+with plain memory writes, without system calls. Each value has a single writer and is a whole machine word, in native
+byte order because the page never leaves the host. Times come from CLOCK_MONOTONIC. ``lmres.link.page`` defines the
 layout.
 
-The page belongs to the user's process, so it may contain anything. The agent reads it with ``pread`` and does not map
-it, because access to a truncated mapping would kill the agent with SIGBUS. It reads the page twice and skips the parts
-that changed between the two reads.
+The user's process can write anything to the page. The agent reads it with ``pread`` instead of mapping it, because
+accessing a truncated mapping would kill the agent with SIGBUS. To avoid torn values, the agent reads the page twice and
+skips the entries that changed in between.
 """
 
 import contextlib
@@ -33,7 +33,7 @@ from lmres.scout.hangs.report import (
 from lmres.system import linux
 
 MAX_RANKS = 65536
-"""Groups with more ranks are shown without their ranks."""
+"""The largest process group whose rank list is decoded. Larger groups are reported without their ranks."""
 
 _MAX_REREADS = 5
 _FORMAT = (page.PAGE_MAGIC, page.PAGE_VERSION)
@@ -43,16 +43,31 @@ _RANK_RANGE = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9})(?:/([1-9][0-9]{0,8}))?)?
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PageView:
-    """The contents of a progress page. Times are nanoseconds of CLOCK_MONOTONIC.
+    """The decoded contents of a progress page. Timestamps are in nanoseconds on CLOCK_MONOTONIC.
 
-    ``collective_ns``, ``loader_ns`` and ``io_ns`` are total durations of finished operations. ``step_ns`` and
-    ``event_ns`` are 0 before the first step or event; a step is also an event. If ``armed`` is false, the worker
-    records only steps and marks of progress, so the phase, the durations and the groups have no meaning.
-
-    ``in_loop``: the first forward has begun.
-    ``saves``: calls that are saving a checkpoint, in any thread. ``saved_ns``: when the last one ended.
-    ``in_exit_handlers``: the main module has ended, no thread has made a step since, and the interpreter waits for the
-    program's threads or runs its exit handlers.
+    Attributes:
+        pid: The process that writes the page.
+        step: The number of completed steps.
+        step_ns: When the last step completed, or 0 before the first step.
+        first_ns: When the first step completed.
+        event_count: The number of recorded progress events.
+        event_ns: The time of the last event or step, or 0 if there has been neither.
+        phase: What the main thread is doing.
+        phase_ns: When the current phase began.
+        collective_ns: The total duration of completed waits for other ranks.
+        loader_ns: The total duration of completed waits for input data.
+        io_ns: The total duration of completed waits for files.
+        armed: Whether phases and collectives are recorded. If false, the worker records only steps and progress marks,
+            so the phase, the durations and the groups are meaningless.
+        raw_reads: The last two reads of the page, newest first.
+        in_loop: Whether the first forward pass has begun.
+        saves: The number of calls that are currently saving a checkpoint, in any thread.
+        saved_ns: When the last such call returned.
+        in_exit_handlers: Whether the main module has returned, no thread has completed a step since, and the
+            interpreter is joining the program's threads or running exit handlers.
+        device: The progress of the worker's device, or None if no device work was recorded.
+        device_pace: The values of ``page.DEVICE_TIMES``. Empty unless step times are measured with device events.
+        partners: The rank offsets of the worker's pipeline neighbours.
     """
 
     pid: int
@@ -74,17 +89,17 @@ class PageView:
     in_exit_handlers: bool = False
     device: DeviceObservation | None = None
     device_pace: tuple[int, ...] = ()
-    """The words of ``page.DEVICE_TIMES``; empty unless events on a device measure the pace."""
     partners: tuple[int, ...] = ()
-    """The distances to its neighbours in a pipeline."""
 
     @property
     def groups(self) -> tuple[GroupObservation, ...]:
-        """The used groups with more than one rank, in the order of their first use. Only a report needs them.
+        """The multi-rank process groups that the worker has used, in order of first use.
 
-        There is room for 16; a further one replaces the group that was not used for the longest time. An ``CollectiveRecord``
-        with number 0 is a send or a receive, which are not counted. ``left`` is the number of the newest operation that
-        is known to be finished; the end of an asynchronous operation is not known."""
+        They are decoded on demand, because only reports need them. The page holds 16 groups, after which a new group
+        replaces the least recently used one. Sends and receives are not counted, so their ``CollectiveRecord`` has
+        number 0. A group's ``left`` is the number of the newest operation known to have completed. The completion of an
+        asynchronous operation is not observed.
+        """
         data, previous_data = self.raw_reads
         group_count = _read_word(data, page.GROUP_COUNT_OFFSET)
         groups = (_decode_group(data, previous_data, index) for index in range(group_count))
@@ -92,7 +107,7 @@ class PageView:
 
 
 class ProgressPage:
-    """The agent's side of one worker's page."""
+    """The agent's handle for one worker's progress page, used to read progress and to request pauses."""
 
     def __init__(self) -> None:
         self.fd = linux.memfd_create("lmres-progress")
@@ -106,7 +121,7 @@ class ProgressPage:
         self._step = 0
         self._lock = threading.Lock()
         self.read_error = ""
-        """Why the last ``look`` failed; empty if it succeeded."""
+        """Why the last ``read`` failed, or "" if it succeeded."""
 
     @property
     def step(self) -> int:
@@ -121,17 +136,25 @@ class ProgressPage:
         return self._step
 
     def pause(self, step: int, extra_steps: int = 0) -> None:
-        """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request.
-        ``beyond``: it saves that step, and pauses so many steps later."""
+        """Ask the worker to pause at the first step boundary at or after ``step``.
+
+        Args:
+            step: The step at which to take a snapshot and pause, or 0 to withdraw the request.
+            extra_steps: The number of steps to run between the snapshot and the pause.
+        """
         self._write(page.EXTRA_STEPS_OFFSET, extra_steps)
         self._write(page.PAUSE_OFFSET, step)
 
     def deliver_signals(self, revision: int) -> None:
-        """Let the program have the signals that the worker holds back. ``revision``: that of the ``SignalDelivery``."""
+        """Tell the worker to deliver its deferred signals to the program.
+
+        Args:
+            revision: The store revision of the ``SignalDelivery`` record that requests the delivery.
+        """
         self._write(page.SIGNAL_DELIVERY_OFFSET, revision)
 
     def mark_stopping(self) -> None:
-        """Let the program have all signals at once from now on."""
+        """Tell the worker that it is being stopped, so that it no longer defers any signal."""
         self._write(page.STOPPED_OFFSET, 1)
 
     def _write(self, offset: int, word: int) -> None:
@@ -140,7 +163,7 @@ class ProgressPage:
                 os.pwrite(self.fd, page.WORD.pack(word), offset)
 
     def clear(self, writer_pid: int) -> None:
-        """Empty the page for this process, 0 for any. A request to pause stays."""
+        """Reset the page for the process ``writer_pid``, or for any process if it is 0. A pause request is kept."""
         with self._lock:
             if self.fd >= 0:
                 header = page.HEADER.pack(*_FORMAT, writer_pid)
@@ -149,9 +172,13 @@ class ProgressPage:
                 os.pwrite(self.fd, bytes(page.PAGE_BYTES - pause_end), pause_end)
 
     def read(self, pid: int | None = None) -> PageView | None:
-        """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
+        """Read and decode the page. Never raises.
 
-        ``pid`` is the worker's. A page that another process has written is not accepted.
+        Args:
+            pid: The expected writer. If given, a page written by another process is rejected.
+
+        Returns:
+            The contents, or None if the page is unreadable or invalid, in which case ``read_error`` gives the reason.
         """
         try:
             if self.fd < 0:
@@ -188,8 +215,16 @@ def _read_word(data: bytes, offset: int) -> int:
 
 
 def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageView:
-    """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
-    the data is not a page or another process has written it."""
+    """Decode a progress page from two consecutive reads.
+
+    Args:
+        data: The later read.
+        previous_data: The earlier read, used to detect entries that were being written.
+        pid: The expected writer, or None to accept any process.
+
+    Raises:
+        ValueError: If the page is invalid, has no writer yet, or was written by another process.
+    """
     magic, version, writer_pid = page.HEADER.unpack_from(data)
     if (magic, version) != _FORMAT:
         raise ValueError(
@@ -267,14 +302,13 @@ def _decode_device(data: bytes) -> DeviceObservation | None:
 
 
 def _decode_group(data: bytes, previous_data: bytes, index: int) -> GroupObservation | None:
+    """Decode the process group entry at ``index``, or return None if the worker was rewriting it."""
     offset = page.GROUP_TABLE_OFFSET + index * page.GROUP_BYTES
     written, entered, left = page.GROUP.unpack_from(data, offset)
     name, ranks = page.GROUP_TEXTS.unpack_from(data, offset + page.GROUP_TEXTS_OFFSET)
     text_span = slice(offset + page.GROUP_TEXTS_OFFSET, offset + page.GROUP_TEXTS_OFFSET + page.GROUP_TEXTS.size)
-    if data[text_span] != previous_data[text_span] or not _decode_text(
-        name
-    ):  # the entry is being replaced by another group
-        return None
+    if data[text_span] != previous_data[text_span] or not _decode_text(name):
+        return None  # the entry is being replaced by another group
 
     marks = []
     for sequence in range(max(1, written - MAX_RECENT_OPS + 1), written + 1):
@@ -282,7 +316,7 @@ def _decode_group(data: bytes, previous_data: bytes, index: int) -> GroupObserva
         entry = slice(op_offset, op_offset + page.OP.size)
         head_sequence, number, step, op, shape, tail_sequence = page.OP.unpack(data[entry])
         is_consistent = head_sequence == sequence == tail_sequence and data[entry] == previous_data[entry]
-        if is_consistent and _decode_text(op):  # else the worker was writing it
+        if is_consistent and _decode_text(op):  # skip an entry that the worker was still writing
             marks.append(CollectiveRecord(number=number, op=_decode_text(op), shape=_decode_text(shape), step=step))
 
     started = _read_word(data, offset + page.STARTED_OPS_OFFSET)
@@ -306,8 +340,10 @@ def _decode_text(field: bytes) -> str:
 
 
 def parse_ranks(text: str) -> tuple[int, ...]:
-    """Return the ranks of a text like ``0-3,8`` or ``0-12/4`` (every fourth). The result is empty if the text is not
-    valid."""
+    """Parse a rank list such as ``0-3,8`` or ``0-12/4`` (every fourth rank).
+
+    The result is empty if the text is invalid or lists more than ``MAX_RANKS`` ranks.
+    """
     if not text:
         return ()
 

@@ -28,12 +28,12 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$')
 
 
 class StackReader:
-    """Requests the stacks of one process. The caller must ensure that the pid is still that of the worker.
+    """Requests stack dumps from one worker. The caller must ensure that the pid has not been reused.
 
     Args:
-        pid: The process that trains.
-        signal_number: The signal that requests its stacks.
-        descriptor: The worker's descriptor of the file with the answers.
+        pid: The pid of the training process.
+        signal_number: The signal that triggers a dump.
+        descriptor: The file descriptor, in that process, of the in-memory file that receives the dumps.
     """
 
     def __init__(self, pid: int, signal_number: int, descriptor: int) -> None:
@@ -90,7 +90,7 @@ class StackReader:
             return ()
 
     def _open(self) -> io.FileIO:
-        """Open the file with the answers. Raises OSError if the descriptor refers to another file by now."""
+        """Open the worker's dump file. Raises OSError if the descriptor now refers to another file."""
         _check_is_stacks_file(self._path)
         file = io.FileIO(os.open(self._path, os.O_RDWR | os.O_CLOEXEC), "r+")
         try:
@@ -118,6 +118,7 @@ class StackReader:
         return name.strip() == INSPECTOR_THREAD.encode()
 
     def _can_run(self) -> bool:
+        """Return whether the process is neither stopped nor dead."""
         state = read_status(self._pid, self._pid).get("State", "?")
         return state[0] in "RSD"
 
@@ -137,7 +138,7 @@ def parse_faulthandler(text: str) -> tuple[str, ...]:
         if match := _FRAME.match(line):
             path, line_number, function = match.groups()
             frames.append(f"{path}:{line_number} {function}")
-        elif line == "  ...":  # it writes at most 100 frames
+        elif line == "  ...":  # faulthandler writes at most 100 frames
             frames.append(OMITTED_FRAMES)
     return tuple(reversed(frames))
 
@@ -148,14 +149,14 @@ def _check_is_stacks_file(link: str) -> None:
 
 
 def _last_reply(descriptor: int) -> bytes | None:
-    """Return the last complete line of the inspector. Output of ``faulthandler`` may surround it."""
+    """Return the inspector's last complete JSON line, or None. Any ``faulthandler`` output around it is skipped."""
     size = min(os.fstat(descriptor).st_size, MAX_BYTES)
     complete_lines = os.pread(descriptor, size, 0).split(b"\n")[:-1]
     return next((line for line in reversed(complete_lines) if line.endswith(b"}")), None)
 
 
 def _wait_for_output(descriptor: int, start: int, deadline_s: float) -> int:
-    """Return the size of the file when it has stopped growing, or ``start`` if nothing was written."""
+    """Wait until the file has grown beyond ``start`` and stopped growing, or until the deadline. Return its size."""
     size = start
     while time.monotonic() < deadline_s:
         time.sleep(_SETTLE_S)

@@ -1,7 +1,8 @@
-"""Let restarted workers read the standard input again, as in ``torchrun train.py < settings``.
+"""Let restarted workers reread the standard input, as in ``torchrun train.py < settings``.
 
-Workers inherit the agent's descriptor, so the first ones would consume what their successors need. A file is rewound. A
-pipe is refilled, if its writer had finished when the agent started. Terminals and open pipes cannot be repeated.
+Workers inherit the agent's stdin, so the first generation would consume the input that later generations need. A file
+is rewound. A pipe is refilled, provided that its writer had finished when the agent started. Input from a terminal or
+from a pipe that is still open cannot be repeated.
 """
 
 import fcntl
@@ -16,7 +17,7 @@ _STDIN = 0
 
 
 class StandardInput:
-    """Remembers the unread input of this process, without consuming it."""
+    """Records the state of this process's stdin without consuming it, so that the state can be restored later."""
 
     def __init__(self) -> None:
         self._offset: int | None = None
@@ -31,7 +32,7 @@ class StandardInput:
             log.debug("restarted workers will not be able to reread the standard input: %s", error)
 
     def rewind(self) -> None:
-        """Put the input back as it was. Call it before workers restart."""
+        """Restore stdin to the recorded state. Call this before restarting the workers."""
         try:
             if self._offset is not None:
                 os.lseek(_STDIN, self._offset, os.SEEK_SET)
@@ -48,7 +49,10 @@ def _poll_stdin() -> int:
 
 
 def _refill_pipe(contents: bytes | None) -> bytes:
-    """Replace what is in the pipe by ``contents``, or by itself if that is None. Return what it had."""
+    """Drain the stdin pipe, refill it with ``contents``, and return the drained bytes.
+
+    If ``contents`` is None, the drained bytes are written back.
+    """
     pipe = os.open(f"/proc/self/fd/{_STDIN}", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         try:

@@ -1,26 +1,29 @@
-"""Stop workers within the time that the policy allows.
+"""Stop workers and their descendants within the grace period that the policy allows.
 
-1. List the family of each worker first. Once a parent is dead, its children cannot be found through it.
-2. Send SIGTERM to each worker's process group (as torch does) and to members outside it. Send SIGCONT to stopped
-   processes, which could not react otherwise. The readers of a wrapped training's output, such as ``tee``, get no
-   SIGTERM: the training could not print while it saves, and they end by themselves after it.
-3. Wait until all have ended, for at most ``grace_s``.
-4. Send SIGKILL to the processes that are left, also to those of a worker that exited normally. Search again until none
-   is found, for at most ``KILL_TIMEOUT_S``.
+``stop_workers`` proceeds as follows:
 
-No process is reaped here, so torch still sees the exit of each worker. The report names the processes that could not
-be killed (for example in uninterruptible sleep). Their node is then unfit.
+1. Scan the workers' process trees first, because children cannot be found through a dead parent.
+2. Send SIGTERM to each worker's process group (as torch does) and to descendants outside it. Send SIGCONT to stopped
+   processes, so that they can react. Processes that read a wrapped training process's output, such as ``tee``, get no
+   SIGTERM: the training process must be able to print while it saves, and they exit on their own afterwards.
+3. Wait up to ``grace_s`` for all processes to exit.
+4. Send SIGKILL to the remaining processes, including descendants of a worker that exited normally. Repeat until none is
+   found, for at most ``KILL_TIMEOUT_S``.
 
-Before all that, ``await_saves`` lets workers finish a checkpoint of the program: a torn file would fail every later
-start. The agent decides from outside, by the worker's progress page and its open files. A worker *writes* if:
+No process is reaped here, so torch still sees each worker's exit. The result lists any processes that could not be
+killed, for example because they are in uninterruptible sleep. Their node is then unfit for training.
 
-- its main thread is in a function that saves (``torch.save``, safetensors, DCP, ``save_pretrained``) and does not wait
-  for other ranks there;
-- or it has a file open for writing that it does not keep open (``lmres.link.files``), while its main thread runs the
-  program's own code or another thread is in a function that saves.
+Before the stop, ``await_saves`` lets workers finish writing a user checkpoint, because a partial file would break every
+later start. The agent infers this from the progress page and the open files. A worker is *writing* in either case:
 
-A checkpoint may have several files, and a rename after them. So a worker that has written goes on until it computes,
-loads a batch or waits for other ranks, but for at most ``MAX_WRITE_GAP_NS``. A worker that hangs is not waited for.
+- Its main thread is in a save function (``torch.save``, safetensors, DCP, ``save_pretrained``), and is not waiting for
+  other ranks there.
+- It has a file open for writing, other than those it keeps open permanently (``lmres.link.files``), while its main
+  thread runs user code or another thread is in a save function.
+
+A checkpoint may consist of several files and a final rename. After a write, the agent therefore keeps waiting until the
+worker computes, loads a batch or waits for other ranks, but for at most ``MAX_WRITE_GAP_NS``. The agent does not wait
+for a hung worker.
 """
 
 import contextlib
@@ -40,7 +43,7 @@ from lmres.rendezvous.workers.wrapped import output_readers
 log = logging.getLogger("lmres")
 
 KILL_TIMEOUT_S = 4.5
-"""The time allowed for killed processes to end, in seconds. A large process needs seconds to release its memory."""
+"""How long to wait for processes to exit after SIGKILL. A large process needs seconds to release its memory."""
 MAX_WRITE_GAP_NS = 2_000_000_000
 _POLL_S = 0.02
 _USER_CODE_PHASES = frozenset({"start", "user", "checkpoint_io", "end"})
@@ -48,8 +51,13 @@ _USER_CODE_PHASES = frozenset({"start", "user", "checkpoint_io", "end"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopReport:
-    """The result of a stop, as pids. ``stopped``: workers that ended before or within the grace period. ``killed``:
-    workers and their descendants that needed SIGKILL. ``unkillable``: processes that still run."""
+    """The result of ``stop_workers``.
+
+    Attributes:
+        stopped: The pids of the workers that exited before or during the grace period.
+        killed: The pids of the workers and descendants that needed SIGKILL.
+        unkillable: The pids of the processes that are still running.
+    """
 
     stopped: tuple[int, ...]
     killed: tuple[int, ...]
@@ -64,11 +72,17 @@ def stop_workers(
     on_grace_expired: Callable[[], None] = lambda: None,
     signum: int = signal.SIGTERM,
 ) -> StopReport:
-    """Stop all workers together, within ``grace_s`` + 5 s.
+    """Terminate the workers and their descendants concurrently, and kill any that outlast the grace period.
 
-    ``spare``: a process that is left alone with its session and descendants, even if it has the workers' token.
-    ``on_late`` is called if a worker has outlasted a grace period, and may give it more time.
-    ``number``: the signal in place of SIGTERM for the workers' process groups and the processes that train.
+    This takes at most ``grace_s`` + 5 s, plus any time spent in ``on_grace_expired``.
+
+    Args:
+        workers: The workers to stop.
+        grace_s: The time between the termination signal and SIGKILL.
+        exempt_pid: A process to leave running with its session and descendants, even if it has the workers' token.
+        on_grace_expired: Called before SIGKILL if a worker outlasts a nonzero grace period. It may block to give the
+            workers more time.
+        signum: The termination signal for the workers' process groups and the training processes.
     """
     agent = read_process(os.getpid())
     agent_started = agent.started if agent is not None else 0
@@ -86,7 +100,8 @@ def stop_workers(
 
     _terminate(workers, members, readers, signum)
     for worker in workers:
-        worker.progress.pause(0)  # a program may react to SIGTERM at its next step, for example to save a checkpoint
+        # Unpause the worker, since a program may act on SIGTERM at its next step, for example to save a checkpoint.
+        worker.progress.pause(0)
     wait_for_exits(members, grace_s)
     if grace_s and any(worker.exit_status() is None for worker in workers):
         on_grace_expired()
@@ -95,7 +110,8 @@ def stop_workers(
     deadline_s = time.monotonic() + KILL_TIMEOUT_S
     killed, survivors = tree.kill(deadline_s)
     while any(worker.exit_status() is None for worker in workers) and time.monotonic() < deadline_s:
-        time.sleep(_POLL_S)  # a process looks dead before its last thread has ended, or while a debugger holds it
+        # A process can look dead while its last thread is still exiting, or while a debugger holds it.
+        time.sleep(_POLL_S)
 
     unkillable = {process.pid for process in survivors}
     unkillable.update(worker.pid for worker in workers if worker.exit_status() is None)
@@ -109,19 +125,28 @@ def stop_workers(
 def _terminate(
     workers: Sequence[WorkerProcess], members: Sequence[ProcessInfo], readers: set[int], signum: int
 ) -> None:
+    """Send the termination signal to the workers' processes, and SIGCONT to any that are stopped.
+
+    Args:
+        workers: The workers to terminate.
+        members: All live processes in the workers' process trees.
+        readers: The pids of the processes that read the training output. They get no termination signal.
+        signum: The signal for the workers' process groups and the training processes. Other members get SIGTERM.
+    """
     training_pids = {worker.attached.pid for worker in workers if worker.attached is not None}
     signalled_groups = set()
     reader_groups = {process.group for process in members if process.pid in readers}
     for worker in workers:
         if worker.pid in reader_groups:
             continue
-        leader = read_process(worker.pid)  # a zombie keeps its group's number until it is reaped
+        leader = read_process(worker.pid)  # a zombie keeps its process group id until it is reaped
         if leader is not None and leader.started == worker.started_ticks and leader.group == worker.pid:
             with contextlib.suppress(OSError):
                 os.killpg(worker.pid, signum)
                 signalled_groups.add(worker.pid)
 
-    for process in sorted(members, key=lambda member: member.started):  # else a shell would start its next command
+    # Signal parents first, or a shell would start its next command.
+    for process in sorted(members, key=lambda member: member.started):
         if process.group in signalled_groups or process.pid in readers:
             continue
         if process.pid in training_pids:
@@ -136,7 +161,12 @@ def _terminate(
 
 
 def await_saves(workers: Sequence[WorkerProcess], get_deadline_s: Callable[[], float]) -> None:
-    """Wait until no worker is saving, or until the monotonic clock reaches ``end_s()``."""
+    """Block until no worker is writing a user checkpoint, or until the deadline passes.
+
+    Args:
+        workers: The workers that are about to be stopped.
+        get_deadline_s: Returns the deadline on the monotonic clock. It is polled, so the deadline may change.
+    """
     trackers = [_SaveTracker(worker) for worker in workers]
     logged = set[_SaveTracker]()
     while saving := [tracker for tracker in trackers if tracker.poll()]:
@@ -156,14 +186,14 @@ def await_saves(workers: Sequence[WorkerProcess], get_deadline_s: Callable[[], f
 
 
 class _SaveTracker:
-    """Follows what one worker saves."""
+    """Tracks whether one worker is in the middle of writing a user checkpoint."""
 
     def __init__(self, worker: WorkerProcess) -> None:
         self._worker = worker
         self._files: list[str] = []
         self._last_write_ns = 0
         self._last_other_work_ns = 0
-        """When the worker was last seen doing something else."""
+        """When the worker was last seen doing work unrelated to saving."""
         self._in_background = False
 
     def __str__(self) -> str:
@@ -173,7 +203,7 @@ class _SaveTracker:
         return text
 
     def poll(self) -> bool:
-        """Inspect the worker. Return whether it writes, or may be between two files."""
+        """Return whether the worker is writing a checkpoint, or may be between two of the checkpoint's files."""
         worker = self._worker
         now_ns = time.monotonic_ns()
         process = read_process(worker.training_pid)
@@ -181,7 +211,7 @@ class _SaveTracker:
         if view is None or process is None or process.state in "TtZX" or worker.is_overdue:
             return False
         if worker.reported.failed and view.phase == "checkpoint_io" and view.saves == 1:
-            return False  # it has stopped before that save, for its bad numbers
+            return False  # the worker stopped before this save because of a numerical fault
 
         in_user_code = view.phase in _USER_CODE_PHASES and not worker.reported.failed
         if self._find_writes(view, in_user_code=in_user_code):
@@ -196,6 +226,7 @@ class _SaveTracker:
         return not has_moved_on and now_ns - last_write_ns < MAX_WRITE_GAP_NS
 
     def _find_writes(self, view: PageView, *, in_user_code: bool) -> bool:
+        """Return whether the worker is writing right now, and remember the open files for the log message."""
         kept_open = self._worker.reported.kept_open
         if kept_open is not None and (in_user_code or view.saves):  # before the first step, any file may be a log
             files = [

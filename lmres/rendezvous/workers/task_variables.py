@@ -1,9 +1,10 @@
-"""The variables that srun, mpirun and DeepSpeed's launcher give a task, for a worker in its slot (``slot_variables``).
+"""Emulate the per-task environment variables of srun, mpirun and DeepSpeed's launcher (the ``slot_variables`` option).
 
-Those that the agent has inherited describe one task on each host, standbys included. A program that reads them would
-take a wrong rank. So they are replaced, for each start of the workers.
+The values that the agent inherited describe one task per host, including standbys, so a program that read them would
+get the wrong rank. They are therefore recomputed from the node's slot each time the workers start.
 
-A program for plain ``python`` may switch to DDP if it finds a rank. So a worker that is *alone* gets none.
+A program written for plain ``python`` may switch to DDP when it finds a rank in its environment. A single worker that
+runs in ``--alone`` mode therefore gets no rank variables.
 """
 
 from collections.abc import Mapping
@@ -11,9 +12,12 @@ from collections.abc import Mapping
 from lmres.link.environment import ALONE_VARIABLE, COMMAND_ID_VARIABLE
 
 HOSTS_VARIABLE = "LMRES_SLOT_HOSTS"
-"""The hosts of the slots, with commas between them; outside Slurm only the first. Set if the variables are wanted."""
+"""Lists the slots' hosts, separated by commas (only the first host outside Slurm). Setting it enables the emulation."""
 ROLE_VARIABLE = "LMRES_ROLE_NODES"
-"""``INDEX/COUNT``: the node's place among those with its ``--role``. Set if the group has several roles."""
+"""Gives the node's position among the nodes with the same ``--role``, as ``INDEX/COUNT``.
+
+It is set only if the group has several roles.
+"""
 _CPUS_VARIABLE = "SLURM_CPUS_PER_TASK"
 _ALIASES = {
     "RANK": "SLURM_PROCID OMPI_COMM_WORLD_RANK PMI_RANK PMIX_RANK",
@@ -32,6 +36,7 @@ TASK_VARIABLES = frozenset(
 
 
 def _with_role_ranks(env: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of ``env`` in which ``ROLE_VARIABLE`` is converted to ``ROLE_RANK`` and ``ROLE_WORLD_SIZE``."""
     worker_env = dict(env)
     if role_position := worker_env.pop(ROLE_VARIABLE, ""):
         node_index, node_count = map(int, role_position.split("/"))
@@ -42,7 +47,7 @@ def _with_role_ranks(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def with_task_variables(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a worker that gets ``env`` from torchrun and its agent."""
+    """Return a copy of a worker's environment, with the launchers' task variables adjusted to the worker's rank."""
     if env.get(ALONE_VARIABLE) == "1" and env.get("WORLD_SIZE") == "1":
         return {name: value for name, value in env.items() if name not in _LAUNCHER_VARIABLES}
 

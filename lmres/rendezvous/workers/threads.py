@@ -1,7 +1,7 @@
-"""Read from ``/proc`` what the threads of a worker are doing. Nothing here affects the worker.
+"""Sample the state of a worker's threads from ``/proc`` for hang detection, without affecting the worker.
 
-The system call in which a thread is blocked is visible only with the permission to trace the worker, which a parent
-normally has. Without it, the kind of wait is ``unknown``, and the worker is never taken for deadlocked.
+Reading the system call in which a thread is blocked requires permission to trace the worker, which a parent normally
+has. Without that permission, the wait kind is ``unknown``, and the worker is never considered deadlocked.
 """
 
 import contextlib
@@ -96,6 +96,15 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
 def _sample_thread(
     pid: int, thread_id: int, status: dict[str, str], stack: ThreadStack | None, *, has_children: bool
 ) -> ThreadSample | None:
+    """Read one thread's activity counters and wait state, or return None if the thread has exited.
+
+    Args:
+        pid: The pid of the worker.
+        thread_id: The kernel's id of the thread.
+        status: The fields of the thread's ``status`` file.
+        stack: The thread's Python stack, if any. The wait state is read only for threads that have a stack.
+        has_children: Whether the worker has child processes, which could hold the other end of its sockets.
+    """
     _, _, after_name = _read(pid, thread_id, "stat").rpartition(")")
     stat = after_name.split()
     if not stat:
@@ -143,7 +152,7 @@ def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[WaitKin
     if syscall == _SYSTEM_CALLS.futex:
         operation = arguments[1]
         address = arguments[3]
-        if not operation & _FUTEX_PRIVATE:  # another process can release it
+        if not operation & _FUTEX_PRIVATE:  # another process can wake a shared futex
             return "external", None
         if address and operation & _FUTEX_COMMAND_MASK == _FUTEX_WAIT_BITSET:
             if operation & _FUTEX_CLOCK_REALTIME:
@@ -159,7 +168,13 @@ def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[WaitKin
 
 
 def _time_left_ms(pid: int, address: int, clock: int) -> int | None:
-    """Return the time until the deadline that is stored at this address of the worker. None if it cannot be read."""
+    """Return the milliseconds until a deadline that is stored in the worker's memory, or None if it is unreadable.
+
+    Args:
+        pid: The pid of the worker.
+        address: The address of the deadline's ``timespec`` in the worker.
+        clock: The id of the clock that the deadline refers to.
+    """
     try:
         with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
             timespec = os.pread(memory.fileno(), _TIMESPEC.size, address)
@@ -172,7 +187,8 @@ def _time_left_ms(pid: int, address: int, clock: int) -> int | None:
 
 def _is_connected_to_itself(pid: int, descriptor: int) -> bool:
     """Return whether the process has created both ends of this socket, so that only its own threads can answer."""
-    if socket.getdefaulttimeout() is not None:  # a socket object would then make the worker's socket non-blocking
+    # With a default timeout, wrapping the descriptor in a socket object would make the worker's socket non-blocking.
+    if socket.getdefaulttimeout() is not None:
         return False
 
     try:
@@ -201,7 +217,7 @@ def _descendants(pid: int) -> list[psutil.Process]:
 
 
 def _cpu_ms(process: psutil.Process) -> int:
-    """Return the processor time of a process and of its children that have ended."""
+    """Return the CPU time used by a process and its terminated children, or 0 if it is unavailable."""
     with contextlib.suppress(psutil.Error):
         times = process.cpu_times()
         return round(1000 * (times.user + times.system + times.children_user + times.children_system))

@@ -1,20 +1,20 @@
-"""The agent's side of its fork server: a process that has imported the program's modules, and forks workers.
+"""Manage the fork server, a process that preloads the program's imports so that workers can start quickly.
 
-Most of the time of a worker's restart goes into imports. So the agent starts one process in advance, with the workers'
-own command. It imports the modules and stops before the program begins. A worker is then a fork of it, which takes
-milliseconds, for all ranks of the node and for any number of restarts. Memory that no worker writes to is shared.
+Imports dominate a worker's restart time. The agent therefore starts one extra process in advance, using the workers'
+command. That process imports the modules and stops before the program begins. Forking a worker from it takes
+milliseconds, and one server serves all local ranks for any number of restarts. Unmodified memory stays shared.
 
-1. A launch never waits for the server. The worker starts cold (as a new process) unless the server is ready and a fork
-   of it certainly behaves the same. The exception is ``preload``: the first workers then wait for the imports, which
-   they would otherwise make themselves.
-2. ``warm_fit`` says when that is certain. The log says why a worker starts cold, once for each reason.
-3. ``refill`` starts the server. Call it when training goes on: during a start, the imports would take processor time
-   from the new workers. A server that lacks some modules imports only those.
-4. If the import of a module makes the server unusable, a new one skips that module, a limited number of times.
-5. The server ends when its channel closes, when the thread of this class ends, or by the guardian. Its workers are
-   children of the agent, and do not depend on it. If the server dies, another one is started.
+1. A worker starts cold (as a new process) unless the server is ready and a fork is certain to behave identically.
+   ``fork_safety`` checks this, and the reason for a cold start is logged whenever it changes.
+2. A launch never waits for the server, except with ``preload``. In that case the first workers wait for the imports,
+   which they would otherwise perform themselves.
+3. ``refresh`` starts the server, or makes a running server import the modules that it lacks. Call it once training is
+   under way, because the imports would compete for CPU with starting workers.
+4. If importing a module makes the server unusable, a new server skips that module. The number of retries is limited.
+5. The server terminates when its channel closes, when the ``ForkServer`` thread exits, or when the guardian kills it.
+   Forked workers are children of the agent and do not depend on the server. A server that dies is replaced.
 
-The other side is ``bootstrap.fork_server``. A message is a frame with one JSON object, in both directions.
+The server's own code is in ``bootstrap.fork_server``. Each message, in either direction, is one framed JSON object.
 """
 
 from __future__ import annotations
@@ -81,19 +81,25 @@ PRELOAD_TIMEOUT_S = 120.0
 _MAX_EXCLUDED = 10
 _MAX_ATTEMPTS = 4
 _CHECK_INTERVAL_S = 5.0
-"""How often to check that the server still lives."""
+"""The interval between checks that the server is still alive."""
 _JOIN_TIMEOUT_S = 5.0
 _REPLY_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
 
 
 class ForkServer:
-    """The fork server of one agent. Any thread may call any method, but only one at a time ``fork``. No method
-    raises."""
+    """Keeps an agent's fork server process up to date in a background thread, and forks workers from it.
+
+    Methods may be called from any thread and never raise. Calls to ``fork`` must not overlap.
+
+    Args:
+        guardian: The guardian with which the server process is registered.
+        token: The value of ``LMRES_WORKER_TOKEN`` for forked workers.
+        launch: The expected launch of this node's first worker, if known. An actual launch replaces it.
+        preload: Whether to start the server immediately, so that the first generation of workers is forked too.
+    """
 
     def __init__(self, guardian: Guardian, *, token: str, launch: WorkerLaunch | None, preload: bool) -> None:
-        """``token``: that of the workers. ``launch``: the expected one of this node's first worker; a real launch
-        replaces it. ``preload``: the first workers are forked too."""
         self._guardian = guardian
         self._token = token
         self._preload = preload
@@ -102,7 +108,7 @@ class ForkServer:
         self._launch = launch
         self._server: ForkProcess | None = None
         self.reported_imports: tuple[str, ...] = ()
-        """What workers have reported (``lmres.link.modules``); empty before the first report."""
+        """The import list reported by workers (see ``lmres.link.modules``). Empty before the first report."""
         self._default_imports_only = False
         self._excluded: dict[str, str] = {}
         self._attempts_left = 0
@@ -119,7 +125,7 @@ class ForkServer:
             self.refresh()
 
     def close(self) -> None:
-        """End the server. Workers go on."""
+        """Stop the server process and the background thread. Forked workers keep running."""
         with self._changed:
             self._closing = True
             self._interrupt()
@@ -127,11 +133,18 @@ class ForkServer:
             self._thread.join(_JOIN_TIMEOUT_S)
 
     def add_imports(self, names: Iterable[str]) -> bool:
-        """Add what a worker of the running program, here or on another node, has reported (``ImportedModules``). Return
-        whether some is new; the next ``refill`` makes the server import it."""
+        """Extend the list of modules that the next ``refresh`` preloads.
+
+        Args:
+            names: The entries of an ``ImportedModules`` message from a worker on this or another node.
+
+        Returns:
+            Whether any entry was new.
+        """
         with self._changed:
             known = set(map(without_value, self.reported_imports))
-            # Only the first report has the places of its variables. Other values differ between workers or starts.
+            # Keep variable values only from the first report, which alone orders them correctly among the imports.
+            # Any other value differs between workers or between starts.
             if known:
                 names = map(without_value, names)
             new_names = [name for name in names if name not in known]
@@ -139,7 +152,10 @@ class ForkServer:
             return bool(new_names)
 
     def refresh(self) -> None:
-        """Bring the server up to date, or start it. Call it when training goes on; on a standby, at once."""
+        """Ask the background thread to start the server or to update its imports.
+
+        Call this once training is under way, or immediately on a standby.
+        """
         with self._changed:
             self._needs_refresh = True
             self._attempts_left = _MAX_ATTEMPTS
@@ -147,7 +163,7 @@ class ForkServer:
 
     @property
     def pid(self) -> int | None:
-        """The pid of the server, or None while there is none."""
+        """The pid of the server process, or None if it is not running."""
         server = self._server
         return server.child.pid if server is not None else None
 
@@ -159,13 +175,25 @@ class ForkServer:
             return False
         return bool(self.reported_imports) or self._preload
 
-    # -- a launch -----------------------------------------------------------------------------------------------------
+    # -- forking workers -----------------------------------------------------------------------------------------------
 
     def fork(
         self, args: Sequence[str], env: Mapping[str, str], identity: WorkerIdentity, stdout: Stream, stderr: Stream
     ) -> tuple[Child, WorkerPipe] | None:
-        """Fork this worker. None: the caller must start it cold. Later servers are started for the same command and
-        environment."""
+        """Fork a worker if the server is ready and forking is safe.
+
+        The command and environment of local rank 0 are remembered for starting later servers.
+
+        Args:
+            args: The worker's command line.
+            env: The worker's environment.
+            identity: The worker's generation and ranks.
+            stdout: The destination of the worker's stdout, or None to use the agent's.
+            stderr: The destination of the worker's stderr, or None to use the agent's.
+
+        Returns:
+            The process and its communication channels, or None if the caller must start the worker as a new process.
+        """
         if not self._thread.is_alive() or self._closing:
             return None
 
@@ -192,7 +220,14 @@ class ForkServer:
     def _fork_from(
         self, server: ForkProcess, env: Mapping[str, str], stdout: Stream, stderr: Stream
     ) -> tuple[Child, WorkerPipe] | None:
-        """Fork a worker from a server that is ready. Return None if the fork failed."""
+        """Create a worker's communication channels and fork the worker. Return None if the fork fails.
+
+        Args:
+            server: A server process that has finished its imports.
+            env: The worker's environment, without the token.
+            stdout: The destination of the worker's stdout, or None to use the agent's.
+            stderr: The destination of the worker's stderr, or None to use the agent's.
+        """
         pipe = WorkerPipe()
         descriptors = (*pipe.worker_fds, _descriptor(stdout, 1), _descriptor(stderr, 2))
         try:
@@ -209,6 +244,7 @@ class ForkServer:
         self._log_if_changed("launch", f"a worker starts cold (without preloaded imports): {reason}")
 
     def _await_server(self, launch: WorkerLaunch, identity: WorkerIdentity) -> ForkProcess | None:
+        """Record a launch and return the current server. Only a preload is awaited; other imports are interrupted."""
         with self._changed:
             expected = self._launch
             is_preloading = self._preload and identity.generation <= 1
@@ -221,14 +257,16 @@ class ForkServer:
             return self._server
 
     def _interrupt(self) -> None:
-        """End a server that still imports, which would take processor time from the start. The caller holds the
-        lock."""
+        """Cancel the pending refresh, and disconnect the server if it is still importing.
+
+        The imports would compete for CPU with the starting workers. The caller must hold the lock.
+        """
         self._needs_refresh = False
         if self._server is not None and self._server.imports is None:
             self._server.disconnect()
         self._changed.notify_all()
 
-    # -- the thread ---------------------------------------------------------------------------------------------------
+    # -- background thread ---------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -248,7 +286,10 @@ class ForkServer:
         self._stop_server()
 
     def _prepare(self) -> None:
-        """Start the server or let it import what it lacks. Another call follows as long as ``_needs_refresh`` is true."""
+        """Start or replace the server if necessary, and import any missing modules.
+
+        The background thread repeats this call until ``_needs_refresh`` is false.
+        """
         launch = self._launch
         server = self._server
         if launch is None or self._is_disabled:
@@ -271,13 +312,13 @@ class ForkServer:
             missing = self._missing_imports(server)
             must_import = bool(missing) and self._needs_refresh
             if must_import:
-                server.imports = None  # a launch does not wait for more imports
+                server.imports = None  # mark the server as not ready, so that a launch does not wait for it
             else:
                 self._set_needs_refresh(False)
 
         if must_import:
             self._import(server, missing)
-        elif server.imports is None:  # a launch has begun before the imports
+        elif server.imports is None:  # a launch cancelled the refresh before the imports began
             self._stop_server()
 
     def _stale_reason(self, server: ForkProcess, imports: ImportReport, launch: WorkerLaunch) -> str | None:
@@ -306,6 +347,7 @@ class ForkServer:
         return [name for name in names if name not in skipped and self._may_import(name)]
 
     def _spawn(self, launch: WorkerLaunch) -> ForkProcess | None:
+        """Start a server process and register it with the guardian, or log the obstacle and return None."""
         reason = self._refusal_reason(launch)
         if reason is not None:
             self._give_up(reason, permanently=False)
@@ -323,10 +365,10 @@ class ForkServer:
         return server
 
     def _import(self, server: ForkProcess, names: list[str]) -> None:
-        """Let the server import modules, and accept it if it still fits the expected launch."""
+        """Import modules in the server. Mark the server as ready if forking is still safe, and otherwise stop it."""
         try:
             reply = server.import_modules(names)
-        except OSError:  # it has died, or a launch has interrupted it
+        except OSError:  # the server died, or a launch interrupted it
             self._stop_server()
             return
 
@@ -336,7 +378,7 @@ class ForkServer:
             self._exclude_module(reply.name, reply.reason)
         elif reply.pid != server.child.pid:
             self._give_up("the Python interpreter is started through a wrapper process", permanently=True)
-        elif self._lacks_env_values(server, reply):  # the first report has come meanwhile
+        elif self._lacks_env_values(server, reply):  # the first worker report arrived during the imports
             self._attempts_left += 1
         elif (conflict := self._find_conflict(reply)) is not None:
             self._exclude_module(*conflict)
@@ -349,7 +391,7 @@ class ForkServer:
         self._stop_server()
 
     def _refusal_reason(self, launch: WorkerLaunch) -> str | None:
-        """Return why no server may be started for this launch. None: it may."""
+        """Return why a server must not be started for this launch, or None if it may be."""
         if not is_from_torchrun(launch.args):
             return f"{' '.join(launch.args[:3])!r} is not how torchrun starts a Python program"
         if not has_bootstrap(launch.env.get("PYTHONPATH", "")):
@@ -365,7 +407,12 @@ class ForkServer:
         return None
 
     def _find_conflict(self, imports: ImportReport) -> tuple[str | None, str] | None:
-        """Return why a fork would differ from a new worker of this program, with the module to blame if it is known."""
+        """Check the server's imports against the variables that the program sets and the modules that it defines.
+
+        Returns:
+            The offending module (None if unknown) and the reason why a fork would differ from a new process, or None if
+            there is no conflict.
+        """
         reported = set(self.reported_imports)
         variable = variable_read_too_early(imports, (name for name in reported if name.startswith(ENV_ENTRY_PREFIX)))
         if variable is not None:
@@ -379,11 +426,12 @@ class ForkServer:
         return None, f"the program has its own module {shadowed[0]}, which shadows the installed one"
 
     def _lacks_env_values(self, server: ForkProcess, imports: ImportReport) -> bool:
-        """Return whether the server has made its imports before the program's variables were known."""
+        """Return whether the server ran its imports without some environment variable values that the program sets."""
         entries = (name for name in self.reported_imports if ":" in name and name not in server.requested_imports)
         return any(without_value(entry) not in imports.set for entry in entries)
 
     def _may_import(self, name: str) -> bool:
+        """Return whether an entry of the import list may be sent to the server."""
         if name.startswith(ENV_ENTRY_PREFIX):
             return True
         if name.startswith((USER_MODULE_PREFIX, LATE_IMPORT_PREFIX)):
@@ -393,12 +441,15 @@ class ForkServer:
         return not is_excluded and (name in DEFAULT_IMPORTS or not self._default_imports_only)
 
     def _exclude_module(self, name: str | None, reason: str) -> None:
-        """Skip a module that made a server useless. If it is unknown, or too many were skipped, import only the first
-        guess from now on, and if that fails too, stop."""
+        """Make later servers skip a module whose import made forking unsafe.
+
+        If the module is unknown or too many are excluded already, fall back to ``DEFAULT_IMPORTS``. If those are unsafe
+        too, disable the fork server.
+        """
         if name is not None and len(self._excluded) < _MAX_EXCLUDED:
             self._log_if_changed(f"exclude {name}", f"warm workers do not import {name}: {reason}", logging.DEBUG)
             self._excluded[name] = reason
-            self._attempts_left += 1  # something was learned, so this try does not count as a failure
+            self._attempts_left += 1  # excluding a module is progress, so this attempt does not count as a failure
         elif not self._default_imports_only:
             self._log_if_changed("stop", f"warm workers import only torch in advance, nothing else: {reason}")
             self._default_imports_only = True
@@ -412,6 +463,7 @@ class ForkServer:
             self._changed.notify_all()
 
     def _give_up(self, reason: str, *, permanently: bool) -> None:
+        """Log why no server is available, and stop trying, either permanently or until the next ``refresh``."""
         if permanently:
             self._log_if_changed("stop", f"no warm workers, so restarts will be slower: {reason}")
         else:
@@ -420,7 +472,7 @@ class ForkServer:
         self._set_needs_refresh(False)
 
     def _stop_server(self) -> None:
-        """End the server, if there is one."""
+        """Kill the server process, if there is one, and unregister it from the guardian."""
         with self._changed:
             server = self._server
             self._server = None
@@ -436,6 +488,7 @@ class ForkServer:
 
 
 def _descriptor(stream: Stream, inherited: int) -> int:
+    """Return the file descriptor of ``stream``, or ``inherited`` if the stream is None."""
     if stream is None:
         return inherited
     if isinstance(stream, int):
@@ -445,8 +498,15 @@ def _descriptor(stream: Stream, inherited: int) -> int:
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class ForkProcess:
-    """The process, which was started for ``launch``. ``names`` are the modules it was asked to import; ``imports`` is
-    None until it has imported them."""
+    """One fork server process and the agent's connection to it.
+
+    Attributes:
+        child: The server process.
+        channel: The agent's end of the request socket.
+        launch: The command and environment with which the server was started.
+        requested_imports: The import list entries sent to the server so far.
+        imports: The server's latest report, or None until the requested imports are complete.
+    """
 
     child: subprocess.Popen[bytes]
     channel: socket.socket
@@ -456,18 +516,21 @@ class ForkProcess:
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the connection is closed. An idle process sends nothing, so nothing else makes it readable."""
+        """Whether the connection is closed. An idle server sends nothing, so a readable socket implies EOF."""
         poller = select.poll()
         poller.register(self.channel, select.POLLIN)
         return bool(poller.poll(0))
 
     def disconnect(self) -> None:
-        """Close the connection. This ends a call that waits for an answer."""
+        """Shut down the connection, which interrupts any call that is waiting for a reply on it."""
         with contextlib.suppress(OSError):
             self.channel.shutdown(socket.SHUT_RDWR)
 
     def import_modules(self, names: Sequence[str]) -> ImportReport | UnsafeImport:
-        """Return the answer, which may take minutes. Raises OSError if the process has ended or was abandoned."""
+        """Ask the server to import modules, and wait for its reply, which may take minutes.
+
+        Raises OSError if the server exits or ``disconnect`` is called.
+        """
         self.requested_imports += names
         self._send({"modules": names})
         frames = FrameReader(MAX_MESSAGE_BYTES)
@@ -482,9 +545,14 @@ class ForkProcess:
                 raise ConnectionError(str(error)) from error
 
     def fork(self, env: Mapping[str, str], descriptors: Sequence[int]) -> ForkedChild:
-        """Fork a worker, which becomes a child of this process. Raises OSError; then there is no worker.
+        """Ask the server to fork a worker, and adopt that worker as a child of the agent.
 
-        ``descriptors``: see ``bootstrap.fork_server``.
+        Args:
+            env: The worker's environment.
+            descriptors: The worker's report socket, progress page, stdout and stderr (see ``bootstrap.fork_server``).
+
+        Raises:
+            OSError: If the fork fails. No worker is left running in that case.
         """
         agent_end, worker_end = socket.socketpair()
         agent_end.settimeout(_REPLY_TIMEOUT_S)
@@ -516,25 +584,28 @@ class ForkProcess:
         self.channel.sendall(data[sent:], socket.MSG_NOSIGNAL)
 
     def unavailable_reason(self) -> str | None:
-        """Return why the process cannot take a launch now, for example because it was stopped. None: it can."""
+        """Return why the server cannot handle a request now, such as being stopped, or None if it can."""
         process = read_process(self.child.pid)
         if process is None:
             return "the fork server is not waiting for requests (it exited)"
-        if process.state in "SR":  # R: it has just become ready and is about to wait
+        if process.state in "SR":  # state R: the server just became ready and is about to block
             return None
         return f"the fork server is not waiting for requests (process state {process.state})"
 
     def kill(self) -> None:
         self.channel.close()
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.child.pid, signal.SIGKILL)  # not reaped yet, so no other group can have this number
+            os.killpg(self.child.pid, signal.SIGKILL)  # not reaped yet, so the group id cannot have been reused
         self.child.wait()
 
 
 def start_server(launch: WorkerLaunch, *, token_length: int) -> ForkProcess:
-    """Start the command of ``launch`` as a fork server. Raises OSError.
+    """Start the workers' command as a fork server. Raises OSError on failure.
 
-    The token of the workers is not known yet, so ``token_length`` dashes take its place in the environment.
+    Args:
+        launch: The workers' command and environment.
+        token_length: The length of the workers' token. A worker receives the token only when it is forked, so the
+            server's environment has a placeholder of the same length.
     """
     agent_end, server_end = socket.socketpair()
     try:
@@ -557,7 +628,7 @@ def start_server(launch: WorkerLaunch, *, token_length: int) -> ForkProcess:
 
 @contextlib.contextmanager
 def as_subreaper() -> Iterator[None]:
-    """Let this process become the parent of processes below it that lose theirs."""
+    """Make this process adopt its orphaned descendants for the duration of the context."""
     prctl = ctypes.CDLL(None).prctl
     prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:

@@ -1,15 +1,16 @@
-"""A training that runs below a wrapper: a shell script, ``uv run``, a launcher in Python.
+"""Support for a training process that runs under a wrapper, such as a shell script, ``uv run`` or a Python launcher.
 
-The worker that torch has started is then the wrapper, and the *attached process* is one of its descendants. Descriptors
-do not pass through every wrapper, so a worker has a socket with a name, its ``AttachListener``. A Python process asks there
-when it imports torch, and gets the worker's report channel and progress page. Rules:
+The worker that torch started is then the wrapper, and the *attached process* is one of its descendants. Not every
+wrapper passes file descriptors on, so the agent opens a named socket for each worker, the ``AttachListener``. When a
+Python process imports torch, it connects to that socket and requests the worker's report channel and progress page.
 
-1. A worker has one attached process at a time. The worker itself takes the place of one that has not trained.
-2. A process that ends without having trained was a helper, and the next one takes its place. Not so in quorum mode,
-   where it has joined the other replicas already.
-3. After a process that has trained, no other is attached: a worker has only one state.
-4. The failure of the attached process is that of the worker, whatever the wrapper does next. But a helper may fail. So
-   an exit code or a signal before the training counts only if the wrapper ends and no other process has asked.
+1. A worker has at most one attached process at a time. The worker itself can replace a descendant that has not trained.
+2. A process that exits without training is considered a helper, and the next process may attach. This does not apply in
+   quorum mode, where the first process has already joined the other replicas.
+3. Once a process has trained, no other process may attach, because a worker has only one training state.
+4. If the attached process fails, the worker fails, regardless of what the wrapper does next. Helpers are allowed to
+   fail, however, so a failure before training counts only if the wrapper exits and no other process has tried to
+   attach.
 """
 
 import os
@@ -25,11 +26,11 @@ from lmres.rendezvous.workers.proctree import ProcessInfo, has_env_entry, still_
 from lmres.system import linux
 
 _SHELL_SIGNAL_OFFSET = 128
-"""A shell's exit code for a command that a signal has killed is this plus the signal's number."""
+"""A shell reports a command that was killed by signal N with exit code 128 + N."""
 
 
 class AttachListener:
-    """The socket at which the processes below one worker ask to be attached. It has no file, so nothing is left."""
+    """The abstract Unix socket on which a worker's processes request to attach. It leaves no file behind."""
 
     def __init__(self) -> None:
         self.name = f"lmres-{os.getpid()}-{os.urandom(12).hex()}"
@@ -41,25 +42,27 @@ class AttachListener:
             self.socket.close()
             raise
         self.socket.setblocking(False)
-        self.env = {
-            LINK_VARIABLE: self.name,
-            PTH_VARIABLE: BOOTSTRAP_DIR,
-        }  # by which a process finds lmres and this socket
+        self.env = {LINK_VARIABLE: self.name, PTH_VARIABLE: BOOTSTRAP_DIR}
+        """The environment variables that a process needs in order to find lmres and this socket."""
 
 
 class AttachedProcess:
-    """An attached process that is no child of the agent. It notes its own exit code (``bootstrap.exit_capture``)."""
+    """A descendant of a worker that has attached to the agent.
+
+    The process is not a child of the agent, so the agent cannot wait for its status. Instead, the process writes its
+    exit code to ``exit_code_fd`` (see ``bootstrap.exit_capture``).
+    """
 
     def __init__(self, process: ProcessInfo) -> None:
         self.pid = process.pid
         self._process = process
         self.has_trained = False
         self.may_be_helper = False
-        """Whether another process has asked before this one trained. Then this one may be a helper."""
+        """Whether another process tried to attach before this one trained, which suggests that this one is a helper."""
         self.exception: Crashed | None = None
-        """The exception that ended it before the training had begun."""
+        """The exception that terminated the process before training began, if any."""
         self.is_signal_unknown = False
-        """Whether a signal has killed it, but it is unknown which. Its status is then that of SIGKILL."""
+        """Whether the process was killed by an unidentified signal, which ``status`` reports as SIGKILL."""
         self.exit_code_fd = linux.memfd_create("lmres-exit")
         os.ftruncate(self.exit_code_fd, EXIT_RECORD_BYTES)
         self._exit_code: int | None = None
@@ -70,13 +73,18 @@ class AttachedProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """The code that it has noted. None if it runs, or if a signal has killed it."""
+        """The exit code that the process recorded, or None if it is still running or was killed by a signal."""
         if self._exit_code is None and self.exit_code_fd >= 0:
             self._exit_code = read_exit_record(self.exit_code_fd)
         return self._exit_code
 
     def status(self, wrapper_status: int | None) -> int:
-        """Return the exit status after its end. ``wrappers``: that of the wrapper, which may name the signal."""
+        """Return the status of the exited process, in the format of ``Popen.returncode``.
+
+        Args:
+            wrapper_status: The wrapper's exit status, or None if it is still running. If the process recorded no exit
+                code, the signal that killed it is inferred from this status.
+        """
         if self.exit_code is not None:
             return self.exit_code
 
@@ -107,7 +115,10 @@ def short_command_line(pid: int) -> str:
 
 
 def why_not_attachable(members: list[ProcessInfo], listener: AttachListener) -> str:
-    """Return why one of these processes cannot attach; empty if no cause is visible from outside."""
+    """Explain why one of a worker's processes cannot attach, judging by their command lines and environments.
+
+    Returns "" if no cause is found.
+    """
     for process in members:
         program, *arguments = _read_cmdline(process.pid) or [""]
         name = Path(program).name
@@ -124,7 +135,7 @@ def why_not_attachable(members: list[ProcessInfo], listener: AttachListener) -> 
 
 
 def _isolation_option(arguments: list[str]) -> str:
-    """Return the option of the interpreter with which it does not load lmres, or an empty string."""
+    """Return "I", "E" or "S" if Python's arguments include that option, which keeps lmres from loading, or else ""."""
     words = iter(arguments)
     for word in words:
         if not word.startswith("-") or word.startswith("--"):
@@ -134,7 +145,7 @@ def _isolation_option(arguments: list[str]) -> str:
                 return letter
             if letter in "cm":
                 return ""
-            if letter in "WX":  # the rest of the word, or the next one, is its value
+            if letter in "WX":  # the option's value is the rest of this argument, or the next argument
                 if chars_read == len(word):
                     next(words, None)
                 break
@@ -149,7 +160,12 @@ def _read_cmdline(pid: int) -> list[str]:
 
 
 def output_readers(pid: int, members: list[ProcessInfo]) -> set[int]:
-    """Return the members through which the output of a process flows, such as ``tee``, without its descendants."""
+    """Find the processes, such as ``tee``, that read a process's stdout or stderr through a chain of pipes.
+
+    Args:
+        pid: The process whose output is followed. Its own descendants are not included in the result.
+        members: The processes to search.
+    """
     readers: set[int] = set()
     writers = [pid]
     subtree = with_descendants({pid}, {process.pid: process for process in members})
@@ -169,7 +185,7 @@ def output_readers(pid: int, members: list[ProcessInfo]) -> set[int]:
 
 
 def _open_pipes(pid: int) -> list[tuple[str, str, bool]]:
-    """Return the descriptor's number and the name of each open pipe, and whether the process reads from it."""
+    """Return ``(descriptor, pipe name, is_read_end)`` for each pipe that a process has open."""
     try:
         links = list(Path(f"/proc/{pid}/fd").iterdir())
     except OSError:
@@ -182,6 +198,6 @@ def _open_pipes(pid: int) -> list[tuple[str, str, bool]]:
             if name.startswith("pipe:"):
                 is_read_end = bool(link.lstat().st_mode & stat.S_IRUSR)
                 pipes.append((link.name, name, is_read_end))
-        except OSError:  # it was closed meanwhile
+        except OSError:  # the descriptor was closed after the listing
             continue
     return pipes
