@@ -47,7 +47,9 @@ _AZURE = ObjectStoreService(
     extra="azure",
     package="adlfs",
     section="abfs",
-    credentials_hint="AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME with a key or the identity of the host",
+    credentials_hint=(
+        "AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME with a key or the identity of the host"
+    ),
     endpoint_hint="AZURE_STORAGE_ACCOUNT_NAME",
 )
 SERVICES = {"s3": _S3, "s3a": _S3, "gs": _GCS, "gcs": _GCS, "az": _AZURE, "abfs": _AZURE, "abfss": _AZURE}

@@ -91,8 +91,8 @@ class WorkerMonitor:
             self._thread.join(_JOIN_TIMEOUT_S)
 
         if not self._thread.is_alive():
-            for admission in self._attach_servers.values():
-                admission.close()
+            for attach_server in self._attach_servers.values():
+                attach_server.close()
             for _, exit_watch in self._watched.values():
                 exit_watch.close()
             self._loop.close()
@@ -139,18 +139,18 @@ class WorkerMonitor:
             generation = self._generation
             worker_env = {**env, **self._extra_env}
         worker_env = self.prepare_env(with_task_variables(worker_env))
-        place = WorkerIdentity(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
+        identity = WorkerIdentity(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
 
         started = None
         if self.fork_server is not None:
-            started = self.fork_server.fork(args, worker_env, place, stdout, stderr)
+            started = self.fork_server.fork(args, worker_env, identity, stdout, stderr)
         if started is None:
             started = start_cold(args, {**worker_env, TOKEN_VARIABLE: self.token}, stdout, stderr)
         child, pipe = started
 
         logs = tuple(Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int))
         worker = WorkerProcess(
-            child, pipe, args=args, identity=place, token=self.token, is_exit_visible=self.is_exit_visible, logs=logs
+            child, pipe, args=args, identity=identity, token=self.token, is_exit_visible=self.is_exit_visible, logs=logs
         )
         with self._lock:
             self._workers.append(worker)
@@ -209,9 +209,9 @@ class WorkerMonitor:
         _, exit_watch = self._watched.pop(worker)
         exit_watch.close()
 
-        admission = self._attach_servers.pop(worker, None)
-        if admission is not None:
-            admission.close()
+        attach_server = self._attach_servers.pop(worker, None)
+        if attach_server is not None:
+            attach_server.close()
             failed = worker.failed_process()
             if failed is not None and failed.exception is not None:
                 # The exception was raised before training began, but the process turned out not to be a helper.

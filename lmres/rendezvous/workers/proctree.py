@@ -176,10 +176,10 @@ class ProcessTree:
     def members(self) -> list[ProcessInfo]:
         """Scan the process table, and return all live members, including the workers, ordered by pid."""
         table = scan_processes()
-        spared: set[int] = set()
+        exempt_pids: set[int] = set()
         if self._exempt_pid:
-            spared = {pid for pid, process in table.items() if self._exempt_pid in (pid, process.session)}
-        excluded = with_descendants(spared, table) | self._excluded
+            exempt_pids = {pid for pid, process in table.items() if self._exempt_pid in (pid, process.session)}
+        excluded = with_descendants(exempt_pids, table) | self._excluded
 
         matched = {pid for pid, process in table.items() if pid not in excluded and self._is_member(process, table)}
         candidates = [table[pid] for pid in sorted(with_descendants(matched, table) - excluded)]

@@ -246,8 +246,8 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
             f"the progress page is invalid (phase {phase}, {group_count} groups); code outside lmres overwrote it"
         )
 
-    pace = page.DEVICE_TIMES.unpack_from(data, page.DEVICE_TIMES_OFFSET)
-    is_pace_measured = pace[0] != 0
+    device_times = page.DEVICE_TIMES.unpack_from(data, page.DEVICE_TIMES_OFFSET)
+    has_device_times = device_times[0] != 0
 
     exchange_step, *distances = page.PARTNERS.unpack_from(data, page.PARTNERS_OFFSET)
     partners: tuple[int, ...] = ()
@@ -274,7 +274,7 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
         saved_ns=_read_word(data, page.LAST_SAVE_TIME_OFFSET),
         in_exit_handlers=has_main_returned and PHASES[phase] != "end",
         device=_decode_device(data),
-        device_pace=pace if is_pace_measured else (),
+        device_pace=device_times if has_device_times else (),
         partners=partners,
     )
 
@@ -310,14 +310,16 @@ def _decode_group(data: bytes, previous_data: bytes, index: int) -> GroupObserva
     if data[text_span] != previous_data[text_span] or not _decode_text(name):
         return None  # the entry is being replaced by another group
 
-    marks = []
+    recent_ops = []
     for sequence in range(max(1, written - MAX_RECENT_OPS + 1), written + 1):
         op_offset = offset + page.RING_OFFSET + (sequence - 1) % page.RING_CAPACITY * page.OP.size
         entry = slice(op_offset, op_offset + page.OP.size)
         head_sequence, number, step, op, shape, tail_sequence = page.OP.unpack(data[entry])
         is_consistent = head_sequence == sequence == tail_sequence and data[entry] == previous_data[entry]
         if is_consistent and _decode_text(op):  # skip an entry that the worker was still writing
-            marks.append(CollectiveRecord(number=number, op=_decode_text(op), shape=_decode_text(shape), step=step))
+            recent_ops.append(
+                CollectiveRecord(number=number, op=_decode_text(op), shape=_decode_text(shape), step=step)
+            )
 
     started = _read_word(data, offset + page.STARTED_OPS_OFFSET)
     return GroupObservation(
@@ -325,7 +327,7 @@ def _decode_group(data: bytes, previous_data: bytes, index: int) -> GroupObserva
         ranks=parse_ranks(_decode_text(ranks)),
         entered=entered,
         left=min(left, entered),
-        recent=tuple(marks),
+        recent=tuple(recent_ops),
         started=min(started - 1, entered) if started else None,
     )
 
