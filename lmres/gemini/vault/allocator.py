@@ -94,11 +94,12 @@ class Allocator:
         if self.budget is None or self.budget.buffers <= BUFFERS_PER_RANK or self._pending_allocations:
             return
 
-        room = self.services.memory.headroom
-        if room.is_tight:
+        headroom = self.services.memory.headroom
+        if headroom.is_tight:
             essential_bytes = BUFFERS_PER_RANK * (self.budget.state_bytes + self.budget.copies_bytes)
             reason = (
-                f"the workers' memory usage grew, and only {format_size(max(0, room.available))} of host memory is left"
+                f"the workers' memory usage grew, and only {format_size(max(0, headroom.available))}"
+                " of host memory is left"
             )
             self._lower_limit(reason, limit=essential_bytes)
             self.invalidate_budget()

@@ -274,7 +274,8 @@ class VaultCore:
         """Report the outcome of loading one rank's snapshot. On failure, ``fetched`` is None and ``reason`` is set."""
         if fetched is None and self._restore_job is not None and rank in self._restore_job.backups:
             self._services.log(
-                f"failed to load a backup copy of rank {rank.rank} from before the resize; continuing without it: {reason}"
+                f"failed to load a backup copy of rank {rank.rank} from before the resize;"
+                f" continuing without it: {reason}"
             )
             rank.memory.free_empty()
         elif fetched is None:

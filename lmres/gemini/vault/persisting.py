@@ -330,9 +330,9 @@ class Persister:
         blocks_captures = any(source.state is _SourceState.STAGING_FAILED and source.pinned for source in self._sources)
         if stalled_s >= BLOCKING_STALL_TIMEOUT_S and key != self._last_finite and blocks_captures:
             problem = (
-                f"writing to {directory} made no progress for {BLOCKING_STALL_TIMEOUT_S:g} s, so the checkpoint of step {key.step} was"
-                " cancelled: it blocked new snapshots, because checkpoint.memory_limit_fraction leaves no memory for a"
-                " staging copy"
+                f"writing to {directory} made no progress for {BLOCKING_STALL_TIMEOUT_S:g} s, so the checkpoint of step"
+                f" {key.step} was cancelled: it blocked new snapshots, because checkpoint.memory_limit_fraction leaves"
+                " no memory for a staging copy"
             )
             self._record_failure(key, problem)
             self.stop()
@@ -580,8 +580,9 @@ class _Pruner:
             self._has_warned = True
             directory = self._services.options.durable_directory
             reason = (
-                f"failed to delete old checkpoints ({pruned.refused[:_MAX_PROBLEM_CHARS]}); retrying after each checkpoint,"
-                f" without further warnings. Check that this job may delete files in {directory}, or it will fill up"
+                f"failed to delete old checkpoints ({pruned.refused[:_MAX_PROBLEM_CHARS]});"
+                " retrying after each checkpoint, without further warnings."
+                f" Check that this job may delete files in {directory}, or it will fill up"
             )
             self._services.emit(vault_events.PruningFailed(reason=reason))
         self._start()

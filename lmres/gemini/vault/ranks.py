@@ -442,12 +442,12 @@ class LocalRank:
 
     def _publish(self, buffer: RankBuffer, copy: SnapshotInfo, digest: StateDigest) -> None:
         """Attach a snapshot's metadata to its buffer, and make the parts readable through the part index."""
-        contents = self._services.part_index
-        contents.remove(buffer.locations)
+        part_index = self._services.part_index
+        part_index.remove(buffer.locations)
         buffer.copy = copy
         buffer.state_digest = digest
         buffer.locations = [
-            contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()
+            part_index.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()
         ]
 
 

@@ -151,8 +151,8 @@ class RestoreJob:
                 segment.close()
 
         if self.request.old is None:
-            fetch = SnapshotFetcher(self.services, rank, self._sources, RankBuffer())
-            self.services.local_part_executor.run(fetch.fetch_local_part, send)
+            fetcher = SnapshotFetcher(self.services, rank, self._sources, RankBuffer())
+            self.services.local_part_executor.run(fetcher.fetch_local_part, send)
 
     def _is_pending(self, number: int) -> bool:
         return isinstance(self._loads.get(number), _PendingLoad)

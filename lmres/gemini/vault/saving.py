@@ -242,8 +242,8 @@ class _WriteTask:
         for job in self._running_jobs:
             job.cancel()
         if wait:
-            for threads in self._running_jobs.values():
-                threads.join(1.0)
+            for executor in self._running_jobs.values():
+                executor.join(1.0)
 
     def _acquire_snapshot(self, copy: SnapshotInfo) -> None:
         """Keep a snapshot's memory open until all jobs have ended, or record which of its parts is missing."""
@@ -265,11 +265,11 @@ class _WriteTask:
         is_run_directory = directory == options.durable_directory
         written_ranks = self._persisted_ranks if is_run_directory else frozenset[int]()
 
-        reason = self._write_reason(is_run_directory=is_run_directory, has_files=bool(written_ranks))
+        mode = self._write_reason(is_run_directory=is_run_directory, has_files=bool(written_ranks))
         snapshots = self._snapshots_to_write(written_ranks)
         manifest = self.copies[0] if self.copies else self.catalog.listed.get(command.key)
         job = WriteJob(
-            reason,
+            mode,
             directory,
             options.run_id,
             command.key,

@@ -351,13 +351,13 @@ class CopyReceiver:
                 offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
             self.pulled_bytes += sum(copy.part(name).length for name in record.segments)
-            contents = self.services.part_index
+            part_index = self.services.part_index
             record.locations = [
-                contents.add(copy.part(name), segment, copy.rank) for name, segment in record.segments.items()
+                part_index.add(copy.part(name), segment, copy.rank) for name, segment in record.segments.items()
             ]
             peer_rank.records.append(record)
             # A part that was already here may have been overwritten in the meantime.
-            if all(contents.has(part) for _, part in copy.parts()):
+            if all(part_index.has(part) for _, part in copy.parts()):
                 offer.answer_held()
             else:
                 self._drop(peer_rank, record)
@@ -385,7 +385,7 @@ class CopyReceiver:
     def _drop(self, peer_rank: _PeerRank, record: _PeerCopy) -> None:
         """Drop a copy. A part that another copy needs too is handed to that copy."""
         peer_rank.records.remove(record)
-        contents = self.services.part_index
+        part_index = self.services.part_index
         for name, segment in record.segments.items():
             part = record.copy.part(name)
             sharing_records = (
@@ -396,5 +396,5 @@ class CopyReceiver:
                 self.buffers.free.append(segment)
             else:
                 new_owner.segments[name] = segment
-                new_owner.locations.append(contents.add(part, segment, new_owner.copy.rank))
-        contents.remove(record.locations)
+                new_owner.locations.append(part_index.add(part, segment, new_owner.copy.rank))
+        part_index.remove(record.locations)
