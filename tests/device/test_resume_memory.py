@@ -40,7 +40,7 @@ def peak(life: Life) -> int:
         ("hsdp inside varying", 4),
     ],
 )
-def test_the_way_back_fits_where_the_program_fits(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
+def test_the_resume_fits_where_the_program_fits(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
     trial = Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), *words.split(), ranks=ranks)
     clean, recorded = trial.clean(), trial.recorded(STEP)
     resumed = trial.resumed(STEP, env={"LIMIT": str(int(MOST * peak(clean)))})

@@ -40,7 +40,7 @@ def test_a_broken_part_does_not_end_the_run(tmp_path: Path, planted: str) -> Non
 
 
 @pytest.mark.parametrize("planted", BROKEN_WAYS_BACK)
-def test_a_broken_part_of_the_way_back_does_not_cost_the_state(tmp_path: Path, planted: str) -> None:
+def test_a_broken_part_of_the_resume_does_not_cost_the_state(tmp_path: Path, planted: str) -> None:
     env = {"PLANT": planted, "HOLD_AT": "8"}
     settings = {"policy": POLICY + "detection: {hang_timeout_s: 3}\n", "imported": ("tests.e2e.short_limits",)}
     with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", max_restarts=1, env=env, **settings) as run:
@@ -77,7 +77,7 @@ def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
         assert {rank for e in aside if not e["problem"] and e["step"] > 10 for rank in e["ranks"]} == {0, 1}
 
 
-def test_a_cache_of_the_set_up_is_no_checkpoint(tmp_path: Path) -> None:
+def test_a_cache_of_the_setup_is_no_checkpoint(tmp_path: Path) -> None:
     env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
     with running(tmp_path, "faulty.py", "--cache", "FOLDER/tokens.pt", nnodes="2:2", env=env, policy=policy) as run:

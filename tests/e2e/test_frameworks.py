@@ -93,7 +93,7 @@ def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp
     assert recorded.noted("replays") == [["replays", 5, 5, ""]] * 2
 
 
-def test_a_throughput_monitor_does_not_count_the_round_of_a_resume(nursery: Nursery, tmp_path: Path) -> None:
+def test_a_throughput_monitor_does_not_count_the_warm_up_iteration(nursery: Nursery, tmp_path: Path) -> None:
     repeat_a_step(Trial(nursery, tmp_path, "with_throughput.py"), files=6)
 
 

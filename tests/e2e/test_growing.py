@@ -18,7 +18,7 @@ def shrink(run: Run, *names: str) -> Node:
     return nodes[0]
 
 
-def test_a_newcomer_that_can_not_run_the_program_costs_no_step(tmp_path: Path) -> None:
+def test_a_new_node_that_can_not_run_the_program_costs_no_step(tmp_path: Path) -> None:
     settings = {"nnodes": "2:3", "policy": POLICY, "max_restarts": 0, "env": {"HOLD_AT": "6"}}
     with running(tmp_path, "resized.py", "ddp", *LONG, **settings) as run:
         a = shrink(run, "a", "b")

@@ -39,7 +39,7 @@ def test_the_lag_is_shown_and_a_drain_loses_no_step(
         run.assert_bitwise()
 
 
-def test_the_set_up_runs_while_the_state_arrives(
+def test_the_setup_runs_while_the_state_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("lmres.drill.cluster.TORCHRUN", ("-c", TORCHRUN))

@@ -135,7 +135,7 @@ def test_the_host_whose_rdma_port_leaves_active_is_replaced(tmp_path: Path) -> N
         assert_replaced_without_loss(run, first, "h2", "mlx5_0:1", "DOWN")
 
 
-def test_a_standby_with_a_broken_link_is_not_used_until_that_is_mended(tmp_path: Path) -> None:
+def test_a_standby_with_a_broken_link_is_not_used_until_that_is_fixed(tmp_path: Path) -> None:
     with two_networks(tmp_path, 2, {"HOLD_AT": "3"}, policy=OFTEN) as (run, net):
         net.set_data_link("h3", "down")
         first, second, standby = start(run, net, *net.names)

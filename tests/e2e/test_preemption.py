@@ -52,7 +52,7 @@ def ended(run: Run, how: Callable[[Run], None]) -> int:
     return max(run.printed())
 
 
-def test_no_step_is_lost_however_the_job_is_told_to_end(tmp_path: Path) -> None:
+def test_no_step_is_lost_however_the_job_is_preempted_or_stopped(tmp_path: Path) -> None:
     """Captures are 50 steps apart: what is saved is saved because the job ends."""
     files = f"{{directory: {tmp_path / 'files'}, interval_steps: 50}}"
     settings = {"nnodes": "2:2", "policy": f"checkpoint: {{interval_steps: 50, durable: {files}}}\n", "run_id": "again"}
@@ -69,7 +69,7 @@ def test_no_step_is_lost_however_the_job_is_told_to_end(tmp_path: Path) -> None:
         assert min(run.printed()) == last + 1
 
 
-def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:
+def test_one_of_three_is_preempted_and_comes_back(tmp_path: Path) -> None:
     with running(
         tmp_path, *LONG, nnodes="3:3", policy="checkpoint: {interval_steps: 50}\n", env={"CRAWL_AT": "3"}
     ) as run:

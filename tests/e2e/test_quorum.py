@@ -84,7 +84,7 @@ def test_a_replica_with_another_structure_does_not_train_on(tmp_path: Path) -> N
         assert len(later) == len(set(later)) and {note["pid"] for note in run.notes(0)} == {first}
 
 
-def test_one_replica_rehearses_its_way_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_replica_rehearses_its_resume(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Once for the policy, and once for the operator."""
     with training(tmp_path, "a", "b", policy="recovery: {rehearse_at_step: 30}\n") as run:
         first = run.pid(0)
@@ -109,7 +109,7 @@ def test_the_steps_of_a_replica_can_be_read_but_not_rolled_back_to(
         assert len({note["pid"] for note in run.notes(0)}) == 1
 
 
-def test_newcomers_die_while_they_join(tmp_path: Path) -> None:
+def test_joining_replicas_die_while_they_join(tmp_path: Path) -> None:
     with training(tmp_path, "a", "b") as run:
         pids = run.pid(0), run.pid(1)
         node = run.holder(pids[1])
@@ -344,7 +344,7 @@ def test_all_replicas_begin_again_if_a_missing_one_has_what_the_others_need(tmp_
         assert run.first_step_again(2) > MORE_STEPS
 
 
-def test_all_replicas_begin_again_while_a_new_one_is_in_its_set_up(tmp_path: Path) -> None:
+def test_all_replicas_begin_again_while_a_new_one_is_in_its_setup(tmp_path: Path) -> None:
     with training(tmp_path, "a", "b", program="quorum_variants.py", policy="checkpoint: {interval_steps: 5}\n") as run:
         run.lost = run.pid(0), run.pid(1)
         notes = tmp_path / "notes"

@@ -14,7 +14,7 @@ from tests.e2e.lighthouse import TIMEOUT_S, training
 from tests.e2e.running import PROGRAMS
 
 
-def test_a_newcomer_waits_for_the_only_replica_with_a_state(tmp_path: Path) -> None:
+def test_a_joining_replica_waits_for_the_only_replica_with_a_state(tmp_path: Path) -> None:
     """That one is frozen while it gives its state."""
     with training(tmp_path) as run:
         holder = run.start(0)
@@ -31,7 +31,7 @@ def test_a_newcomer_waits_for_the_only_replica_with_a_state(tmp_path: Path) -> N
         assert newcomer.notes[0]["step"] > step
 
 
-def test_a_newcomer_waits_for_a_frozen_replica_that_the_others_had_left_behind(tmp_path: Path) -> None:
+def test_a_joining_replica_waits_for_a_frozen_replica_that_the_others_had_left_behind(tmp_path: Path) -> None:
     with training(tmp_path) as run:
         frozen, other = run.start(0), run.start(1)
         run.wait_together(frozen, other)
@@ -56,7 +56,7 @@ def test_a_newcomer_waits_for_a_frozen_replica_that_the_others_had_left_behind(t
         ("http", "sends", True),
     ],
 )
-def test_the_others_train_while_a_hand_over_stalls(tmp_path: Path, transport: str, place: str, is_frozen: bool) -> None:
+def test_the_others_train_while_healing_stalls(tmp_path: Path, transport: str, place: str, is_frozen: bool) -> None:
     """The ring has the newcomer before the sender, so no replica with a state watches that."""
     with training(tmp_path, TRANSPORT=transport) as run:
         replicas = [run.start(0), run.start(1)]

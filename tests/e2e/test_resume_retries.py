@@ -67,7 +67,7 @@ def test_the_third_try_restores_the_state_directly(tmp_path: Path) -> None:
         assert {(e["to"], e["step"]) for e in run.cluster.all_events("resume_degraded")} == {("state", step)}
 
 
-def test_an_error_in_the_set_up_ends_the_run_and_the_state_is_set_aside(tmp_path: Path) -> None:
+def test_an_error_in_the_setup_ends_the_run_and_the_state_is_set_aside(tmp_path: Path) -> None:
     with running(
         tmp_path, "stumbles.py", nnodes="2:2", max_restarts=9, env={"HOLD_AT": "8", "STUMBLE": "set-up:2,3,4"}
     ) as run:

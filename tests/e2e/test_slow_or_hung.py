@@ -11,7 +11,7 @@ from tests.e2e.troubled import assert_restored_once, kill_rank, plans, troubled,
 quick = partial(troubled, imported=("tests.e2e.short_limits",))
 
 
-def test_a_slow_first_batch_is_no_hang_nor_on_the_way_back(tmp_path: Path) -> None:
+def test_a_slow_first_batch_is_no_hang_at_the_start_or_during_a_resume(tmp_path: Path) -> None:
     with quick(tmp_path, "slow batch", slow_s=7) as run:
         run.cluster.form("a", "b")
         wait_held(tmp_path)
@@ -29,7 +29,7 @@ def test_a_first_batch_that_never_comes_is_a_hang(tmp_path: Path, timeout: str |
         assert (fault["failure_class"], [s["rank"] for s in fault["suspects"]]) == ("hang", [1])
 
 
-def test_a_long_way_back_of_one_rank_is_no_hang(tmp_path: Path) -> None:
+def test_a_long_resume_of_one_rank_is_no_hang(tmp_path: Path) -> None:
     with quick(tmp_path, "back:slow", slow_s=0.5) as run:
         run.cluster.form("a", "b")
         wait_held(tmp_path)

@@ -147,7 +147,7 @@ def test_files_of_another_topology_are_refused_to_an_exact_job(tmp_path: Path) -
 # -- never wrongly ----------------------------------------------------------------------------------------------------
 
 
-def test_a_program_that_goes_another_way_is_stopped(tmp_path: Path) -> None:
+def test_a_program_that_takes_another_path_is_stopped(tmp_path: Path) -> None:
     with running(tmp_path, "other_way.py", nnodes="2:2", policy=EXACT_OR_NOT_AT_ALL, env={"HOLD_AT": "14"}) as run:
         run.cluster.form("a", "b")
         run.wait_step(6)

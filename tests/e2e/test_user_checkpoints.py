@@ -64,7 +64,7 @@ def test_the_wait_has_a_limit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
-def test_a_job_that_is_told_to_end_waits_as_long_as_it_can(tmp_path: Path, is_in_time: bool) -> None:
+def test_a_job_that_is_preempted_waits_as_long_as_it_can(tmp_path: Path, is_in_time: bool) -> None:
     policy = "workers: {save_grace_s: 3600, stop_grace_s: 0.5}\nrecovery: {leave_within_s: 10}"
     with troubled(tmp_path, "save:pickle", policy=policy) as run:
         begin_slow_save(run, tmp_path)

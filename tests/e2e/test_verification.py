@@ -13,7 +13,9 @@ POLICY = "checkpoint: {interval_steps: 5}\nrecovery: {rehearse_at_step: 10}\n"
     ("kind", "attempts", "level"),
     [("stream", 2, "exact"), ("chance", 2, "state"), ("hidden", 3, None), ("refuses", 2, "exact")],
 )
-def test_a_failed_proof_takes_the_next_way(tmp_path: Path, kind: str, attempts: int, level: str | None) -> None:
+def test_a_failed_verification_falls_back_to_the_next_strategy(
+    tmp_path: Path, kind: str, attempts: int, level: str | None
+) -> None:
     with running(
         tmp_path, "deviates.py", kind, nnodes="1:1", max_restarts=int(kind == "refuses"), policy=POLICY
     ) as run:

@@ -223,7 +223,7 @@ def test_unhealthy_node_that_has_no_restarts_left(golden: Golden) -> None:
 
 
 @pytest.mark.parametrize(("trusted", "trust"), [((9, 1), "verified"), (None, "unverified")])
-def test_equal_replicas_prove_nothing_after_a_replay_mismatch(
+def test_equal_replicas_certify_nothing_after_a_replay_mismatch(
     monkeypatch: pytest.MonkeyPatch, trusted: tuple[int, int] | None, trust: str
 ) -> None:
     real = stories._copy

@@ -46,14 +46,14 @@ def _from_files(times: int, *exception: str, **more: Any) -> Story:
 # -- the fallbacks ----------------------------------------------------------------------------------------------------
 
 
-def test_way_back_fails_and_the_program_starts_by_itself(golden: Golden) -> None:
+def test_resume_fails_and_the_program_starts_by_itself(golden: Golden) -> None:
     story = _fails(_restored().has_own_checkpoint(), 3, *WAY_BACK)
     # What is captured from now on is used again, with all attempts; what was captured before is not.
     story.exits("a", -9, step=4).holds("a", "0@7/1", "0@4/5").holds("b", "1@7/1", "1@4/5").commits()
     golden(_fails(story.forms(), 1, *WAY_BACK, step=4, key="4/5"))
 
 
-def test_way_back_fails_and_the_program_would_begin_at_step_0(golden: Golden) -> None:
+def test_resume_fails_and_the_program_would_begin_at_step_0(golden: Golden) -> None:
     golden(_fails(_restored().has_own_checkpoint("saved"), 3, *WAY_BACK))
 
 
@@ -63,30 +63,30 @@ def test_failure_after_the_loop_is_tried_again_from_the_last_step(golden: Golden
     golden(_fails(story, 2, *failure, step=40, key="40/2", after_loop=True, on_way_back=True))
 
 
-def test_way_back_has_failed_twice_and_the_group_shrinks(golden: Golden) -> None:
+def test_resume_has_failed_twice_and_the_group_shrinks(golden: Golden) -> None:
     golden(_fails(_restored(on_no_standby="shrink"), 2, *WAY_BACK)).goes("a").holds("b", "0@7/1", "1@7/1").commits()
 
 
-def test_way_back_fails_in_the_code_of_the_program(golden: Golden) -> None:
+def test_resume_fails_in_the_code_of_the_program(golden: Golden) -> None:
     golden(_fails(_restored(), 3, "AttributeError", "'NoneType' object has no attribute 'data'", on_way_back=True))
 
 
-def test_way_back_is_taken_again_after_a_kill_on_it(golden: Golden) -> None:
+def test_resume_is_retried_after_a_kill(golden: Golden) -> None:
     story = golden(_restored(node_strikes=9))
     for _ in range(3):
         _held(story.exits("b", -9, step=7, on_way_back=True)).commits()
         story.forms()
 
 
-def test_way_back_fails_and_only_exact_is_allowed(golden: Golden) -> None:
+def test_resume_fails_and_only_exact_is_allowed(golden: Golden) -> None:
     golden(_fails(_restored(exact=True, directory="/files"), 3, *WAY_BACK))
 
 
-def test_way_back_is_not_exact_and_only_exact_is_allowed(golden: Golden) -> None:
+def test_resume_is_not_exact_and_only_exact_is_allowed(golden: Golden) -> None:
     golden(_fails(_restored(exact=True), 1, NOT_EXACT, "the order of the data differs"))
 
 
-def test_way_back_meets_another_model(golden: Golden) -> None:
+def test_resume_finds_a_different_model(golden: Golden) -> None:
     golden(_fails(_restored(), 1, *WIDER))
 
 
@@ -95,7 +95,7 @@ def test_failure_after_the_state_was_set_aside(golden: Golden) -> None:
     story.holds("a", ever=True).holds("b", ever=True).commits()
 
 
-def test_way_back_finds_a_damaged_state(golden: Golden) -> None:
+def test_resume_finds_a_damaged_state(golden: Golden) -> None:
     story = golden(_restored())
     story.bans(7, 1).raises("b", STATE_DAMAGED, "a digest is wrong", step=7, on_way_back=True)
     story.holds("a", "0@7/1", "0@6/1").holds("b", "1@7/1", "1@6/1").commits()
@@ -132,11 +132,11 @@ def test_failure_long_after_a_restore_is_the_programs_own(golden: Golden) -> Non
     golden(_fails(_restored(directory="/files"), 3, "ValueError", "bad sample", step=50_003, key="50000/2"))
 
 
-def test_failure_in_the_set_up_never_leads_down(golden: Golden) -> None:
+def test_failure_in_the_setup_never_causes_a_fallback(golden: Golden) -> None:
     golden(_fails(_restored(), 3, *NO_DATA, **IN_SET_UP))
 
 
-def test_failure_of_the_program_and_of_the_way_back_take_turns(golden: Golden) -> None:
+def test_failure_of_the_program_and_of_the_resume_take_turns(golden: Golden) -> None:
     story = started(checkpointing=True).has_own_checkpoint()
     for origin in (1, 5):
         _fails(story, 1, "ValueError", "bad sample", step=503, key=f"500/{origin}")
@@ -155,11 +155,11 @@ def test_new_job_has_another_model(golden: Golden) -> None:
     golden(_from_files(1, *WIDER, **IN_SET_UP))
 
 
-def test_new_job_fails_in_its_set_up(golden: Golden) -> None:
+def test_new_job_fails_in_its_setup(golden: Golden) -> None:
     golden(_from_files(3, *NO_DATA, **IN_SET_UP))
 
 
-def test_new_job_fails_in_the_code_of_the_program_on_its_way_back(golden: Golden) -> None:
+def test_new_job_fails_in_the_code_of_the_program_during_its_resume(golden: Golden) -> None:
     golden(_from_files(3, "ValueError", "bad sample", on_way_back=True))
 
 
@@ -177,7 +177,7 @@ def test_new_job_follows_one_whose_rescue_is_incomplete(golden: Golden) -> None:
     story.holds("a", files=files, is_rescued=True).holds("b", files=files, is_rescued=True).commits()
 
 
-def test_new_job_finds_no_way_back(golden: Golden) -> None:
+def test_new_job_cannot_resume(golden: Golden) -> None:
     golden(_from_files(3, *WAY_BACK))
 
 

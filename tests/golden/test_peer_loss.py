@@ -116,63 +116,63 @@ class Watch:
         return "; ".join(f"{m.incarnation} is lost: {reason}" for m, reason in reasons)
 
 
-def test_parting_of_a_killed_node(golden: Golden) -> None:
+def test_disconnect_of_a_killed_node(golden: Golden) -> None:
     golden(Watch("abc").passes(200).notes("a", "b").notes("c", "b").passes(3000, beating="ac"))
 
 
-def test_parting_is_noted_late_by_the_second(golden: Golden) -> None:
+def test_disconnect_is_noted_late_by_the_second(golden: Golden) -> None:
     golden(Watch("abcd").notes("a", "b").passes(1500, beating="acd").notes("c", "b").passes(1000, beating="acd"))
 
 
-def test_parting_of_one_witness_among_many(golden: Golden) -> None:
+def test_disconnect_seen_by_one_witness_among_many(golden: Golden) -> None:
     golden(Watch("abc").notes("a", "b").passes(4000, beating="ac"))
 
 
-def test_parting_of_two_that_are_alone(golden: Golden) -> None:
+def test_disconnect_of_two_that_are_alone(golden: Golden) -> None:
     golden(Watch("ab").notes("a", "b").passes(4000, beating="a"))
 
 
-def test_parting_of_a_node_that_beats(golden: Golden) -> None:
+def test_disconnect_of_a_node_that_sends_heartbeats(golden: Golden) -> None:
     golden(Watch("abc").notes("a", "b").notes("c", "b").passes(4000, beating="abc"))
 
 
-def test_parting_and_a_heartbeat_and_then_silence(golden: Golden) -> None:
+def test_disconnect_and_a_heartbeat_and_then_silence(golden: Golden) -> None:
     """The lease has moved after the notes: they say no more that it has died."""
     watch = Watch("abc").notes("a", "b").notes("c", "b").passes(500, beating="abc")
     golden(watch.passes(4000, beating="ac"))
 
 
-def test_parting_is_taken_back(golden: Golden) -> None:
+def test_disconnect_report_is_withdrawn(golden: Golden) -> None:
     watch = Watch("abc").notes("a", "b").notes("c", "b").passes(300)
     golden(watch.notes("c", "b", back=True).passes(4000, beating="ac"))
 
 
-def test_parting_seen_by_one_who_is_lost_itself(golden: Golden) -> None:
+def test_disconnect_seen_by_one_who_is_lost_itself(golden: Golden) -> None:
     golden(Watch("abcd").notes("c", "b").notes("d", "b").goes("d").passes(4000, beating="ac"))
 
 
-def test_parting_of_an_earlier_incarnation(golden: Golden) -> None:
+def test_disconnect_of_an_earlier_incarnation(golden: Golden) -> None:
     watch = Watch("abc").notes("a", "b").notes("c", "b").goes("b").joins("b").beats("b")
     golden(watch.passes(2000, beating="ac"))
 
 
-def test_parting_while_the_observer_could_not_look(golden: Golden) -> None:
+def test_disconnect_while_the_observer_could_not_look(golden: Golden) -> None:
     watch = Watch("abc").passes(500, beating="abc").stands_still(20_000).notes("a", "b").notes("c", "b")
     golden(watch.passes(3000, beating="ac"))
 
 
-def test_parting_of_a_node_with_the_leader_of_the_store(golden: Golden) -> None:
+def test_disconnect_of_a_node_with_the_leader_of_the_store(golden: Golden) -> None:
     """The store was away too, but the process has certainly ended."""
     watch = Watch("abc").passes(500, beating="abc").stands_still(2_000)
     golden(watch.notes("a", "b", refused=True).notes("c", "b", refused=True).passes(3000, beating="ac"))
 
 
-def test_parting_with_one_refusal_while_the_observer_could_not_look(golden: Golden) -> None:
+def test_disconnect_with_one_refusal_while_the_observer_could_not_look(golden: Golden) -> None:
     watch = Watch("abc").passes(500, beating="abc").stands_still(2_000)
     golden(watch.notes("a", "b", refused=True).notes("c", "b").passes(3000, beating="ac"))
 
 
-def test_parting_after_the_observer_could_look_again(golden: Golden) -> None:
+def test_disconnect_after_the_observer_could_look_again(golden: Golden) -> None:
     """Once it has been heard from again, its silence says something."""
     watch = Watch("abc").passes(500, beating="abc").stands_still(20_000).passes(1000, beating="abc")
     golden(watch.notes("a", "b").notes("c", "b").passes(3000, beating="ac"))

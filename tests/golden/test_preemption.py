@@ -8,7 +8,7 @@ def durable(**settings: object) -> Story:
     return started(checkpointing=True, directory="/files", **settings)  # type: ignore[arg-type]
 
 
-def test_the_whole_job_is_told_to_end(golden: Golden) -> None:
+def test_the_whole_job_is_preempted(golden: Golden) -> None:
     story = golden(durable())
     story.told_to_end("a").waits(step=7)
     story.told_to_end("b").waits(step=7)

@@ -22,7 +22,7 @@ def names(plan: Plan) -> list[str]:
     return [node.node_id for node in plan.active]
 
 
-def test_reserve_takes_an_empty_slot_and_keeps_it(golden: Golden) -> None:
+def test_quarantined_node_takes_an_empty_slot_and_keeps_it(golden: Golden) -> None:
     story = golden(with_reserve())
     plan = story.goes("b").commits()
     assert names(plan) == ["s", "a"] and not plan.quarantined
@@ -31,7 +31,7 @@ def test_reserve_takes_an_empty_slot_and_keeps_it(golden: Golden) -> None:
     assert story.forms(restarts_left={"a": 0}).exits("a", -9, step=40).commits().action == "stop"
 
 
-def test_reserve_does_not_replace_a_node_that_can_train(golden: Golden) -> None:
+def test_quarantined_node_does_not_replace_a_node_that_can_train(golden: Golden) -> None:
     story = golden(with_reserve())
     story.exits("s", -9, step=20).commits()
     assert names(story.forms().exits("s", -9, step=30).commits()) == ["s", "b"]
@@ -39,17 +39,17 @@ def test_reserve_does_not_replace_a_node_that_can_train(golden: Golden) -> None:
     story.operator("drain", "b").waits()
 
 
-def test_reserve_comes_after_a_standby_and_before_shrinking(golden: Golden) -> None:
+def test_quarantined_node_comes_after_a_standby_and_before_shrinking(golden: Golden) -> None:
     story = golden(with_reserve(on_no_standby="shrink"))
     assert names(story.joins("t").goes("b").commits()) == ["s", "t"]
     assert names(story.forms().goes("s").commits()) == ["a", "t"]
 
 
-def test_reserve_takes_over_from_a_preempted_node(golden: Golden) -> None:
+def test_quarantined_node_takes_over_from_a_preempted_node(golden: Golden) -> None:
     assert names(golden(with_reserve()).told_to_end("b").commits(leaving="pause")) == ["s", "a"]
 
 
-def test_reserve_stays_out_while_it_is_unhealthy_or_drained(golden: Golden) -> None:
+def test_quarantined_node_stays_out_while_it_is_unhealthy_or_drained(golden: Golden) -> None:
     story = golden(with_reserve())
     story.health("a", "GPU 0: does not answer").goes("b").waits()
     assert "lmres readmit a" in story.operator("drain", "a").health("a").waits().reason
@@ -63,7 +63,7 @@ def test_one_hardware_error_among_the_strikes_keeps_a_node_out(golden: Golden) -
     assert names(plan) == ["s"] and "lmres readmit a" in plan.reason
 
 
-def test_reserve_takes_the_slot_of_a_lost_replica(golden: Golden) -> None:
+def test_quarantined_node_takes_the_slot_of_a_lost_replica(golden: Golden) -> None:
     story = golden(ReplicaStory(Quorum(), min_nodes=3, max_nodes=5, node_strikes=1))
     story.joins(*"abcst").commits()
     story.trains(0, 1, 2).epoch(0, 1, 2).of(0).exits("a", -9, step=20)

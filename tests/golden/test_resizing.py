@@ -112,18 +112,18 @@ def test_larger_group_is_refused_and_does_not_grow_again(golden: Golden) -> None
     story.goes("d").goes("b").holds("a", "0@12/4", "1@12/4", nodes=2).commits(step=12)  # fewer ranks may work
 
 
-def test_larger_group_fails_and_its_newcomer_waits_longer(golden: Golden) -> None:
+def test_larger_group_fails_and_its_new_node_waits_longer(golden: Golden) -> None:
     story = golden(_grown())
     _small(story.raises("d", "FileNotFoundError", "/data", in_set_up=True), "10/2", "d").commits(step=10)
     story.forms().waits(**_seen(12, d=119))
     story.waits(**_seen(12, d=120))
 
 
-def test_newcomer_is_lost_after_an_hour_and_waits_no_longer(golden: Golden) -> None:
+def test_new_node_is_lost_after_an_hour_and_waits_no_longer(golden: Golden) -> None:
     story = golden(_grown().goes("d"))
     story.holds("a", "0@50/3", "2@50/3").holds("b", "1@50/3").commits(step=50, generation_ms=3_600_000)
     story.forms().joins("d").waits(**_seen(52, d=60))
 
 
-def test_newcomer_is_lost_before_the_first_step(golden: Golden) -> None:
+def test_new_node_is_lost_before_the_first_step(golden: Golden) -> None:
     _small(golden(_grown()).goes("d")).commits(step=10)

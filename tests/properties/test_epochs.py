@@ -128,7 +128,7 @@ def test_all_replicas_always_have_the_same_results(first: int) -> None:
         World(seed).train()
 
 
-def test_the_model_finds_a_retry_without_hand_over() -> None:
+def test_the_model_finds_a_retry_without_sending_missing_results() -> None:
     def fails(seed: int) -> bool:
         try:
             World(seed, hands_over=False).train()

@@ -82,7 +82,7 @@ def same_but_words(a: HangDiagnosis, b: HangDiagnosis) -> bool:
 
 
 @given(anything(), st.data())
-def test_the_order_of_sightings_does_not_matter(workers: list[WorkerObservation], data: st.DataObject) -> None:
+def test_the_order_of_observations_does_not_matter(workers: list[WorkerObservation], data: st.DataObject) -> None:
     made = hang_reports(workers, per_node=data.draw(st.integers(1, 2)))
     mixed = [replace(s, workers=tuple(data.draw(st.permutations(s.workers)))) for s in data.draw(st.permutations(made))]
     assert localize(mixed) == localize(made)

@@ -37,7 +37,7 @@ def sights(world: World) -> set[str]:
     return found
 
 
-def test_every_way_is_reached() -> None:
+def test_every_resize_case_is_reached() -> None:
     missing = {"shrinks with its state", "grows", "declined", "refused when smaller"}
     missing |= {"refused when larger", "fails when larger"}
     for seed in (*SUFFICIENT, *range(PATIENCE)):
@@ -47,7 +47,7 @@ def test_every_way_is_reached() -> None:
 
 
 def _newest_state(rules: Any, head: Any, active: Any, why: str) -> Any:
-    return rules.wait_for_inventories() or rules.resume(head, active)
+    return rules.wait_for_inventories() or rules.resume_point(head, active)
 
 
 SUFFICIENT = (1, 15, 16)

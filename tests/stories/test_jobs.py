@@ -83,7 +83,7 @@ def test_an_operator_rehearses_drains_rolls_back_and_stops(tmp_path):
 
 
 @pytest.mark.usefixtures("each_device")
-def test_a_program_that_always_fails_ends_its_job_and_the_mended_one_continues(tmp_path):
+def test_a_program_that_always_fails_ends_its_job_and_the_fixed_one_continues(tmp_path):
     with job(tmp_path / "first", tmp_path / "files") as run:
         run.plant("all raise 12")
         nodes = run.cluster.form("a", "b")

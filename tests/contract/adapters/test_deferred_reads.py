@@ -59,7 +59,7 @@ def test_small_tensors_are_read_at_once(nursery: Nursery, tmp_path: Path) -> Non
         ("extension", ALL),
     ],
 )
-def test_a_set_up_that_uses_the_weights_sees_those_of_the_checkpoint(
+def test_a_setup_that_uses_the_weights_sees_those_of_the_checkpoint(
     nursery: Nursery, tmp_path: Path, case: str, read: int
 ) -> None:
     trial = trial_of(nursery, tmp_path, case)

@@ -127,7 +127,7 @@ def test_what_earlier_steps_would_do_differently_now_does_not_matter(program: St
     program("stops.py", kind).is_exact(8)
 
 
-def test_a_repeated_step_with_the_same_result_removes_doubts(program: Start) -> None:
+def test_a_repeated_step_with_the_same_result_verifies_the_resume(program: Start) -> None:
     trial = program("stops.py", "counter")
     recorded = trial.recorded(8, 9)
     resumed = trial.resumed(8, later=9)

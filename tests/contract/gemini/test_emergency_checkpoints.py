@@ -47,7 +47,7 @@ def test_a_newer_step_is_written_too_unless_replicas_differ(stack: ExitStack, tm
     assert found == {(step, rank): parts[rank] for step in ((1,) if is_wrong else (1, 2)) for rank in parts}
 
 
-def test_a_doubted_step_is_abandoned_also_for_vaults_that_do_not_know(stack: ExitStack, tmp_path: Path) -> None:
+def test_a_suspect_step_is_abandoned_also_for_vaults_that_do_not_know(stack: ExitStack, tmp_path: Path) -> None:
     group, files = one_step_ahead(stack, tmp_path), tmp_path / "files"
     rescued(group.nodes[2], files)
     found = rescued(group.nodes[1], files, SuspectStepRange(step=1, origin=1, until=1))

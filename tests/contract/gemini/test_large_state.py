@@ -51,7 +51,7 @@ def test_a_slow_link_shows_in_the_lag_and_lengthens_the_waits(stack: ExitStack, 
     until(lambda: worker.snapshot_timeout_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
 
 
-def test_a_worker_learns_of_a_long_round_even_if_it_gets_no_grant(stack: ExitStack, tmp_path: Path) -> None:
+def test_a_worker_learns_of_slow_replication_even_if_it_gets_no_grant(stack: ExitStack, tmp_path: Path) -> None:
     group, worker = started(stack, tmp_path)
     with gate(group.nodes[1], "link"):
         capture(worker, 1, size=SIZE)
@@ -88,7 +88,9 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
     assert until(lambda: owner.told(vault_events.SaveFinished), "the step is saved")[0].problem == ""
 
 
-def test_a_copy_that_never_arrives_holds_up_a_pause_for_one_round_only(stack: ExitStack, tmp_path: Path) -> None:
+def test_a_copy_that_never_arrives_delays_a_pause_for_one_replication_timeout_only(
+    stack: ExitStack, tmp_path: Path
+) -> None:
     group, worker = started(stack, tmp_path)
     with gate(group.nodes[1], "link"):
         capture(worker, 1, size=SIZE)
@@ -125,7 +127,7 @@ def test_the_lag_grows_while_captures_wait_for_the_disk(stack: ExitStack, tmp_pa
 
 
 @pytest.mark.parametrize("buffers", [2.5, 100], ids=["no room to spare", "plenty"])
-def test_copies_and_files_allocate_nothing_after_the_first_rounds(
+def test_copies_and_checkpoints_allocate_nothing_after_the_first_snapshots(
     stack: ExitStack, tmp_path: Path, buffers: float
 ) -> None:
     files = {"durable_directory": str(tmp_path / "files"), "durable_every": 1}

@@ -99,7 +99,7 @@ def results(*works: Callable[[], Any]) -> list[Any]:
         pool.shutdown(wait=False)
 
 
-def test_a_newcomer_never_gets_the_state_that_differs() -> None:
+def test_a_joining_replica_never_gets_the_state_that_differs() -> None:
     with Members() as members:
         training = Training(members, 3, NEVER)
 

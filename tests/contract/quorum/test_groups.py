@@ -160,7 +160,7 @@ def test_a_part_of_a_state_does_not_hold_the_memory_of_the_whole() -> None:
     assert (step.item(), step.untyped_storage().nbytes()) == (7.0, 4)
 
 
-def test_a_newcomer_may_wait_longer_for_the_state_than_for_a_connection() -> None:
+def test_a_joining_replica_may_wait_longer_for_the_state_than_for_a_connection() -> None:
     """The others may have to send it to another newcomer first."""
     store = MemoryStore()
 
@@ -352,7 +352,7 @@ class Epochs:
     remove = set_participating = record_state_holders = renew
 
 
-def test_the_results_of_the_set_up_end_with_the_first_step() -> None:
+def test_the_results_of_the_setup_end_with_the_first_step() -> None:
     """Else a program that can not be protected would write the results of all its collectives to the store."""
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
     here = QuorumSession(Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"), QuorumConfig())

@@ -70,7 +70,7 @@ def check_newcomer_is_removed(has_ended: threading.Event, state: Callable[[bool]
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_newcomer_that_does_not_get_the_state_is_removed(
+def test_a_joining_replica_that_does_not_get_the_state_is_removed(
     monkeypatch: pytest.MonkeyPatch, has_ended: threading.Event
 ) -> None:
     """Some links lose only large packets. Then the newcomer is alive, but the others would wait for it for ever."""
@@ -84,7 +84,7 @@ def test_a_newcomer_that_does_not_get_the_state_is_removed(
     check_newcomer_is_removed(has_ended)
 
 
-def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_joining_replica_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example because a firewall lets only some ports through. After a death the others would wait for it."""
     monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 0.5)
     with Members() as both:
@@ -95,7 +95,7 @@ def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_ended: threading.Event) -> None:
+def test_a_joining_replica_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_ended: threading.Event) -> None:
     """It has connected, but does not answer when the others ask after which step all enter the epoch."""
 
     class Hanging(StepAgreement):
@@ -114,7 +114,7 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
         wait_until("the others go on without it", lambda: here.membership.wait_for_epoch(0).slots == (0,))
 
 
-def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_joining_replica_whose_threads_all_hang_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """It has agreed on the step, but never comes to the meeting. Its heartbeat goes on."""
     monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 1.0)
     monkeypatch.setattr(replicas_module, "CONNECT_TIMEOUT_S", 0.25)
@@ -132,7 +132,7 @@ def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_newcomer_says_why_it_gets_no_state(
+def test_a_joining_replica_says_why_it_gets_no_state(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(replicas_module, "WARN_AFTER_S", 0.0)
@@ -154,7 +154,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
         assert sum(each.startswith("replica 0") for each in caplog.messages) == 1, "the other one says so once"
 
 
-def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
+def test_the_others_do_not_wait_for_a_joining_replica_that_moves_its_loaders() -> None:
     """After a long training that takes minutes. Meanwhile another one may die or join."""
     is_over = threading.Event()
 
@@ -180,7 +180,7 @@ def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
         training.join()
 
 
-def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
+def test_the_others_do_not_wait_for_a_joining_replica_with_several_ranks() -> None:
     """Each rank stays away from new epochs by itself, and they come back together."""
     trained, is_back = dict[int, QuorumSession](), threading.Event()
     both_ranks = threading.Barrier(2, timeout=30)
@@ -229,7 +229,7 @@ def test_a_member_that_can_not_give_its_state_goes_on(has_ended: threading.Event
     check_newcomer_is_removed(has_ended, state=fail)
 
 
-def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
+def test_a_joining_replica_joins_if_the_agreed_step_is_over_already() -> None:
     """A rank that has just got the state proposes a step, and the others agree to any while they are in a
     reconfiguration."""
     with Members() as both:
@@ -264,7 +264,7 @@ def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
         wait_until("closed connections", lambda: sum(not each.is_closed for each in opened) <= 3)
 
 
-def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
+def test_a_joining_replica_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That happens if two replicas come back at the same time, and rank 1 of another one is a little late."""
@@ -358,7 +358,7 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     assert asked == [2]
 
 
-def test_a_newcomer_does_not_stay_away_from_an_epoch_that_its_program_has_entered(
+def test_a_joining_replica_does_not_stay_away_from_an_epoch_that_its_program_has_entered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The program enters it just before the thread looks that would have entered it otherwise. The others do not meet

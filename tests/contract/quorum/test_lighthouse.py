@@ -304,7 +304,7 @@ def test_all_ranks_of_a_sender_that_blocks_come_back(lighthouse):
 
 
 @pytest.mark.parametrize("lighthouse", [1], indirect=True)
-def test_a_newcomer_times_out_while_the_only_sender_blocks_and_then_gets_its_state(lighthouse):
+def test_a_joining_replica_times_out_while_the_only_sender_blocks_and_then_gets_its_state(lighthouse):
     has_begun, has_timed_out = threading.Event(), threading.Event()
 
     def work(manager, state, replica, _):

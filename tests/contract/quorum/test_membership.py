@@ -134,7 +134,7 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("holders", ["none", "only the silent one", "another one too"])
-def test_a_newcomer_removes_a_stopped_member_unless_only_that_has_the_state(holders: str) -> None:
+def test_a_joining_replica_removes_a_stopped_member_unless_only_that_has_the_state(holders: str) -> None:
     with socket.create_server((HOST, 0)) as silent, contextlib.ExitStack() as connections:
         store, address, other = MemoryStore(), f"{HOST} {silent.getsockname()[1]}", Heartbeat(HOST)
         first = add_member(None, EpochMember(slot=1, life="silent", pulses=(address,)))

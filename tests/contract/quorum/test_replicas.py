@@ -27,7 +27,7 @@ def test_a_killed_replica_comes_back_with_the_state_of_the_others(tmp_path: Path
         assert len({note["common"] for note in notes}) == 1, "what was drawn alike still is"
 
 
-def test_two_newcomers_get_a_large_state_from_one_replica(tmp_path: Path) -> None:
+def test_two_joining_replicas_get_a_large_state_from_one_replica(tmp_path: Path) -> None:
     digests = train("large.py", tmp_path, 3, 5, "1@5", "2@5")
     assert unequal_steps(digests) == []
     assert sorted(digests) == list(range(1, max(digests) + 1))
@@ -120,7 +120,7 @@ def test_too_few_replicas_wait_where_a_new_one_can_enter(
 
 
 @pytest.mark.parametrize(("loads", "slot"), [("before DDP", 1), ("on rank 0", 0)])
-def test_a_broadcast_in_the_set_up_does_not_hide_where_the_loop_begins(
+def test_a_broadcast_in_the_setup_does_not_hide_where_the_loop_begins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loads: str, slot: int
 ) -> None:
     """The new replica gets the parameters, or the step, of the first start."""

@@ -93,7 +93,7 @@ def test_unfit_and_fit_again(patient: Patient) -> None:
     assert patient.pokes == 2
 
 
-def test_a_failure_of_the_watch_is_told_once_and_armed_again_with_the_next_generation(
+def test_a_monitor_failure_is_reported_once_and_the_monitor_restarts_with_the_next_generation(
     patient: Patient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fitness, events = patient.fitness, patient.events
@@ -193,7 +193,7 @@ def test_a_watch_costs_little(tmp_path: Path) -> None:
     assert share < 0.01, f"{share:.2%} of a core at 5 s"
 
 
-def test_closing_leaves_nothing_of_the_command_even_in_the_first_round(
+def test_closing_leaves_nothing_of_the_command_even_in_the_first_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watching, "CLOSE_TIMEOUT_S", 3600)  # so closing returns only if it ends the command

@@ -164,7 +164,7 @@ def test_who_leaves_says_goodbye(group: Group) -> None:
     assert not group.broken("a") and not group.broken("c")
 
 
-def test_a_break_on_the_way_is_mended_and_not_told_of(group: Group) -> None:
+def test_a_dropped_connection_is_reopened_and_not_reported(group: Group) -> None:
     """``a`` calls ``b`` through a relay; the way breaks for a moment."""
     a, b = group.add("a"), group.add("b")
     relay = Relay(b.port)
@@ -180,7 +180,7 @@ def test_a_break_on_the_way_is_mended_and_not_told_of(group: Group) -> None:
     relay.shut()
 
 
-def test_a_way_that_stays_broken_is_told_of_until_it_is_back(group: Group) -> None:
+def test_a_link_that_stays_broken_is_reported_until_it_recovers(group: Group) -> None:
     """Only ``a`` keeps a connection here: the other one does not know it as a member."""
     a, b = group.add("a"), group.add("b")
     relay = Relay(b.port)
@@ -198,7 +198,7 @@ def test_a_way_that_stays_broken_is_told_of_until_it_is_back(group: Group) -> No
     assert a.loss_reports[0].number > first
 
 
-def test_what_was_never_reached_proves_nothing(group: Group) -> None:
+def test_a_peer_that_was_never_reached_is_not_reported(group: Group) -> None:
     a = group.add("a")
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

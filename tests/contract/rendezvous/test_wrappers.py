@@ -195,7 +195,7 @@ def test_a_program_that_executes_itself_again_does_not_start_warm(script: Script
     assert ("modules" in [note["kind"] for note in script.notes]) != again
 
 
-def test_an_error_in_the_set_up_counts_if_no_training_follows(script: Script) -> None:
+def test_an_error_in_the_setup_counts_if_no_training_follows(script: Script) -> None:
     worker = script.start("python helper.py 1/0 | cat")
     assert script.cause().exception.type_name == "ZeroDivisionError"
     assert worker.wait(BOUND_S) == 1

@@ -260,7 +260,7 @@ def test_background_processes_of_the_command_end_with_the_watch(tmp_path: Path) 
 # -- all checks -------------------------------------------------------------------------------------------------------
 
 
-def test_one_round_on_this_host(tmp_path: Path) -> None:
+def test_one_health_check_on_this_host(tmp_path: Path) -> None:
     found = {
         r.check: r
         for r in run_checks_once(

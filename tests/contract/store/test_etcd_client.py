@@ -312,7 +312,7 @@ class Forgetful(http.server.BaseHTTPRequestHandler):
         """Do nothing."""
 
 
-def test_what_can_not_be_mended_at_once_is_an_outage() -> None:
+def test_what_can_not_be_fixed_at_once_is_an_outage() -> None:
     """An agent waits and tries again then. Any other error would end it."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Forgetful) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -323,7 +323,7 @@ def test_what_can_not_be_mended_at_once_is_an_outage() -> None:
         server.shutdown()
 
 
-def test_a_full_etcd_is_an_outage_that_names_the_way_out(tmp_path: Path) -> None:
+def test_a_full_etcd_is_an_outage_that_names_the_remedy(tmp_path: Path) -> None:
     with running_etcd(tmp_path, options=["--quota-backend-bytes=200000"]) as (member,):
         store = client_of(member.port)
         with pytest.raises(StoreUnavailable, match=r"no space.*--quota-backend-bytes.*alarm disarm"):

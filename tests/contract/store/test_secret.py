@@ -64,7 +64,7 @@ def test_a_store_answers_only_clients_that_know_its_secret(tmp_path: Path, file:
         server.client(secret=secret).transact(WRITE, timeout_ms=LONG_MS)
 
 
-def test_a_store_that_freezes_during_the_proof_is_only_away(file: Path) -> None:
+def test_a_store_that_freezes_during_authentication_is_only_unavailable(file: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         store = TcpStore(listener.getsockname(), client_id="x", secret=read_secret(str(file)))
 

@@ -128,11 +128,11 @@ TO_EPOCHS = ["set-up", "set-up", "head", "epoch", "arrived", "body", "step train
 
 
 @pytest.mark.parametrize("steps", [1, 4, 6], ids=["first step", "end of an epoch", "later"])
-def test_only_the_set_up_and_the_heads_of_outer_loops_run_again(tmp_path: Path, steps: int) -> None:
+def test_only_the_setup_and_the_heads_of_outer_loops_run_again(tmp_path: Path, steps: int) -> None:
     assert sought(tmp_path, EPOCHS, steps) == TO_EPOCHS
 
 
-def test_a_route_names_its_loops_by_function_and_text(tmp_path: Path) -> None:
+def test_a_call_path_names_its_loops_by_function_and_text(tmp_path: Path) -> None:
     route, problem = watched(tmp_path / "a.py", EPOCHS)
     assert route is not None and not route.ended and not problem
     assert list(map(str, route.running)) == ["'for epoch in range(3)' in __main__", "'for batch in batches' in train"]
@@ -164,7 +164,7 @@ def test_other_calls_lead_to_the_loop_only_at_the_second_attempt(tmp_path: Path)
     assert sought(tmp_path, EPOCHS, 6, edited, is_loose=True) == TO_EPOCHS
 
 
-def test_a_loop_without_a_round_is_lost(tmp_path: Path) -> None:
+def test_seeking_fails_in_a_loop_without_iterations(tmp_path: Path) -> None:
     assert sought(tmp_path, EPOCHS, 6, EPOCHS.replace("range(3)", "range(0)") + "note('end')")[2:] == ["lost", "end"]
 
 
@@ -212,7 +212,7 @@ def test_two_calls_of_one_function_are_two_phases(tmp_path: Path) -> None:
         "for n in range(9):\n    [step() for _ in 'a']",
     ],
 )
-def test_loops_of_many_shapes_are_sought(tmp_path: Path, source: str) -> None:
+def test_loops_of_many_shapes_are_seekable(tmp_path: Path, source: str) -> None:
     assert sought(tmp_path, source, 2)[-2:] == ["arrived", "step"]
 
 
@@ -232,7 +232,7 @@ ONE = "def one(n):\n    step()\n"
         ("def epoch():\n    for _ in 'ab':\n        step()\n[epoch() for n in range(9)]", "comprehension"),
     ],
 )
-def test_a_loop_that_cannot_be_sought_is_named(tmp_path: Path, source: str, named: str) -> None:
+def test_a_loop_that_is_not_seekable_is_reported(tmp_path: Path, source: str, named: str) -> None:
     route, problem = watched(tmp_path / "a.py", source, 2)
     assert route is None and mentions(problem, named)
 

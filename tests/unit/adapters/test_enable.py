@@ -317,7 +317,7 @@ class Loops:
         (Loops.no_loop, "dsadsa"),
     ],
 )
-def test_the_end_of_a_round(loop: Callable[[Loops], None], log: str) -> None:
+def test_the_end_of_an_iteration(loop: Callable[[Loops], None], log: str) -> None:
     loops, tracer = Loops(), sys.gettrace()
     loop(loops)
     loops.rounds.stop()

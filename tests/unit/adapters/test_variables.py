@@ -260,7 +260,7 @@ def test_an_iterator_that_has_ended_stays_so() -> None:
 # -- which object is which ---------------------------------------------------------------------------------------------
 
 
-def test_objects_of_the_set_up_are_changed_in_place() -> None:
+def test_objects_of_the_setup_are_changed_in_place() -> None:
     """Code that is not walked may hold them too."""
     made = {"list": [0], "meter": Meter(), "tensor": torch.zeros(2), "array": np.zeros(2)}
 
@@ -367,7 +367,7 @@ def test_a_new_setting_takes_effect_and_is_named() -> None:
 
 
 @pytest.mark.parametrize("make", [torch.tensor, np.array, list])
-def test_other_data_from_the_set_up_is_named(make: Callable[[Any], Any]) -> None:
+def test_other_data_from_the_setup_is_named(make: Callable[[Any], Any]) -> None:
     _, now, differences = carry(lambda: make([1.0] * 100), id, lambda: make([2.0] * 100))
     assert now[0] == 2 and [(each.path.strip(), each.is_from_setup) for each in differences] == [("held", True)]
 
@@ -532,7 +532,7 @@ def test_a_framework_beside_the_program_is_not_part_of_it(monkeypatch: pytest.Mo
     assert scopes.is_user_file("/home/me/clone/framework_user.py")
 
 
-def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() -> None:
+def test_buffers_that_the_first_iteration_has_made_before_its_forward_come_back() -> None:
     def add_one(held: Any) -> None:
         for each in (held["one"], *held["many"]):
             each.add_(1)
@@ -547,7 +547,7 @@ def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() ->
 
 
 @pytest.mark.parametrize("size", [2, 1 << 16])
-def test_a_row_that_the_first_round_has_buffered_comes_back_or_is_named(size: int) -> None:
+def test_a_row_that_the_first_iteration_has_buffered_comes_back_or_is_named(size: int) -> None:
     earlier = Program({"buffer": [torch.ones(size)]})
     capture, later = earlier.capture(), Program({"buffer": []})
     later.held["buffer"].append(torch.zeros(size))  # the stream was started again, and has drawn another row
@@ -577,7 +577,7 @@ def test_a_generator_goes_on_in_a_later_mapped_file_or_is_named(tmp_path: Path, 
     assert (list(now), differences) == ([13, 14, 21, 22, 23, 24], []) if mode == "r" else differences
 
 
-def test_a_small_table_of_pandas_is_restored_unless_it_is_as_the_set_up_made_it() -> None:
+def test_a_small_table_of_pandas_is_restored_unless_it_is_as_the_setup_made_it() -> None:
     pandas = pytest.importorskip("pandas")
 
     def table(first: float = 0.0) -> Any:
@@ -594,7 +594,7 @@ def test_a_small_table_of_pandas_is_restored_unless_it_is_as_the_set_up_made_it(
     assert now.equals(then) and not differences
 
 
-def test_a_generator_that_the_first_round_has_made_comes_back() -> None:
+def test_a_generator_that_the_first_iteration_has_made_comes_back() -> None:
     """The sampler of Accelerate makes its generator when its first pass begins."""
     then, now, differences = carry(
         lambda: SimpleNamespace(generator=torch.Generator()),

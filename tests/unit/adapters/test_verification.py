@@ -111,7 +111,7 @@ def test_a_later_step_lowers_the_level_once() -> None:
     assert mentions(worker.reports[1][2], f"step {STEP + 2}", "batch")
 
 
-def test_steps_that_may_have_been_computed_wrongly_prove_nothing() -> None:
+def test_suspect_steps_are_not_used_for_verification() -> None:
     assert Restarted((BATCH, WEIGHTS), distrusts_log=True).run((BATCH, OTHER)) == [("exact", "none")]
 
 

@@ -171,7 +171,7 @@ def test_a_new_coordinator_keeps_and_trusts_the_anchor(late: bool) -> None:
     assert run.step == 60 and run.trusted() == anchor and anchor in run.files
 
 
-def test_a_round_goes_on_over_restarts() -> None:
+def test_a_replay_pass_continues_across_restarts() -> None:
     run = Run(parts=20, every=2)
     for until in range(8, 100, 8):
         run.train(until)

@@ -497,7 +497,7 @@ def test_a_part_that_no_rank_can_compute_counts_as_passed(group: Group) -> None:
     assert group.coordinator.verdict().anchor is not None
 
 
-def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
+def test_a_suspect_part_is_cleared_after_it_passed_twice() -> None:
     group = Group(2, base=SnapshotKey(7, 0), suspect_part="part 1")
     rotation(group, 8)
     assert group.findings() == []
@@ -508,7 +508,7 @@ def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
     assert group.findings() == []
 
 
-def test_replays_before_the_doubted_step_do_not_clear_the_part() -> None:
+def test_replays_before_the_suspect_step_do_not_clear_the_part() -> None:
     group = Group(2, base=SnapshotKey(7, 0), suspect_part="part 1", suspect_step=15)
     rotation(group, 8)
     rotation(group, 11)
@@ -619,7 +619,7 @@ def test_ranks_that_compute_with_their_place_are_compared_with_those_of_the_same
     assert group.findings()[0].groups == ((1, 5), (3,))
 
 
-def test_a_part_of_the_same_name_in_another_stage_clears_no_doubt() -> None:
+def test_a_part_of_the_same_name_in_another_stage_clears_no_suspect_part() -> None:
     group = Group(4, suspect_part="part 1", suspect_ranks=frozenset({2, 3}))
     for step in range(1, 6):
         divided(group, step, [2, 2, 5, 5])

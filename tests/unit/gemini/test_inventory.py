@@ -29,7 +29,7 @@ def holdings(*copies: SnapshotInfo, **changes) -> SnapshotInventory:
     return SnapshotInventory(**{**values, "copies": copies, **changes})
 
 
-def test_holdings_survive_encoding():
+def test_an_inventory_survives_encoding():
     record = holdings(copy(), copy(rank=4, has=("own",), place="memory"), ever=True, problem="too little memory")
     assert decode(SnapshotInventory, encode(record)) == record
 

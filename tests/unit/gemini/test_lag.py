@@ -38,13 +38,13 @@ def test_the_lag_grows_while_no_step_becomes_safe() -> None:
     assert played((1, 1.0, 1.1), (2, 2.0, 2.1)).worst(302.0) == MeasuredLag(safe_after_s=0.1, lag_s=300.0, lag_steps=1)
 
 
-def test_a_slow_round_is_shown_for_a_minute() -> None:
+def test_slow_replication_is_shown_for_a_minute() -> None:
     rounds = [(0, 0.0, 9.0), *((step, float(step), step + 0.5) for step in range(10, 2 * int(WINDOW_S)))]
     assert played(*rounds[:30]).worst(39.0) == MeasuredLag(safe_after_s=9.0, lag_s=10.5, lag_steps=10)
     assert played(*rounds).worst(rounds[-1][2]) == MeasuredLag(safe_after_s=0.5, lag_s=1.5, lag_steps=1)
 
 
-def test_a_round_is_limited_by_its_measured_time_or_else_by_the_size() -> None:
+def test_replication_is_limited_by_its_measured_time_or_else_by_the_size() -> None:
     assert (replication_timeout_s(208 * 10**9), replication_timeout_s(208 * 10**9, 17.0)) == (208.0, 34.0)
     assert (
         replication_timeout_s(0) == 0

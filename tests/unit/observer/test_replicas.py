@@ -127,7 +127,7 @@ def test_a_drain_warns_if_it_leaves_the_run_without_rank_0(nodes, node, warns):
     assert ("rank 0" in Replicas(nodes).drain(node).message) == warns
 
 
-def test_a_node_that_was_told_to_end_is_not_listed_as_a_standby():
+def test_a_node_that_was_preempted_is_not_listed_as_a_standby():
     run = Replicas("abs")
     run.write(PreemptionNotice(node_id="b", incarnation="b1", reason="SIGTERM received", within_ms=25_000))
     run.write(LeaveRequest(generation=1, group=1)).members(0).settle(leaving="pause")

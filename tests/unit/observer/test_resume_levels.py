@@ -20,7 +20,7 @@ def shown(incident):
     return incident.result, incident.level, incident.steps_lost
 
 
-def test_the_way_back_is_untried_until_a_try_is_over():
+def test_the_resume_is_untried_until_an_attempt_has_finished():
     run = Protected()
     assert run.status().way_back == run.restarts().status().way_back == LastResume() and "untried" in run.text()
     assert shown(run.incidents()[0]) == (None, None, None)

@@ -45,7 +45,7 @@ def test_the_first_replica_founds_epoch_1() -> None:
     assert add_member(None, replica(2)) == epoch(2)
 
 
-def test_a_new_life_replaces_the_old_one_in_its_slot() -> None:
+def test_a_new_incarnation_replaces_the_old_one_in_its_slot() -> None:
     new = add_member(epoch(0, 1, 2), replica(1, "new"))
     assert new.slots == (0, 1, 2)
     assert new.members[1].life == "new"
@@ -104,7 +104,7 @@ def test_each_member_watches_the_next_one() -> None:
     assert ring_successor(epoch(3), "life 3") is None
 
 
-def test_each_newcomer_is_the_first_in_some_epoch() -> None:
+def test_each_joining_replica_is_the_first_in_some_epoch() -> None:
     """If one of them can not connect, the others are not removed with it for ever."""
     before = epoch(1)
     assert joining_members(epoch(0, 1, 2, number=4), before) == (replica(0), replica(2))
@@ -142,24 +142,24 @@ def test_programs_that_differ_are_refused() -> None:
         plan_reconciliation([progress_of(4), progress_of(6)])
 
 
-def test_a_newcomer_gets_the_state_of_a_member_that_can_give_it() -> None:
+def test_a_joining_replica_gets_the_state_of_a_member_that_can_give_it() -> None:
     newcomer = progress_of(0, holds=HeldState.NOTHING)
     agreed = plan_reconciliation([newcomer, progress_of(5), progress_of(5, can_give=True)])
     assert (agreed.participants, agreed.donor, agreed.receivers) == ((0, 1, 2), 2, (0,))
 
 
-def test_a_newcomer_waits_while_no_member_can_give_its_state() -> None:
+def test_a_joining_replica_waits_while_no_member_can_give_its_state() -> None:
     agreed = plan_reconciliation([progress_of(5), progress_of(0, holds=HeldState.INITIAL), progress_of(5)])
     assert (agreed.participants, agreed.donor, agreed.receivers) == ((0, 2), None, ())
 
 
-def test_a_newcomer_that_is_away_gets_nothing_now() -> None:
+def test_a_joining_replica_that_is_away_gets_nothing_now() -> None:
     away = MemberProgress(held_state=HeldState.SEEKING, can_donate=True, step=3, finished_units=(0,), is_in_loop=True)
     agreed = plan_reconciliation([progress_of(5, can_give=True), away, progress_of(0, holds=HeldState.NOTHING)])
     assert (agreed.participants, agreed.donor, agreed.receivers, agreed.variable_receivers) == ((0, 2), 0, (2,), ())
 
 
-def test_a_newcomer_does_not_begin_anew_while_a_member_that_skips_a_step_has_the_state() -> None:
+def test_a_joining_replica_does_not_begin_anew_while_a_member_that_skips_a_step_has_the_state() -> None:
     skipping = MemberProgress(held_state=HeldState.SKIPPING, can_donate=True, step=8, finished_units=(9,))
     assert plan_reconciliation([skipping, progress_of(0, holds=HeldState.INITIAL)]).participants == ()
     assert plan_reconciliation([skipping, progress_of(9)]).participants == (1,)
@@ -167,7 +167,7 @@ def test_a_newcomer_does_not_begin_anew_while_a_member_that_skips_a_step_has_the
     assert plan_reconciliation([progress_of(0, holds=HeldState.IDENTICAL, can_give=True), back]).donor == 1
 
 
-def test_a_far_newcomer_gets_only_the_variables_and_does_not_take_part() -> None:
+def test_a_joining_replica_far_behind_gets_only_the_variables_and_does_not_take_part() -> None:
     near = progress_of(0, holds=HeldState.NOTHING)
     agreed = plan_reconciliation([progress_of(7, can_give=True), replace(near, variables_only=True), near])
     assert agreed == ReconciliationPlan(

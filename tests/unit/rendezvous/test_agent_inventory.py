@@ -119,7 +119,7 @@ def test_the_operators_stop_freezes_nothing(engine: StoreEngine) -> None:
     assert a.outcome.end is not None and cycle_commands.freeze(a.outcome) is None
 
 
-def test_damaged_holdings_are_written_again(engine: StoreEngine) -> None:
+def test_a_damaged_inventory_is_written_again(engine: StoreEngine) -> None:
     a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b], ms=250)
@@ -131,7 +131,7 @@ def test_damaged_holdings_are_written_again(engine: StoreEngine) -> None:
 
 
 @pytest.mark.parametrize("requests", range(1, 8))
-def test_a_round_that_is_interrupted_anywhere_still_succeeds(engine: StoreEngine, requests: int) -> None:
+def test_a_control_cycle_that_is_interrupted_anywhere_still_succeeds(engine: StoreEngine, requests: int) -> None:
     a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=500, deaf="ab")
@@ -172,7 +172,7 @@ def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby(engine: StoreE
     assert a.outcome.end is not None and a.outcome.end.exit_code == 75
 
 
-def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings(engine: StoreEngine) -> None:
+def test_a_late_agent_reports_its_vaults_address_and_later_its_inventory(engine: StoreEngine) -> None:
     a, b = keeping(engine, "ab")
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
@@ -212,7 +212,9 @@ def said_by(node: Node, asked: Node) -> SnapshotInventory:
     return held
 
 
-def test_holdings_from_before_the_group_formed_are_not_repeated_without_need_but_withdrawn(engine: StoreEngine) -> None:
+def test_an_inventory_from_before_the_group_formed_is_withdrawn_and_not_needlessly_repeated(
+    engine: StoreEngine,
+) -> None:
     a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=1500)

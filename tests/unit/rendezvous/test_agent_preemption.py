@@ -96,7 +96,7 @@ def test_a_stop_names_the_writers_of_shared_parts_if_one_is_a_late_rank(
     assert ("shared_by" in encode(plan)) == bool(named)
 
 
-def test_a_job_that_is_told_to_end_writes_the_step_at_which_all_ranks_pause(engine: StoreEngine) -> None:
+def test_a_job_that_is_preempted_writes_the_step_at_which_all_ranks_pause(engine: StoreEngine) -> None:
     a, b = running(engine)
     told(a)
     let(a, b, ms=1_000)
@@ -188,7 +188,7 @@ def test_the_signal_is_published_before_the_end_of_the_workers(engine: StoreEngi
     assert (head(a).action, head(a).recovery_step) == ("stop", 7)
 
 
-def test_a_node_that_is_told_to_end_gives_its_slot_to_a_standby(engine: StoreEngine) -> None:
+def test_a_node_that_is_preempted_gives_its_slot_to_a_standby(engine: StoreEngine) -> None:
     a, b, c = running(engine, "abc")
     told(b)
     let(a, b, c, ms=GATHER_MS + 500)
@@ -278,7 +278,7 @@ def write_step_9(nodes: list[Node]) -> None:
 
 
 @pytest.mark.parametrize("host", ["a", "c"])
-def test_the_run_is_saved_when_the_stores_host_is_told_to_end(engine: StoreEngine, host: str) -> None:
+def test_the_run_is_saved_when_the_stores_host_is_preempted(engine: StoreEngine, host: str) -> None:
     """Although there is a standby, or the host is one."""
     nodes = running(engine, "abc", store_host=host)
     told(nodes["abc".index(host)])
@@ -346,7 +346,7 @@ def test_without_a_directory_the_stores_end_names_the_lost_steps(engine: StoreEn
     assert mentions(head(a).reason, "8 completed steps", "lost", "checkpoint.durable.directory")
 
 
-def test_the_stores_host_is_told_to_end_before_the_first_plan(engine: StoreEngine) -> None:
+def test_the_stores_host_is_preempted_before_the_first_plan(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab", min_nodes=3, store_host="a")
     let(a, b, ms=500)
     told(a)

@@ -30,7 +30,7 @@ def test_two_agents_form_a_group(engine: StoreEngine) -> None:
 
 @pytest.mark.parametrize("answered", [True, False])
 @pytest.mark.parametrize("requests", range(1, 7))
-def test_an_interrupted_round_is_simply_run_again(engine: StoreEngine, requests: int, answered: bool) -> None:
+def test_an_interrupted_control_cycle_is_simply_run_again(engine: StoreEngine, requests: int, answered: bool) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     for _ in range(12):
         for node in (a, b):
@@ -482,7 +482,7 @@ def test_the_damaged_registration_of_another_agent_is_not_replaced(engine: Store
     assert a.outcome.end is None
 
 
-def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read(engine: StoreEngine) -> None:
+def test_a_new_node_does_not_replace_a_node_whose_registration_it_can_not_read(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.key(Member, "a"), "{torn")
     newcomer = Node(engine, "c", min_nodes=2, max_nodes=3)
@@ -493,7 +493,7 @@ def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read(e
     assert mentions(newcomer.outcome.waiting_for, "generation 1", "running")
 
 
-def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read(engine: StoreEngine) -> None:
+def test_new_nodes_replace_a_dead_node_whose_registration_can_not_be_read(engine: StoreEngine) -> None:
     running(engine, "a", "b")
     put(engine, KEYS.key(Member, "a"), "{torn")
     newcomers = [Node(engine, name, min_nodes=2, max_nodes=3) for name in "cd"]

@@ -81,7 +81,7 @@ def test_a_broken_gpu_explains_the_errors_of_its_peers(story: Story) -> None:
 
 
 @pytest.mark.parametrize(("message", "count", "failures"), [(ECC, 9, 0), (ILLEGAL, 2, 0), (ILLEGAL, 3, 1)])
-def test_a_bad_gpu_on_the_way_back_counts_against_its_node_not_the_state(message: str, count: int, failures: int):
+def test_a_bad_gpu_during_the_resume_counts_against_its_node_not_the_state(message: str, count: int, failures: int):
     raised = ExceptionInfo(type_name="RuntimeError", message=message)
     failure = cause(failure_class="process_crash", exception=raised, on_way_back=True)
     choice = after(failure, streak=FailureStreak(signature="s", count=count, after_restore=True))

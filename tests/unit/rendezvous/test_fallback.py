@@ -27,7 +27,7 @@ FAILED_WAYS = {
 
 
 @pytest.mark.parametrize("failure", FAILED_WAYS.values(), ids=FAILED_WAYS)
-def test_a_way_back_is_tried_twice_and_then_directly_without_spending_a_restart(failure):
+def test_a_resume_is_tried_twice_and_then_directly_without_spending_a_restart(failure):
     rungs = [after(failure)]
     for _ in range(2):
         rungs.append(after(failure, rungs[-1].fallback))
@@ -45,7 +45,7 @@ def test_a_new_step_resets_the_count():
 
 
 @pytest.mark.parametrize("failure", [None, cause(exception=None, exit_status=-9, on_way_back=True)])
-def test_a_replacement_or_a_kill_on_the_way_back_keeps_the_rung(failure):
+def test_a_replacement_or_a_kill_during_the_resume_keeps_the_strategy(failure):
     assert after(failure, Fallback(failures=2, direct=True)).fallback == Fallback(failures=2, direct=True)
 
 
@@ -69,7 +69,7 @@ def test_the_policy_exact_has_no_direct_restore():
     assert after(cause(RESUME_ERROR), Fallback(failures=1), exact=True).fallback == Fallback(failures=2)
 
 
-def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
+def test_a_replica_that_cannot_rejoin_eventually_stops_retrying():
     head, choice, counted = replace(HEAD, recovery_step=0, recovery_origin=0), None, []
     for _ in range(5):
         choice = after(cause(RESUME_ERROR, step=0), choice and choice.fallback, head=head, state=(0, 0))

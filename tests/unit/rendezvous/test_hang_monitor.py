@@ -396,7 +396,7 @@ def test_paces_count_from_the_first_step(scene: Scene) -> None:
     )
 
 
-def test_on_a_gpu_the_pace_is_what_its_events_have_measured(scene: Scene) -> None:
+def test_on_a_gpu_the_step_time_is_what_its_events_have_measured(scene: Scene) -> None:
     scene.go(250, 0, 1)
     page = scene.workers[0].progress
     assert page.view is not None
@@ -532,7 +532,7 @@ def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:
     assert decode(HangReport, hang_monitor.encode(newer)) == newer
 
 
-def test_a_large_sighting_is_cut() -> None:
+def test_a_large_observation_is_cut() -> None:
     marks = tuple(CollectiveRecord(number=n, op="allreduce", shape="float32[1, 2, 3]", step=n) for n in range(1, 17))
     groups = tuple(GroupObservation(name=str(n), ranks=(0, 1), entered=16, left=16, recent=marks) for n in range(16))
     cut = hang_monitor._truncate_report(of_many(16, groups, ("x" * 2_000,) * 40))

@@ -124,7 +124,7 @@ def test_only_the_observers_are_read_however_many_tries_fail() -> None:
     assert len([key for key in others if key.startswith(KEYS.leases)]) == NUM_DECIDERS
 
 
-def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_round(engine: StoreEngine) -> None:
+def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_control_cycle(engine: StoreEngine) -> None:
     slow = Node(engine, "slow", **SIZE)
     steps = slow.begin()
     txn = steps.send(engine.apply(next(steps)))

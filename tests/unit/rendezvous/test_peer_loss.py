@@ -94,7 +94,7 @@ def test_two_witnesses_find_a_dead_node_long_before_the_timeout(engine: StoreEng
     )
 
 
-def test_the_round_is_due_when_the_loss_can_be_found(engine: StoreEngine) -> None:
+def test_the_control_cycle_is_due_when_the_loss_can_be_found(engine: StoreEngine) -> None:
     a, _, c = running(engine, "a", "b", standbys=("c",))
     for node in (a, c, a):
         report(node, "b").round(after_ms=5)

@@ -77,7 +77,7 @@ def test_progress_is_judged_only_when_the_whole_directory_is_read(files: str) ->
 
 @pytest.mark.parametrize("is_told", [False, True], ids=["recovery", "end of the job"])
 @pytest.mark.parametrize(("files", "step"), [("0@50/1 1@50/1", 50), ("", 100)])
-def test_a_doubted_state_is_taken_only_when_the_directory_has_no_other(files: str, step: int, is_told: bool) -> None:
+def test_a_suspect_state_is_taken_only_when_the_directory_has_no_other(files: str, step: int, is_told: bool) -> None:
     story = started(checkpointing=True, directory="/files")
     story.finds("a", "silent_corruption", None, "wrong", reaction="recover", trusted=(50, 1))
     clock = {"leaving": "tell"} if is_told else {}

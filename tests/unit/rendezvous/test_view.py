@@ -124,7 +124,7 @@ def test_order_of_arrival_does_not_change_the_view() -> None:
     assert turned.evidence(1) == story.view.evidence(1)
 
 
-def test_the_door_names_the_last_agent_to_register() -> None:
+def test_the_registration_fence_names_the_last_agent_to_register() -> None:
     view = StoreView(keys=KEYS)
     fence = RegistrationFence(node_id="a", incarnation="a.1")
     view.apply(

@@ -27,7 +27,7 @@ def test_a_program_cannot_fill_the_heartbeat():
     assert [len(value) for value in found.values()] == [MAX_FACT_CHARS] * MAX_FACTS
 
 
-def test_the_status_shows_a_fact_once_for_the_nodes_that_share_it():
+def test_the_status_shows_a_report_once_for_the_nodes_that_share_it():
     run = Run(*"abc")
     run.plan(run.first_plan(("a", "b"), ("c",)))
     for node in "abc":  # c is a standby, whose workers are of the past

@@ -229,7 +229,7 @@ def verdicts(judge: HealthTracker, *readings: Reading, from_ms: int = 0, step_ms
     return [judge.update([r], from_ms + i * step_ms)[0].is_healthy for i, r in enumerate(readings)]
 
 
-def test_a_fact_counts_at_once_a_trend_after_three() -> None:
+def test_a_definite_fault_counts_at_once_a_trend_after_three() -> None:
     assert verdicts(HealthTracker(), bad(fact=True)) == [False]
     assert verdicts(HealthTracker(), bad(), bad(), bad()) == [True, True, False]
     assert verdicts(HealthTracker(), bad(), bad(), good(), bad(), bad()) == [True] * 5

@@ -432,7 +432,7 @@ def test_a_collective_without_records_is_only_a_hint() -> None:
     check([*(worker(r, phase="collective") for r in (0, 1, 3)), worker(2, phase="loader")], "inconclusive", [2], [])
 
 
-def test_no_sightings() -> None:
+def test_no_observations() -> None:
     check([], "inconclusive", [], [])
 
 
@@ -446,7 +446,7 @@ def test_the_helpers_keep_the_newest_operations() -> None:
     assert len(marks(30)) == 16
 
 
-def test_sightings_of_different_moments_accuse_no_rank() -> None:
+def test_observations_of_different_moments_accuse_no_rank() -> None:
     """One rank was observed before the group continued, the others after it."""
     went_on = [worker(r, group(58, 58, ranks=ALL), quiet_ms=40) for r in (0, 1, 3)]
     assert localize(sights(*went_on, worker(2, group(49, 46, ranks=ALL), quiet_ms=2 * TIMEOUT_MS))).tolerated

@@ -46,7 +46,7 @@ def test_only_a_host_whose_partners_do_well_with_others_is_named(ring, bad, foun
     assert named(ring, bad, result) == found
 
 
-def test_what_proves_nothing() -> None:
+def test_inconclusive_results() -> None:
     assert named("abc", "a", PairResult(seconds=0.09), PairResult(seconds=0.001)) == "", "a busy processor"
     assert named("abc", "a", PairResult(devices=8, error="ncclSystemError")) == "", "the others have tried gloo"
     assert named("abc", "", has_rdma=[False, True, None]) == ""

@@ -13,7 +13,7 @@ QUICK = StallHistory(longest_ms=100, setup_ms=5_000, first_step_ms=1_000, has_st
 
 
 @pytest.mark.parametrize("phase", ["user", "forward", "backward", "optimizer", "collective"])
-def test_the_way_back_follows_earlier_workers(phase: Phase) -> None:
+def test_the_resume_timeout_follows_earlier_workers(phase: Phase) -> None:
     assert resume_timeout_ms("auto", QUICK, phase=phase, in_loop=True) == 60_000
     assert resume_timeout_ms(3.0, QUICK, phase=phase, in_loop=True) == 45_000
     assert resume_timeout_ms(100.0, QUICK, phase=phase, in_loop=True) == 300_000
@@ -24,7 +24,7 @@ def test_the_way_back_follows_earlier_workers(phase: Phase) -> None:
     assert resume_timeout_ms("auto", StallHistory(), phase=phase, in_loop=True) is None
 
 
-def test_a_long_set_up_does_not_lengthen_the_limit_of_the_loop() -> None:
+def test_a_long_setup_does_not_lengthen_the_limit_of_the_loop() -> None:
     history = StallHistory(has_stepped=True)
     history.record_startup(900_000, phase="start", in_loop=False)
     assert resume_timeout_ms("auto", history, phase="start", in_loop=False) == 2_700_000
@@ -64,7 +64,7 @@ def test_a_rank_whose_state_is_still_arriving_excuses_any_wait() -> None:
 
 
 @pytest.mark.parametrize("auto", [True, False])
-def test_progress_on_the_way_back_excuses_any_wait(auto: bool) -> None:
+def test_progress_during_the_resume_excuses_any_wait(auto: bool) -> None:
     waits = {"phase": "collective", "quiet_ms": 10**8, "on_way_back": True}
     assert is_excused(waits, {"phase": "backward", "quiet_ms": 10, "on_way_back": True}, auto=auto)
     assert not is_excused(waits, {"phase": "user", "quiet_ms": 60_000, "on_way_back": True}, auto=auto)
