@@ -399,8 +399,10 @@ def crash_two_hosts(world: World) -> None:
 
 
 def preempted(world: World) -> None:
-    """The scheduler takes the job back: all agents are told to end within a second or two, perhaps with all other
-    processes, perhaps twice. Then the job is started again."""
+    """Preempt the job, then start it again.
+
+    All agents get the signal within a second or two, possibly twice, and possibly along with all other processes.
+    """
     chance, living = world.states.disk, world.living()
     name, all_processes = chance.choice(("SIGTERM", "SIGTERM", "SIGUSR1")), chance.random() < 0.3
     for process in living:
@@ -742,7 +744,7 @@ def _schedule_state_faults(world: World) -> None:
 
 
 def _schedule_resizing(world: World) -> None:
-    """Hosts are lost, one or two at a time, and others come. A newcomer may die at any moment of its way in."""
+    """Lose one or two hosts at a time, and add new ones. A new host may die at any point while it joins."""
     chance, at_ms = random.Random(f"resizing of {world.seed}"), 5_000
 
     def lose(names: list[str]) -> None:

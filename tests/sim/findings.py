@@ -109,7 +109,7 @@ class Findings:
             self.taints = [t for t in self.taints if t.given_up_by is not None or (*t.trusted, t.origin) in left]
 
     def _is_last_resort(self, plan: Plan) -> bool:
-        """Whether the plan restores a doubted state, says so, and no trusted one is left."""
+        """Whether the plan restores a suspect state, says so, and no trusted one is left."""
         states, read = self.world.states, self.world.oracle.read(plan)
         if "it is unverified" not in plan.reason or plan.trust != "unverified":
             return False

@@ -134,7 +134,7 @@ class Hangs:
         return SAVING_FACTOR * self.timeout_ms if saves else self.timeout_ms
 
     def follow(self, process: Process) -> None:
-        """After each round: it answers if it is asked, in its own time."""
+        """After each control cycle, answer a pending request with some delay."""
         asked = cycle_commands.look(process.outcome) if process.outcome is not None else None
         if asked is None or self._is_deaf(process):
             return

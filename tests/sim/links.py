@@ -42,7 +42,7 @@ class Links:
     # -- an agent keeps its connections -------------------------------------------------------------------------------
 
     def follow(self, process: Process) -> None:
-        """After each round, as the real agent."""
+        """Run after each control cycle, as in the real agent."""
         members, me = process.agent.cache.peers(), process.agent.me
         if process.linked_as != me.incarnation:
             self.open = {p for p in self.open if process.linked_as not in p}  # with goodbye

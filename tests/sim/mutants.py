@@ -308,7 +308,7 @@ def _writer_forgotten(*args: Any, **settings: Any) -> Any:
 
 def _rehearse_anywhere(rules: Any, head: Any) -> Any:
     """Restarts from the newest captured step, without a pause."""
-    state = rules.resume(head, head.active)
+    state = rules.resume_point(head, head.active)
     with (
         mock.patch.object(pausing, "unpaused_nodes", lambda view, head: ()),
         mock.patch.object(pausing, "target_step", lambda view, head: state.step if state is not None else 0),

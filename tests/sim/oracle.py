@@ -283,7 +283,7 @@ class Oracle:
                 self.beat_ms[record.incarnation] = now_ms
                 self.beats[record.incarnation] = self.beats.get(record.incarnation, 0) + 1
             case records.Member() if write.by is not None:
-                write.by.round_run = self.run_number  # the records may have been wiped since its round began
+                write.by.round_run = self.run_number  # the records may have been wiped since its control cycle began
             case records.PeerLoss():
                 self.noted_ms[write.key] = now_ms
             case records.Done() if self.world.at_success is not None:

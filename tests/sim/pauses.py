@@ -49,7 +49,7 @@ class Pauses:
     # -- the agent ----------------------------------------------------------------------------------------------------
 
     def follow(self, process: Process) -> None:
-        """After each round: the word is written, then it is read how far the workers have come."""
+        """After each control cycle, write the pause request, then read the workers' progress."""
         outcome, workers = process.outcome, process.workers
         plan = outcome.plan if outcome is not None else None
         if outcome is None or plan is None or workers is None or plan.generation != workers.generation:
@@ -108,7 +108,7 @@ class Pauses:
     # -- the worker ---------------------------------------------------------------------------------------------------
 
     def boundary(self, group: list[tuple[Process, Workers]]) -> None:
-        """A step is done: whoever is asked to stands still."""
+        """After a step, pause the workers that were asked to pause."""
         step = self.world.program.step
         for process, workers in group:
             asked = workers.word not in (0, workers.ignored) and workers.word <= max(step, NEXT_BOUNDARY)

@@ -1,8 +1,9 @@
-"""One agent process: the shipped rounds inside, torch's behaviour around them.
+"""A simulated agent process: the real control cycles inside a model of torch's agent.
 
-Torch's main thread is either inside ``next_rendezvous`` (``waiting``) or watches workers. It follows the outcome of
-the last round: workers of an older plan are stopped before anything else; a node in a formed group starts workers; a
-charged node spends one restart during a resume; an end stops the workers, says goodbye and exits with its code.
+Torch's main thread is either inside ``next_rendezvous`` (``waiting``) or monitors workers. It acts on the outcome of
+the last control cycle. Workers of an older plan are stopped first. A node in a formed group starts workers. A charged
+node spends one restart during a resume. When the run ends, the agent stops its workers, announces its exit and exits
+with the run's code.
 """
 
 from __future__ import annotations
@@ -129,7 +130,7 @@ class Process:
             settings=self._settings(), new_incarnation=self._new_incarnation, process_is_dead=self._process_is_dead
         )
 
-    # -- set-up -------------------------------------------------------------------------------------------------------
+    # -- setup ---------------------------------------------------------------------------------------------------------
 
     def _settings(self) -> AgentSettings:
         s, racks = self.world.scenario, self.world.racks
@@ -226,7 +227,7 @@ class Process:
 
         self.later(delay_ms, woken)
 
-    # -- rounds -------------------------------------------------------------------------------------------------------
+    # -- control cycles ------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
         if self._round is not None:

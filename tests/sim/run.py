@@ -24,7 +24,7 @@ def run_seed(
     seed: int, *, scenario: Scenario | None = None, trace: bool = False, everything: bool = False, evicted: str = ""
 ) -> World:
     """Raises Violation. The world that is returned has come to its end. ``everything``: with each kind of fault, of
-    which a seed usually has about half. ``evicted``: the store ends with this node, which is told to end."""
+    which a seed usually has about half. ``evicted``: the store ends with this node, which is preempted."""
     world = World(seed, scenario=scenario, trace=trace)
     if evicted:
         faults.evict_store_host(world, evicted)

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 REPLICAS = 2
 KEEP = 2
 PARTS = 10
-"""In the seeds with replay, a round through the parts lasts longer than ``KEEP`` checkpoints."""
+"""In the seeds with replay, a replay pass lasts longer than ``KEEP`` checkpoints."""
 
 
 @dataclass(slots=True)

@@ -51,7 +51,7 @@ def _newest_state(rules: Any, head: Any, active: Any, why: str) -> Any:
 
 
 SUFFICIENT = (1, 15, 16)
-"""In these seeds every way was seen when this was written."""
+"""In these seeds every resize case occurred when this was written."""
 PLANTED: dict[str, tuple[Any, str, Any, int]] = {
     "failed_growth_is_kept": (growth, "slots_to_revert", lambda *_, **__: (), 1),
     "grows_without_pause": (restarts, "paused_state", _newest_state, 1),

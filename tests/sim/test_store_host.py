@@ -1,4 +1,4 @@
-"""The seeds of the simulator with a store that ends with its host, which is told to end at some moment."""
+"""The seeds of the simulator with a store that ends with its host, which is preempted at some moment."""
 
 from unittest import mock
 

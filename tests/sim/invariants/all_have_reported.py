@@ -27,7 +27,7 @@ class AllHaveReported(Invariant):
             return
         read, group = self.oracle.read(plan), (self.oracle.run_number, plan.from_generation)
         busy = {n.node_id for n in (*previous.active, *plan.active)} if previous is not None else set()
-        # A group that does not form is trouble too, of which no record tells.
+        # A group that does not form is also a fault, although no record reports it.
         since_ms = min(self._trouble_ms.get(group, 0), self.oracle.asked_ms.get(group, self.world.now_ms))
         for member in read.members:
             if member.node_id in read.told:

@@ -1,8 +1,8 @@
-"""A job that is told to end, or ends for want of a standby, leaves files of a step that all ranks have, the newest that
-is left, or says why not.
+"""A job that is preempted, stopped or out of standbys persists a checkpoint, or reports why it could not.
 
-It is told to end only if all its nodes are, or by the operator. Where all ranks could stand still that step is the
-last one. What the agents say at the end is true."""
+The checkpoint holds the newest remaining step that all ranks have. If all ranks could pause, that is the last step. A
+job counts as preempted only if all its nodes are. The agents' final messages must be true.
+"""
 
 import re
 

@@ -1,6 +1,8 @@
-"""Once a plan was made from evidence that casts doubt on all states newer than one, none of those is ever restored, by
-that plan or by a later one, unless no other state is left and the plan says that it is unverified. So each plan
-hands the doubts on to the next."""
+"""Suspect steps are never restored, unless no other state is left and the plan marks the state as unverified.
+
+This holds for the plan that first used the evidence and for all later plans, so each plan passes the suspect steps on
+to the next.
+"""
 
 from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.plan import Plan

@@ -1,6 +1,9 @@
-"""A plan needs a reason: evidence that asks for one, an alarm, a loss, a drain, a node unfit, late or told to end,
-a stop, a request to rehearse or to roll back. A standby's presence is none, nor is what is only reported, nor a doubt
-about nobody that does not ask for recovery. Only a group that has shrunk may restart for a standby."""
+"""Every plan needs a reason.
+
+Valid reasons are evidence that requests a plan, an alarm, a node loss, a drain, an unhealthy, late or preempted node, a
+stop, and a request for a rehearsal or a rollback. Report-only findings are not, nor are suspect steps that blame no
+node and request no recovery. An available standby may restart only a group that has shrunk.
+"""
 
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (

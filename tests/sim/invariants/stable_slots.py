@@ -1,5 +1,5 @@
 """Slots are stable: from one plan to the next a slot changes hands only if its node was vacated (gone, drained,
-quarantined, dismissed, told to end, or one of two of which one is wrong), the others keep theirs, and no node holds
+quarantined, dismissed, preempted, or one of two of which one is wrong), the others keep theirs, and no node holds
 two. A plan that shrinks the group drops such slots, and the others keep their order. One that grows it adds
 slots at the end, and may be undone by the next."""
 

@@ -34,7 +34,7 @@ class QuorumInvariant(Invariant):
         """A replica leaves the epoch, because its program does not return its state."""
 
     def waits_for(self, replica: Replica, sender: Replica) -> None:
-        """A replica with the state has waited one more tick for the hand-over of another."""
+        """Record that a replica with the state has waited one more tick for another replica's state transfer."""
 
 
 class GroupOracle(Oracle):

@@ -1,7 +1,7 @@
 """Simulate the workers of quorum mode, as ``lmres/quorum/README.md`` describes them.
 
-The shipped pure functions decide each change of the epoch, each meeting and each timeout. This module simulates the
-rest: a replica runs its set-up, joins, meets the others, trains with them, leaves on request, finishes, or arrives too
+The shipped pure functions decide each reconfiguration, reconciliation and timeout. This module simulates the
+rest: a replica runs its setup, joins, reconciles, trains with the others, leaves on request, finishes, or arrives too
 late. A commit is one request, which has the effect of a compare-and-set with retries.
 
 A training state is a digest of all steps so far, each with the replicas that made it. So different histories have
@@ -43,7 +43,7 @@ class Replica:
         due_ms: When its phase is over.
         is_stopped: It has got SIGSTOP.
         is_blocked: Its program does not return its state.
-        awaited_ms: How long the others have waited for that hand-over in this epoch.
+        awaited_ms: How long the others have waited for that state transfer in this epoch.
         unheard_ms: How long its neighbour has really been silent while this replica ran.
         result: The state with which it has completed the training.
     """
@@ -93,7 +93,7 @@ class Replicas:
         self.present: list[Replica] = []
         self.at_the_end: Callable[[], None] | None = None
         self.at_hand_over: Callable[[Replica], bool] = lambda sender: False
-        """Returns whether this sender stalls in its hand-over."""
+        """Return whether this donor stalls while it sends its state."""
         self._stalled: tuple[Epoch, Replica, set[str], float] | None = None
         """The last epoch, the sender, the other replicas with the state, and the limit in seconds."""
         self._by_workers: dict[Workers, Replica] = {}

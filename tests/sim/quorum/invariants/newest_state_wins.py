@@ -1,5 +1,7 @@
-"""The only replica that has the training state stays a member while it lives: no newcomer removes it for its silence,
-and it does not give up a hand-over that takes long."""
+"""The only replica that has the training state stays a member while it is alive.
+
+No joining replica removes it for being silent, and it does not abandon a slow heal.
+"""
 
 from tests.sim.quorum.oracle import QuorumInvariant
 from tests.sim.quorum.replicas import Replica
