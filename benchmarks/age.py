@@ -6,7 +6,7 @@ Each program trains a tiny model in two runs of one agent and one worker. All ru
 have their age, and then wait. The two workers of a program are killed in turns. The figures are medians:
 
 - ``cpu``: processor time of the new worker and its loader workers until its first step is complete. The start is warm,
-  and the import of a framework is subtracted. So this is the set-up, the seeking, the restore and that step.
+  and the import of a framework is subtracted. So this is the setup, the seeking, the restore and that step.
 - ``wall``: seconds from the kill to the same moment, so with the agent's restart and those imports
 
 The program asks for a capture shortly before each kill (``programs/aging.py``), since tiny steps are captured only once
@@ -50,7 +50,7 @@ class WayBack:
 
 
 class AgedRun:
-    """A run that trains until step ``age``. Its data suffice for step ``oldest``, so both runs have the same set-up."""
+    """A run that trains until step ``age``. Its data suffice for step ``oldest``, so both runs have the same setup."""
 
     def __init__(self, name: str, age: int, oldest: int, folder: Path) -> None:
         self.age, self._folder, self._kills = age, folder, 0

@@ -3,7 +3,7 @@
     python -m benchmarks.crowd [--runs 64:1,100 1024:1] [--stores tcp etcd] [--json FILE]
     python -m benchmarks.crowd --join 256 1024
 
-Each agent runs the shipped client, rounds and decisions in two threads, as in torchrun. It has no workers and no vault,
+Each agent runs the real client, control cycles and planner in two threads, as in torchrun. It has no workers or vault,
 but writes records of real size (``real_size``). ``64:1,100`` lets 64 hosts form a group, and measures ``HEARTBEATS``
 heartbeats after the first recovery and after the hundredth. In a recovery one worker crashes, and all others follow.
 
@@ -200,7 +200,7 @@ class Crowded:
                 self._woken.clear()
 
     def _host_after(self, outcome: CycleOutcome) -> CycleInputs:
-        """Return the state of the host when it has carried out the orders of a round."""
+        """Return the state of the host after it has executed the commands of a control cycle."""
         host, me, plan, freeze = self.host, self._agent.me, outcome.plan, outcome.find_command(FreezeVault)
         generation = plan.generation if plan is not None else 0
         step = generation * STEPS
@@ -241,7 +241,7 @@ class Crowded:
         return replace(host, inventory=held, reports=(evidence,))
 
     def _pause(self, seconds: float) -> None:
-        """Wait between two tries. At the end the connection is closed under a round, which must not try on."""
+        """Wait before a retry. At shutdown the connection closes during a control cycle, which must not retry."""
         if self.over.wait(seconds):
             raise StoreLost("the measurement is over")
 

@@ -161,7 +161,7 @@ class Pair:
 
 
 def measure(size: int, runs: int) -> tuple[dict[str, list[tuple[Times, Times]]], int]:
-    """Return the times of ours and of the plain way in each run, and the bytes allocated after the first rounds."""
+    """Return the times of ours and of the plain way in each run, and the bytes allocated after the warm-up."""
     source, other = Segment(size), Segment(size)
     for segment in (source, other):
         segment.populate()

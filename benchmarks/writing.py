@@ -5,7 +5,7 @@
 
 One process trains square linear layers with AdamW, in one thread. A save begins after an optimizer step. Its copy runs
 beside forward and backward, and the next optimizer step waits for it. Training goes on until the files are complete.
-The savers take turns, after rounds that allocate their memory:
+The savers take turns, after warm-up saves that allocate their memory:
 
 - ``lmres``: the capture of a worker, and a real vault that writes it
 - ``dcp thread``, ``dcp process``: ``torch.distributed.checkpoint.async_save`` with either kind of writer. It has

@@ -40,7 +40,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 class Recorder:
-    """Writes one result for each test, of its set-up, call and teardown together."""
+    """Writes one result for each test, of its setup, call and teardown together."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

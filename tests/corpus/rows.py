@@ -174,7 +174,7 @@ BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills":
 BUILT = [
     *own("built", "once.py", """hooks, hooks epochs, prunes, parametrizes epochs, recomputes, casts, clips epochs,
         projects""", edge=24),
-    *own("built", "once.py", "registers, registers epochs", edge=24, expected="bitwise"),  # too few steps for a proof
+    *own("built", "once.py", "registers, registers epochs", edge=24, expected="bitwise"),  # too few steps to verify
     *own("built", "once.py", "wraps epochs", ranks=2, edge=24),
     *own("built", "sources.py", "reader, process, queue, future, epochs"),
     *own("built", "sources.py", "process saves", save=20),

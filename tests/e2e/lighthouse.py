@@ -71,7 +71,7 @@ class Training:
         return (self.folder / f"{slot}.log").read_text()
 
     def hold(self, place: str) -> None:
-        """Let the next replica that comes to this place of a hand-over wait there."""
+        """Block the next replica that reaches this point of a heal."""
         (self.folder / f"hold {place}").touch()
 
     def held(self, place: str) -> Replica | None:

@@ -110,7 +110,7 @@ def test_a_standby_decides_which_of_two_nodes_computes_wrongly(tmp_path: Path, w
 
 @pytest.mark.parametrize("files", ["", ", interval_steps: 2, keep: 1"], ids=["young run", "pruned"])
 def test_with_a_directory_wrong_computing_is_undone_from_the_certified_files(tmp_path: Path, files: str) -> None:
-    """The fault comes after a restart. In a young run no checkpoint is due; else many come during one round."""
+    """The fault follows a restart. In a young run no checkpoint is due; otherwise one replay pass spans many."""
     policy = f"{POLICY}checkpoint: {{interval_steps: 1, durable: {{directory: {tmp_path / 'files'}{files}}}}}\n"
     program = (PROGRAM, "--steps", "70")
     fault = ("--layer", "b", "--at", "42", "--once", "--marks", "FOLDER")

@@ -26,7 +26,7 @@ def test_a_killed_node_is_replaced_and_comes_back_as_standby(tmp_path: Path) -> 
         assert 0.5 <= s.wait_event("recovery_completed", generation=2)["detect_s"] < 60, "less than the lease"
         back = c.start("b")
         back.wait_event("agent_parked")
-        # The newcomer is a standby: it did not disturb the run.
+        # The new node is a standby: it did not disturb the run.
         assert len(a.events("plan_committed")) == 2
         os.kill(s.worker_pids(2)[0], signal.SIGKILL)
         s.wait_event("training_resumed", generation=3)

@@ -1,4 +1,4 @@
-"""The job is told to end, by signal or by the operator, and goes on in its next run where it stopped."""
+"""A job that is preempted, or stopped by the operator, resumes at the same step in its next run."""
 
 import contextlib
 import os

@@ -118,7 +118,7 @@ def test_joining_replicas_die_while_they_join(tmp_path: Path) -> None:
         for generation in (2, 3):
             (newcomer,) = node.worker_pids(generation)
             killed.append(newcomer)
-            time.sleep(0.3 * generation)  # in its set-up, or while it meets the others
+            time.sleep(0.3 * generation)  # in its setup, or during the reconciliation
             with contextlib.suppress(ProcessLookupError):
                 os.kill(newcomer, signal.SIGKILL)
         run.wait_back(1, *killed)

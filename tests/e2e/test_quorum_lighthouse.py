@@ -57,7 +57,7 @@ def test_a_joining_replica_waits_for_a_frozen_replica_that_the_others_had_left_b
     ],
 )
 def test_the_others_train_while_healing_stalls(tmp_path: Path, transport: str, place: str, is_frozen: bool) -> None:
-    """The ring has the newcomer before the sender, so no replica with a state watches that."""
+    """The joining replica precedes the donor in the ring, so no replica with a state monitors the donor."""
     with training(tmp_path, TRANSPORT=transport) as run:
         replicas = [run.start(0), run.start(1)]
         run.wait_together(*replicas)

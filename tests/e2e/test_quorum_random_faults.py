@@ -1,4 +1,4 @@
-"""A lighthouse and three replicas under random kills and freezes, a third of them during a hand-over.
+"""A lighthouse and three replicas under random kills and freezes, a third of them during a heal.
 
 The seed chooses the faults, but not the moments at which they hit. ``-s`` shows the figures.
 """
@@ -72,7 +72,7 @@ class Faults:
             self.frozen[replica][-1][1] = time.monotonic()
 
     def round(self) -> None:
-        """One fault, a kill that causes a hand-over, and one during that. The first may still last then."""
+        """Inject a fault, a kill that causes a heal, and a fault during the heal. The first may still be active."""
         run, chance = self.run, self.chance
         first, lasts, place = chance.choice(self.present), chance.random() < 0.4, chance.choice(("gives", "loads"))
         self.hit(first, chance.choice(("kills", "freezes", "freezes")))

@@ -1,4 +1,4 @@
-"""A resume that fails its proof takes the next way, and the run does not go on with a damaged training."""
+"""A resume that fails verification falls back to the next strategy instead of training on a wrong state."""
 
 from pathlib import Path
 

@@ -307,7 +307,7 @@ class Story:
         return self
 
     def stands(self, node: str, step: int | None = None, *, reach: int = 0, problem: str = "") -> Story:
-        """Its workers stand still at this step, or come no further than ``reach`` without standing still."""
+        """Its workers pause at this step, or come no further than ``reach`` without pausing."""
         generation = self.newest_plan().generation
         record = Paused(
             generation=generation,

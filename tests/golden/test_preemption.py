@@ -1,4 +1,4 @@
-"""Transcripts of decisions when nodes are told to end: as in ``test_decisions``."""
+"""Golden transcripts of the planner's decisions when nodes are preempted. See ``test_decisions``."""
 
 from tests.golden.story import Golden, Story, started
 

@@ -87,13 +87,13 @@ class World:
                 members[receiver].results = list(members[agreed.donor].results)
             present = [members[i] for i in agreed.participants]
             if len({len(p.results) for p in present}) > 1 and self.hands_over:
-                continue  # a hand-over was interrupted, so they meet again
+                continue  # a transfer was interrupted, so the members reconcile again
             for process in present:
                 process.holds = HeldState.TRAINED
             return present
 
     def is_boundary(self) -> bool:
-        """Newcomers get a state only between two steps, when all have finished the same units."""
+        """Joining replicas heal only at a step boundary, when all members have finished the same collective units."""
         return len({len(p.results) for p in self.members() if p.holds is not HeldState.NOTHING}) == 1
 
     def train(self) -> None:

@@ -117,7 +117,7 @@ def _torn_lease_skipped(self: LeaseTable, entries: Any, now_ms: int) -> None:
     _observe(self, whole, now_ms)
 
 
-# -- the round --------------------------------------------------------------------------------------------------------
+# -- the control cycle ------------------------------------------------------------------------------------------------
 
 
 def _form_early(self: Agent, head: Any) -> Any:
@@ -244,7 +244,7 @@ def _notes_outlive_heartbeats(view: StoreView, leases: LeaseTable, node_id: str)
     return view.peer_losses().get(node_id, {})
 
 
-# -- workers that stand still, and doubts -----------------------------------------------------------------------------
+# -- hangs and suspect steps ------------------------------------------------------------------------------------------
 
 
 def _alarmed_for_ever(view: StoreView, head: Any) -> int | None:

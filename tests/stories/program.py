@@ -36,7 +36,7 @@ def is_planted(name):
 
 
 def happens(trouble):
-    """Return whether this rank gets the trouble now. It gets it only once."""
+    """Return whether to inject the fault into this rank now. It is injected only once."""
     name = f"{dist.get_rank()} {trouble}"
     if is_there := is_planted(name):
         Path(os.environ["FINAL_DIR"], name).unlink()

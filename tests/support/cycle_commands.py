@@ -1,4 +1,4 @@
-"""What the outcome of a round orders, as one value each; None: nothing is ordered."""
+"""Accessors for the commands in the outcome of a control cycle. Each returns None if its command is absent."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lmres.rendezvous.protocol.control_cycle import (
 
 
 def freeze(outcome: CycleOutcome) -> int | None:
-    """The generation whose holdings are asked for."""
+    """The generation for which an inventory is requested."""
     order = outcome.find_command(FreezeVault)
     return None if order is None else order.generation
 
@@ -25,7 +25,7 @@ def look(outcome: CycleOutcome) -> int | None:
 
 
 def pause(outcome: CycleOutcome) -> int | None:
-    """The step at which workers are to stand still."""
+    """The step at which workers must pause."""
     order = outcome.find_command(PauseWorkers)
     return None if order is None else order.step
 

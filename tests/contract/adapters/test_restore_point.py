@@ -1,4 +1,4 @@
-"""A loop that cannot be sought is known before a failure, and a program that has not arrived has not resumed."""
+"""A loop that is not seekable is reported before any failure, and a resume counts only at the restore point."""
 
 import shutil
 from pathlib import Path

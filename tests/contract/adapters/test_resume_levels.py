@@ -72,7 +72,7 @@ def test_a_new_setting_is_named_beside_an_own_checkpoint(program: Start) -> None
 
 
 def test_pretrained_weights_and_a_first_step_without_effect(program: Start) -> None:
-    """Two steps have the weights that the set-up loads, and no counter tells them apart."""
+    """Two steps have the weights that the setup loads, and no counter tells them apart."""
     program("pretrained.py").is_exact(4)
 
 

@@ -1,4 +1,4 @@
-"""After its first round a resume jumps back to the outermost loop. Each version of Python jumps in its own way."""
+"""After the warm-up iteration, a resume jumps back to the outermost loop. The jump differs between Python versions."""
 
 import textwrap
 

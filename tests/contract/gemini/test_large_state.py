@@ -71,7 +71,7 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
     owner, holder = group.nodes
     grant = wait_grant(worker)
     grant.shared[:SIZE] = bytes(SIZE)
-    long_ago_ms = 1000 * BOUND_S  # so this round counts as very long
+    long_ago_ms = 1000 * BOUND_S  # so this replication counts as very long
     worker.seal(grant, Seal(step=1, shared_length=SIZE, own_length=8, blocking_ms=long_ago_ms))
     group.until_safe(1)
     with gate(holder, "link"):

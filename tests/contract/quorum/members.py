@@ -46,7 +46,7 @@ class Lane:
 
 
 class Giving(ReplicatedProgram):
-    """A program whose state is what a function returns, given whether the newcomer is far."""
+    """A program whose state comes from a function, which is told whether the joining replica is far behind."""
 
     def __init__(self, state: Callable[[bool], object]) -> None:
         self._state = state

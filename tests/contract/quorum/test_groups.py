@@ -161,7 +161,7 @@ def test_a_part_of_a_state_does_not_hold_the_memory_of_the_whole() -> None:
 
 
 def test_a_joining_replica_may_wait_longer_for_the_state_than_for_a_connection() -> None:
-    """The others may have to send it to another newcomer first."""
+    """The donors may have to heal another joining replica first."""
     store = MemoryStore()
 
     def work(rank: int) -> Any:

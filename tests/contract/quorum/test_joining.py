@@ -46,13 +46,12 @@ def has_ended(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
 
 def join(newcomer: QuorumSession) -> None:
-    """Let a newcomer join in a thread."""
+    """Let a new replica join in a thread."""
     threading.Thread(target=newcomer.join, args=(JoiningQuorum(),), daemon=True).start()
 
 
 def check_newcomer_is_removed(has_ended: threading.Event, state: Callable[[bool], object] = bool) -> None:
-    """Let a replica meet a newcomer, and check that it goes on while the newcomer ends. ``state`` returns the
-    replica's state."""
+    """Check that a replica continues while a joining replica exits. ``state`` returns the donor's state."""
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
         here.set_program(Giving(state))
@@ -73,7 +72,7 @@ def check_newcomer_is_removed(has_ended: threading.Event, state: Callable[[bool]
 def test_a_joining_replica_that_does_not_get_the_state_is_removed(
     monkeypatch: pytest.MonkeyPatch, has_ended: threading.Event
 ) -> None:
-    """Some links lose only large packets. Then the newcomer is alive, but the others would wait for it for ever."""
+    """Some links drop only large packets. The joining replica is then alive, but would block the quorum forever."""
 
     def receive(*args: Any) -> NoReturn:
         has_ended.wait()
@@ -115,7 +114,7 @@ def test_a_joining_replica_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_joining_replica_whose_threads_all_hang_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has agreed on the step, but never comes to the meeting. Its heartbeat goes on."""
+    """The joining replica agrees on the step and keeps sending heartbeats, but never enters the reconciliation."""
     monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 1.0)
     monkeypatch.setattr(replicas_module, "CONNECT_TIMEOUT_S", 0.25)
     with Members() as both:
@@ -221,7 +220,7 @@ def test_the_others_do_not_wait_for_a_joining_replica_with_several_ranks() -> No
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_member_that_can_not_give_its_state_goes_on(has_ended: threading.Event) -> None:
-    """Else it would end, and then the next one that gives its state to the newcomer."""
+    """Otherwise the donor would exit, and so would the next donor of the joining replica."""
 
     def fail(far: bool) -> NoReturn:
         raise TypeError("can not be pickled")

@@ -110,7 +110,7 @@ def test_an_unchanged_program_waits_if_too_few_replicas_are_left(
 def test_too_few_replicas_wait_where_a_new_one_can_enter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int, graph: str, alone: list[int]
 ) -> None:
-    """One dies in the set-up, or after a checkpoint. After step 1, DDP has not ordered its buckets yet."""
+    """One dies in the setup, or after a checkpoint. After step 1, DDP has not ordered its buckets yet."""
     monkeypatch.setenv("GRAPH", graph)
     monkeypatch.setenv("LEAST", "2")
     monkeypatch.setenv("DIES_AFTER", str(step))

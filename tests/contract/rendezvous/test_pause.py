@@ -1,4 +1,4 @@
-"""Workers that are asked to stand still, by real pages and channels: their group asks, and learns where."""
+"""Pausing workers through real progress pages and channels: the group requests a pause and learns its step."""
 
 import os
 import sys

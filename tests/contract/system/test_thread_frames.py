@@ -1,4 +1,4 @@
-"""A restarted worker looks at its own stacks until its first step, and so also during a hand-over."""
+"""A restarted worker samples its own stacks until its first step, and therefore also while it heals."""
 
 import gc
 import subprocess

@@ -15,7 +15,7 @@ from lmres.adapters.resume.seeker import Seeker
 
 
 class Way:
-    """The route is the loops ``for epoch`` and ``for step`` of the caller. ``of_loop``: names of files."""
+    """The call path is the loops ``for epoch`` and ``for step`` of the caller. ``of_loop``: names of files."""
 
     def __init__(self, of_loop: Collection[str] = ()) -> None:
         texts = [loop.statement.id for loop in function_for_frame(sys._getframe(1)).loops]

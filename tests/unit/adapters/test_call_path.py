@@ -1,6 +1,7 @@
-"""A route is noted in one run of a script, and followed in the next, also after an edit.
+"""A call path is recorded in one run of a script and followed in the next, even after an edit.
 
-``step()`` stands for a forward and an optimizer step. No variable is written here, so each loop is in its first round.
+``step()`` stands for a forward pass and an optimizer step. No variable is restored here, so each loop is in its first
+iteration.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def outside(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def watched(path: Path | None, source: str, steps: int = 1) -> tuple[CallPath | None, str]:
-    """Return the route to the head after so many steps, as it is stored, and the problem of that step."""
+    """Return the call path to the head after so many steps, as it is stored, and the problem of that step."""
     watch, made, found = LoopTracker(lambda frame, found: None, lambda: None), [], []
 
     def at_head(frame: FrameType) -> None:

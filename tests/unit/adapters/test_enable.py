@@ -1,4 +1,4 @@
-"""``lmres.enable``: arguments, messages, which steps are kept, and when a round of a loop ends."""
+"""``lmres.enable``: arguments, messages, which steps are kept, and when a loop iteration ends."""
 
 import os
 import shutil
@@ -176,7 +176,7 @@ def test_a_step_that_the_scaler_skips_is_counted(tmp_path: Path) -> None:
 
 
 def test_a_forked_child_is_not_traced(tmp_path: Path) -> None:
-    """A data loader may start its processes before the round ends. Tracing would slow them down until they end."""
+    """A data loader may start its processes before the iteration ends. Tracing would slow them down until they end."""
     program, tracer = Program(tmp_path), gettrace()
     for _ in range(1):
         program.optimizer.step()
@@ -246,7 +246,7 @@ def test_writing_takes_at_most_a_tenth_of_the_time(write_s: float, steps: int) -
     assert checkpoint_interval(write_s=write_s, step_s=1.0) == steps
 
 
-# -- rounds
+# -- iterations
 
 
 class Loops:

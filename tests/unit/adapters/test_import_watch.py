@@ -1,4 +1,4 @@
-"""``ImportWatch`` reports the import of a module once, whatever other import hooks do."""
+"""``ImportWatcher`` reports the import of a module once, whatever other import hooks do."""
 
 import importlib
 import importlib.util

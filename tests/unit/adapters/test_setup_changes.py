@@ -1,4 +1,4 @@
-"""Tell a new setting from the other values that a set-up makes differently after a restart."""
+"""Distinguish a changed setting from other values that the setup computes differently after a restart."""
 
 import math
 from typing import Any

@@ -1,4 +1,4 @@
-"""What a loop has changed is there again after a new set-up. What cannot be written is named."""
+"""Variables that the loop changed are restored after a new setup. Those that cannot be restored are reported."""
 
 import argparse
 import array
@@ -344,7 +344,7 @@ def test_a_model_keeps_its_mode_its_new_layers_and_its_hooks() -> None:
     assert torch.equal(now(torch.ones(2)), then(torch.ones(2)))
 
 
-# -- the set-up --------------------------------------------------------------------------------------------------------
+# -- the setup ---------------------------------------------------------------------------------------------------------
 
 
 def test_what_the_loop_has_not_changed_is_not_stored() -> None:

@@ -1,4 +1,4 @@
-"""Carry objects from one set-up to another, as a restart does: walk, store, write, walk again and compare."""
+"""Helpers that transfer objects between two setups as a restart does: capture, store, restore and compare."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lmres.adapters.variables.write_tensors import TensorWriter
 
 
 class Program:
-    """A main module whose set-up has assigned one variable, ``held``."""
+    """A main module whose setup has assigned one variable, ``held``."""
 
     def __init__(self, held: Any) -> None:
         self.names = {"held": held}
@@ -55,7 +55,7 @@ class Carried(NamedTuple):
 
 
 def carry(set_up: Callable[[], Any], loop: Callable[[Any], object], new_set_up: Any = None, **rules: Any) -> Carried:
-    """Let the loop change what one set-up has made, and write the result into what a second one makes."""
+    """Let the loop change the objects of one setup, and restore the result into those of a second setup."""
     earlier = Program(set_up())
     loop(earlier.held)
     capture, later = earlier.capture(), Program((new_set_up or set_up)())

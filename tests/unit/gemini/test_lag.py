@@ -5,7 +5,7 @@ from lmres.gemini.protocol.limits import MAX_REPLICATION_TIMEOUT_S, replication_
 
 
 def played(*rounds: tuple[int, float, float]) -> LagMeter:
-    """Return a meter after these rounds: the step, when it was captured, and when it was safe."""
+    """Return a meter after these snapshots: the step, when it was captured, and when it was safe."""
     meter = LagMeter()
     for step, captured_s, safe_s in rounds:
         meter.record_capture(step, captured_s)

@@ -1,4 +1,4 @@
-"""The loss over the steps and what was done about bad numbers, from a worker's message to each view."""
+"""The loss curve and the responses to numerical faults, from a worker's message to each view."""
 
 import math
 import random
@@ -40,7 +40,7 @@ def cause_of(kind, step):
 
 
 class Troubled(Run):
-    """Both nodes find each trouble. ``told``: the events of an agent that has read every record."""
+    """Both nodes find each numerical fault. ``told``: the events of an agent that has read every record."""
 
     def __init__(self):
         super().__init__("a", "b", policy="{}")

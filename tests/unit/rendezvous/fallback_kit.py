@@ -1,4 +1,4 @@
-"""The next rung of the ladder after a failure in a run that has restored step 30."""
+"""Helpers that choose the next resume strategy after a failure in a run that has restored step 30."""
 
 from __future__ import annotations
 

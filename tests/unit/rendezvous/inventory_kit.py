@@ -22,7 +22,7 @@ def nodes_of(engine: StoreEngine, names: str, **config: Any) -> list[Node]:
 
 
 def tell(node: Node) -> None:
-    """Freeze the vault when the round orders it, as the edge does."""
+    """Freeze the vault when the control cycle requests it, as the real agent does."""
     assert node.outcome is not None
     if cycle_commands.freeze(node.outcome) is not None:
         node.see(

@@ -25,7 +25,7 @@ FACTS = ("banned", "faults", "recovered", "paused", "health", "hang_report", "pa
 
 
 class Node:
-    """One agent and the inputs from its host. ``see`` sets inputs for all later rounds."""
+    """One agent and the inputs from its host. ``see`` sets inputs for all later control cycles."""
 
     def __init__(
         self,
@@ -80,14 +80,14 @@ class Node:
         return self.agent.run_cycle(CycleInputs(now_ms=self.now_ms, **_sorted(self.inputs)))
 
     def round(self, *, after_ms: int = 0) -> CycleOutcome:
-        """Run one complete round."""
+        """Run one complete control cycle."""
         self.now_ms += after_ms
         outcome = self.cut(10**6)
         assert outcome is not None
         return outcome
 
     def cut(self, requests: int, *, answered: bool = True) -> CycleOutcome | None:
-        """Abandon a round after so many requests. The last answer may be lost."""
+        """Abandon a control cycle after so many requests. The last answer may be lost."""
         steps = self.begin()
         try:
             txn = next(steps)
@@ -143,7 +143,7 @@ def running(engine: StoreEngine, *names: str, standbys: tuple[str, ...] = (), **
 
 
 def finish(engine: StoreEngine, steps: Generator[Txn, TxnResult, CycleOutcome], result: TxnResult) -> None:
-    """Run the rest of a round that was held back before it got this answer."""
+    """Run the rest of a control cycle that was held back before it got this answer."""
     with suppress(StopIteration):
         while True:
             result = engine.apply(steps.send(result))

@@ -1,4 +1,4 @@
-"""Vaults report what they hold before a plan that starts workers. Several agents run their rounds against one store."""
+"""Vaults report their inventories before a plan starts workers. Several agents share one store."""
 
 import pytest
 
@@ -236,7 +236,7 @@ def test_an_inventory_from_before_the_group_formed_is_withdrawn_and_not_needless
 
 
 def test_all_agents_learn_the_address_of_a_restarted_vault(engine: StoreEngine) -> None:
-    """An active agent reports the new address while its workers run. Its earlier holdings no longer count."""
+    """An active agent reports the new address while its workers run. Its earlier inventory no longer counts."""
     a, b, _ = nodes = keeping(engine, "abc")
     for port in (4001, 4002):
         b.see(inventory=SnapshotInventory(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))

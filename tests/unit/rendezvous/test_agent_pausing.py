@@ -111,7 +111,7 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
             outcome = node.round(after_ms=250)
             tell(node)
             if cycle_commands.freeze(outcome) is None:
-                node.see(inventory=None)  # as the edge, when the vault is thawed
+                node.see(inventory=None)  # as the real agent does when the vault is thawed
         frozen += [n.outcome is not None and cycle_commands.freeze(n.outcome) is not None for n in (a, b, c)]
     plan = a.agent.view.newest_plan()
     assert plan is not None and plan.generation == 1

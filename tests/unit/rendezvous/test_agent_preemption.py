@@ -1,4 +1,4 @@
-"""Agents that were told to end: what they publish, what they wait for, and when each of them ends."""
+"""Preempted agents: what they publish, what they wait for, and when each of them exits."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Rounds that are interrupted at the worst moments. The simulator does this at random; here each case has a name."""
+"""Control cycles that are interrupted at the worst moments: named cases of what the simulator does at random."""
 
 from dataclasses import replace
 

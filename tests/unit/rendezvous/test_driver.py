@@ -1,4 +1,4 @@
-"""A round is repeated while the store does not answer, but not for ever."""
+"""A control cycle is retried for a limited time while the store does not answer."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -24,7 +24,7 @@ LIMIT_S = 60.0
 
 
 class Host:
-    """An agent of one request a round, with a store that fails as long as ``errors`` lasts. Each try takes a second."""
+    """An agent with one request per control cycle, whose store raises ``errors`` in turn. Each try takes a second."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Which rung of the ladder the next generation uses."""
+"""Which resume strategy the next generation uses."""
 
 from dataclasses import replace
 

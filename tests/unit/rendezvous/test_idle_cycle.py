@@ -1,4 +1,7 @@
-"""While no record changes, a round does no work for each member, in the agent or in the store. Lines are counted."""
+"""While no record changes, a control cycle does no per-member work in the agent or the store.
+
+The work is measured in executed lines.
+"""
 
 import sys
 

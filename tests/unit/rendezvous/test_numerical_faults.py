@@ -1,4 +1,4 @@
-"""The plans that follow from bad numbers."""
+"""The plans that follow from numerical faults."""
 
 import pytest
 

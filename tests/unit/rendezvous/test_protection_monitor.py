@@ -1,4 +1,4 @@
-"""The rule that finds training without protection, fed as by an agent: a round every 0.5 s, the vault every 5 s."""
+"""Detection of unprotected training, with an agent's timing: a control cycle every 0.5 s, the vault every 5 s."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -189,7 +189,7 @@ def test_long_details_are_removed_sooner(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_a_removal_that_the_store_does_not_answer_waits_for_the_next_generation() -> None:
-    """A store process of 0.2.0 closes the connection. A round that asked again and again would end the agent."""
+    """A store process of 0.2.0 closes the connection. A control cycle that kept retrying would end the agent."""
     unanswered: list[Txn] = []
 
     class OldStore(StoreEngine):

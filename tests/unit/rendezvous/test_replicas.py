@@ -55,7 +55,7 @@ def test_the_rest_of_a_broken_replica_is_stopped_when_the_run_succeeds(engine: S
 
 
 def test_before_the_first_plan_a_group_sees_only_the_nodes_that_keep_its_states() -> None:
-    """With all nodes in each group, a round took the square of their number: over a second at 512."""
+    """With all nodes in each group, a control cycle took the square of their number: over a second at 512."""
     story = ReplicaStory(Quorum(), min_nodes=3, checkpointing=True)
     story.joins(*"abc")
     story.of(1).holds("b")
@@ -157,7 +157,7 @@ def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_va
     a, b = (Node(engine, name, **settings) for name in "ab")
 
     def live(*nodes: Node, ms: int) -> None:
-        """Each vault reports in the round after it was asked, and only then."""
+        """Each vault reports in the control cycle after it was asked, and only then."""
         for node in nodes * (ms // 250):
             outcome = node.round(after_ms=250)
             asked, group = outcome.find_command(FreezeVault), outcome.group

@@ -1,4 +1,4 @@
-"""Helpers that build sightings."""
+"""Helpers that build observations of ranks for hang localization."""
 
 from __future__ import annotations
 
