@@ -30,7 +30,7 @@ for _ in range(2):
     session.checkpoint()
     optimizer.step()
 """
-"""Each rank chooses its own interval, so any number of steps may be incomplete. After so many more, at most one is."""
+"""Each rank chooses its own interval, so any number of steps may be incomplete. After these steps, at most one is."""
 ENDING = """
 import os
 from common import finish
