@@ -1,1 +1,4 @@
-"""The key-value store in which the agents of a run meet: its interface (``api``), and its two types."""
+"""The key-value store through which the agents of a run coordinate.
+
+``api`` defines the interface, and ``tcp`` and ``etcd`` implement it.
+"""

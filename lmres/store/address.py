@@ -1,4 +1,4 @@
-"""Where the store of a run is, and how a client gets access. The agent passes it to its workers as JSON."""
+"""The location of a run's store and the credentials for it. The agent passes both to its workers as JSON."""
 
 import hashlib
 from typing import Literal
@@ -9,17 +9,25 @@ DEFAULT_PREFIX = "/lmres"
 
 
 def join_host_port(host: str, port: int) -> str:
-    """Return ``host:port`` as a URL has it."""
+    """Format ``host:port`` for use in a URL, with brackets around an IPv6 address."""
     if ":" in host:
         return f"[{host}]:{port}"
     return f"{host}:{port}"
 
 
 class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
-    """How to use an etcd cluster. The files are read again for each connection, so they may be renewed.
+    """The credentials and key settings for an etcd cluster.
 
-    ``prefix``: the folder of all keys of lmres. ``keep_s``: how long etcd keeps the keys of a run after its last agent
-    was heard of.
+    The files are reread for each connection or login, so credentials can be rotated during a run.
+
+    Attributes:
+        prefix: The prefix of all keys that lmres writes.
+        ca_cert: The path of the CA certificate used to verify the members.
+        cert: The path of the client certificate.
+        key: The path of the client certificate's private key.
+        user: The etcd user to authenticate as.
+        password_file: The path of the file that holds the user's password.
+        keep_s: The TTL of the run's etcd lease: how long etcd keeps the run's keys after an agent last renewed it.
     """
 
     prefix: str = DEFAULT_PREFIX
@@ -36,8 +44,15 @@ class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
-    """``endpoints``: host and port; several only for etcd. ``run``: the run id as key-safe text. ``secret_file``: only
-    processes that know what it contains take part in the run."""
+    """Everything a client needs to connect to the store of a run.
+
+    Attributes:
+        type: The store backend.
+        endpoints: The ``(host, port)`` pairs to connect to. Only etcd has more than one.
+        run: The run id, escaped for use in keys.
+        etcd: The settings for the etcd backend.
+        secret_file: The path of the run's secret. If set, only processes that know the secret can join the run.
+    """
 
     type: Literal["tcp", "etcd"] = "tcp"
     endpoints: tuple[tuple[str, int], ...]
@@ -47,7 +62,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rdzv_conf(self) -> dict[str, str]:
-        """Return the keys of ``--rdzv-conf`` that lead here."""
+        """The ``--rdzv-conf`` options needed to connect to this store."""
         etcd = self.etcd
         options = {
             "store_type": self.type,
@@ -63,7 +78,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lease_id(self) -> int:
-        """The id of the etcd lease that all keys of the run share. Every client computes the same."""
+        """The id of the etcd lease shared by all of the run's keys. Every client derives the same id."""
         digest = hashlib.sha256(f"{self.etcd.prefix}\0{self.run}".encode()).digest()
         # A lease id must be a positive int64. For 0, etcd would choose the id itself.
         return (int.from_bytes(digest[:8], "big") >> 1) | 1

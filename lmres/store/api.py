@@ -1,14 +1,14 @@
-"""The interface of a store, in the terms of etcd v3.
+"""The store interface, modelled on etcd v3.
 
-A store maps text keys to text values. It has one revision counter, which rises by one with each transaction that
-writes. A key remembers the revision of its creation and of its last change. Revision 0 means "no such key".
+A store maps string keys to string values. It has a single revision counter, which every writing transaction increments.
+Each key records the revisions at which it was created and last modified. Revision 0 means that the key does not exist.
 
-The protocol needs only one kind of request, the transaction: compare revisions, then write and read in one atomic step.
-Waiting for a change only saves time; correctness never depends on it.
+The agents' protocol only requires transactions, which atomically compare revisions and then write and read. Waiting for
+a change reduces latency, but correctness never depends on it.
 
-The *areas* are the folders directly below a run's folder, such as ``/lmres/RUN/ctl/``. Agents ask for the changes of an
-area with each heartbeat. So every type of store answers that at a cost that depends only on these changes, and not on
-the number of keys or on the writes to other areas.
+An *area* is a key prefix one level below the run's prefix, such as ``/lmres/RUN/ctl/``. Agents read the changes to an
+area with every heartbeat. In every backend, the cost of that read must therefore depend only on those changes, and not
+on the number of keys or on writes to other areas.
 
 Source: etcd v3 API (KV.Txn, RangeRequest.min_mod_revision, Watch).
 """
@@ -24,41 +24,46 @@ import msgspec
 from lmres.errors import StoreError
 
 ROOT = "/lmres"
-"""All keys of lmres begin with this."""
+"""The prefix of all lmres keys."""
 MAX_KEY_BYTES = 1024
 MAX_VALUE_BYTES = 1 << 20
 MAX_TXN_OPS = 128
 """etcd's default ``--max-txn-ops``."""
 _AREA_PATTERN = re.compile(rf"{ROOT}/[^/]+/[^/]+/")
 MARKER_AREA = "written"
-"""The area in which etcd's client notes the last write to each other area. No read returns its keys."""
+"""The area in which the etcd client records the last write to each watched area. Its keys are hidden from reads."""
 _UNWATCHED_AREAS = ("/lease/", "/posted/", "/quorum/", f"/{MARKER_AREA}/")
-"""These are read by key or as a whole."""
+"""The areas that are read by key or in full, never incrementally."""
 MAX_TXN_BYTES = 16 << 20
-"""Keys and values of all operations of a transaction."""
+"""The maximum total size of the keys and values in a transaction."""
 MAX_STORE_BYTES = 256 << 20
-"""Keys and values of a whole store. These two bound the memory and the traffic that one client can cause."""
+"""The maximum total size of the keys and values in a store.
+
+Together with ``MAX_TXN_BYTES``, this limits the memory use and traffic that one client can cause.
+"""
 MAX_WAIT_PREFIXES = 128
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
-    """A request or a result. The store process exchanges it as a JSON array of its fields."""
+    """The base class of requests and results. The TCP store encodes each as a JSON array of its fields."""
 
 
 class Compare(_Record, frozen=True, kw_only=True):
-    """A condition: the key's last change has this revision. 0 means that the key does not exist."""
+    """A transaction's condition that ``key`` was last modified at ``mod_revision``, or does not exist if that is 0."""
 
     key: str
     mod_revision: int
 
 
 class Put(_Record, frozen=True, kw_only=True, tag="put"):
+    """Set the value of a key, creating the key if necessary."""
+
     key: str
     value: str
 
 
 class DeletePrefix(_Record, frozen=True, kw_only=True, tag="delete"):
-    """Delete every key with this prefix. A later ``Range`` does not report that."""
+    """Delete every key with this prefix. Later ``Range`` reads do not report deletions as changes."""
 
     prefix: str
 
@@ -70,9 +75,12 @@ class Delete(_Record, frozen=True, kw_only=True, tag="delete_key"):
 
 
 class Range(_Record, frozen=True, kw_only=True, tag="range"):
-    """Read the keys with this prefix that changed at or after ``min_mod_revision``, in key order.
+    """Read the keys with a prefix, in key order.
 
-    ``limit``: unless it is 0, the store may leave out all but so many keys: those that changed first.
+    Attributes:
+        prefix: The prefix of the keys to read.
+        min_mod_revision: Only keys modified at or after this revision are returned.
+        limit: If nonzero, the store may truncate the result to this many keys, keeping those modified earliest.
     """
 
     prefix: str
@@ -102,6 +110,8 @@ class Txn(_Record, frozen=True, kw_only=True):
 
 
 class StoreEntry(_Record, frozen=True, kw_only=True):
+    """A key and its value, with the revisions at which the key was created and last modified."""
+
     key: str
     value: str
     create_revision: int
@@ -109,7 +119,13 @@ class StoreEntry(_Record, frozen=True, kw_only=True):
 
 
 class TxnResult(_Record, frozen=True, kw_only=True):
-    """The result of a transaction. ``reads`` has a tuple of entries for each Range and Get that ran, in order."""
+    """The result of a transaction.
+
+    Attributes:
+        succeeded: Whether all compares held, so that the ``success`` branch ran.
+        revision: The store's revision after the transaction.
+        reads: One tuple of entries for each ``Range`` and ``Get`` that ran, in order.
+    """
 
     succeeded: bool
     revision: int
@@ -117,74 +133,79 @@ class TxnResult(_Record, frozen=True, kw_only=True):
 
 
 def area_of(key: str) -> str:
-    """Return the area of a key, or that of all keys with a prefix. Empty if there is none."""
+    """Return the area that contains a key or key prefix, or an empty string if there is none."""
     match = _AREA_PATTERN.match(key)
     return match[0] if match else ""
 
 
 def is_watched_area(prefix: str) -> bool:
-    """Return whether this prefix is an area whose changes agents ask for."""
+    """Return whether the prefix is an area that agents read incrementally."""
     return _AREA_PATTERN.fullmatch(prefix) is not None and not prefix.endswith(_UNWATCHED_AREAS)
 
 
 def watched_areas_written(ops: Iterable[Op]) -> list[str]:
-    """Return the followed areas in which these operations put a key."""
+    """Return the watched areas in which the operations put a key, in sorted order."""
     written_areas = {area_of(op.key) for op in ops if isinstance(op, Put)}
     return sorted(filter(is_watched_area, written_areas))
 
 
 class Store(Protocol):
-    """One connection to a store. Each thread needs its own: see ``clone``.
+    """A connection to a store. Each thread needs a separate connection, which ``clone`` creates.
 
-    Keys have at most 1024 bytes of UTF-8, values at most 1 MiB. Every call ends within its timeout.
+    Keys are limited to 1024 bytes of UTF-8, and values to 1 MiB. Every call returns or raises within its timeout.
     """
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
-        """Run one transaction.
+        """Run a transaction and return its result.
 
-        Raises StoreUnavailable if no answer comes in time (the outcome is unknown), StoreRefused if no process
-        listens, and StoreProtocolError if the other side is not a store of this package.
+        Raises:
+            StoreUnavailable: If no reply arrives in time. The transaction may or may not have been applied.
+            StoreRefused: If no process is listening at the endpoint.
+            StoreProtocolError: If the server is not a supported store.
         """
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
-        """Wait for a change, after the revision, of a key with one of the prefixes.
+        """Wait until a key with one of the prefixes has changed after ``after_revision``.
 
-        Returns False if there is none in time. Raises the same errors as ``transact``.
+        Return False on timeout. Raises the same errors as ``transact``.
         """
 
     def clone(self) -> Store:
         """Open a second, independent connection to the same store."""
 
     def close(self) -> None:
-        """Close the connection. An unfinished call in another thread raises StoreUnavailable."""
+        """Close the connection. A call in progress in another thread raises StoreUnavailable."""
 
 
 class StoreClient(Store, Protocol):
-    """A store, and what an agent needs to know of its connection."""
+    """A ``Store`` with the connection management and diagnostics that an agent needs."""
 
     def connect_probe(self, *, timeout_ms: int) -> None:
-        """Return if the store answers now, else raise the errors of ``transact``."""
+        """Check that the store responds. Raises the same errors as ``transact``."""
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
-        """Return whether the store may work for others, although it does not answer here: its hosts, or with etcd most
-        of them, can not be reached. A host that can be reached but does not answer requests serves no others."""
+        """Return whether this host may be partitioned from a store that still serves other agents.
+
+        That is the case if the store's host, or a majority of the etcd hosts, is unreachable. A host that is reachable
+        but does not answer requests is not serving other agents either.
+        """
 
     def bye(self, *, timeout_ms: int) -> None:
-        """Tell the store that this client will not return, and close. Never raises."""
+        """Tell the store that this client will not reconnect, and close the connection. Never raises."""
 
     def clone(self) -> StoreClient:
-        """See ``Store``."""
+        """Open a second, independent connection to the same store."""
 
     def local_address(self) -> str | None:
-        """Return this host's address on the current connection, or None if there is none."""
+        """Return this host's address on the current connection, or None if not connected."""
 
 
 class TxnRejected(StoreError):
-    """The request breaks a limit of the store and had no effect. Do not repeat it; correct the caller."""
+    """The request exceeded a store limit and had no effect. Retrying will not help; the caller must be fixed."""
 
 
 def check_txn(txn: Txn) -> None:
-    """Raise TxnRejected if the transaction breaks a limit. All types of store call this, so all accept the same."""
+    """Raise TxnRejected if the transaction exceeds a limit. All backends call this, so they share the same limits."""
     counts = {"compares": len(txn.compares), "success": _op_count(txn.success), "failure": _op_count(txn.failure)}
     for name, count in counts.items():
         if count > MAX_TXN_OPS:
@@ -201,7 +222,7 @@ def check_txn(txn: Txn) -> None:
 
 
 def check_wait(prefixes: tuple[str, ...]) -> None:
-    """Raise TxnRejected if the store cannot wait for these prefixes."""
+    """Raise TxnRejected if a wait has no prefixes, too many, or an invalid prefix."""
     if not 1 <= len(prefixes) <= MAX_WAIT_PREFIXES:
         raise TxnRejected(f"cannot wait for {len(prefixes)} key prefixes, 1 to {MAX_WAIT_PREFIXES} are allowed")
     for prefix in prefixes:
@@ -209,18 +230,19 @@ def check_wait(prefixes: tuple[str, ...]) -> None:
 
 
 def entry_bytes(key: str, value: str) -> int:
-    """Return how many bytes of MAX_STORE_BYTES an entry uses."""
+    """Return the number of bytes that an entry counts toward ``MAX_STORE_BYTES``."""
     return len(key.encode()) + len(value.encode())
 
 
 def _op_count(ops: tuple[Op, ...]) -> int:
-    """Count the operations, with the marker that etcd's client adds for each area."""
+    """Count the operations toward ``MAX_TXN_OPS``, including the marker writes that the etcd client adds."""
     if 2 * len(ops) <= MAX_TXN_OPS:  # within the limit even if every operation adds a marker
         return len(ops)
     return len(ops) + len(watched_areas_written(ops))
 
 
 def _checked_branch_size(ops: tuple[Op, ...]) -> int:
+    """Validate one branch of a transaction, and return the size of its keys and values in bytes."""
     size = 0
     put_keys: set[str] = set()
     for op in ops:
@@ -264,6 +286,7 @@ def _checked_key_size(key: str) -> int:
 
 
 def _checked_text_size(name: str, text: str, max_bytes: int) -> int:
+    """Return the UTF-8 size of ``text``. Raises TxnRejected if the text is too long or cannot be encoded."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError as error:

@@ -1,4 +1,4 @@
-"""Open a connection to the store of a run, whatever its type."""
+"""Create the client for a run's store backend."""
 
 from lmres.store.address import StoreAddress
 from lmres.store.api import StoreClient
@@ -9,8 +9,16 @@ from lmres.system.auth import read_secret
 
 
 def open_store(address: StoreAddress, *, client_id: str, role: Role = "agent") -> StoreClient:
-    """Return a connection that opens with its first call. See ``TcpStore`` for the arguments. Raises ConfigError if the
-    run's secret can not be read."""
+    """Create a store client, which connects on its first call.
+
+    Args:
+        address: The store's backend, endpoints and credentials.
+        client_id: A unique id for the agent or tool, shared by all of its connections.
+        role: ``"agent"`` or ``"observer"``. Only agents keep the store and its records alive.
+
+    Raises:
+        ConfigError: If the run's secret cannot be read.
+    """
     secret = read_secret(address.secret_file)
     if address.type == "etcd":
         return EtcdStore(address, client_id=client_id, role=role, secret=secret)

@@ -1,7 +1,8 @@
-"""Records in a store that others can write too: each value carries a digest with the run's secret.
+"""Authenticate records in a store that other parties can also write to.
 
-The digest covers the key and the value. So a foreign record, or one that was moved to another key, is unreadable. An
-older record of the same key is accepted again: plans and evidence never change, so that has no effect on them.
+Each value is prefixed with a digest of its key and value, keyed with the run's secret. Verification therefore fails for
+a record that was written without the secret or moved to another key. A replay of an older value of the same key is not
+detected. That does not affect plans and evidence, because they are immutable.
 """
 
 import hmac
@@ -20,19 +21,20 @@ UNTRUSTED_VALUE = "a record that was not written with the secret of this run (se
 
 
 class Signer:
-    """Signs what a client writes, and checks what it reads."""
+    """Signs the values that a client writes, and verifies the values that it reads."""
 
     def __init__(self, secret: Secret) -> None:
         self._secret = secret
         self._has_warned = False
 
     def sign(self, txn: Txn) -> Txn:
+        """Return a copy of the transaction with a digest prepended to each written value."""
         success = tuple(map(self._sign_op, txn.success))
         failure = tuple(map(self._sign_op, txn.failure))
         return replace(txn, success=success, failure=failure)
 
     def verify(self, result: TxnResult) -> TxnResult:
-        """Return the result without the digests. A record of others has the value ``UNTRUSTED_VALUE``."""
+        """Verify and strip the digests in a result. Values that fail verification become ``UNTRUSTED_VALUE``."""
         reads = tuple(tuple(map(self._verify_entry, entries)) for entries in result.reads)
         return replace(result, reads=reads)
 
@@ -51,12 +53,12 @@ class Signer:
         if hmac.compare_digest(digest.encode(), expected_digest.encode()):
             return replace(entry, value=value)
 
-        if not self._has_warned:  # there may be any number
+        if not self._has_warned:  # warn only once, because there may be any number of such records
             self._has_warned = True
             log.warning("store key %s holds %s; ignoring it and any other such record", entry.key, UNTRUSTED_VALUE)
         return replace(entry, value=UNTRUSTED_VALUE)
 
 
 def is_signed(value: str) -> bool:
-    """Return whether a record was written by an agent that has a secret."""
+    """Return whether a stored value has the format of a signed record. The digest is not verified."""
     return re.match(rf"[0-9a-f]{{{DIGEST_CHARS}}}\{{", value) is not None

@@ -1,1 +1,1 @@
-"""``store_type=etcd``: the client of an etcd cluster, through its JSON gateway."""
+"""The ``store_type=etcd`` backend: a client that talks to an etcd cluster through its JSON gateway."""

@@ -1,20 +1,24 @@
-"""Read the changes of an area (``lmres.store.api``) from a watch, with the result that a filtered range would have.
+"""Serve incremental reads of an area (see ``lmres.store.api``) from an etcd watch instead of a range request.
 
-etcd reads every key of a range before it applies ``min_mod_revision``. A watch costs nothing while nothing changes. But
-it is late by an unknown time, and older versions of etcd may report its progress ahead of its events. So:
+etcd scans every key in a range before it filters by ``min_mod_revision``, whereas an idle watch costs nothing. However,
+a watch lags by an unknown amount, and older etcd versions may report a watch's progress ahead of its events. These
+rules make the result equal to that of a filtered range request:
 
-1. A transaction that puts a key into an area also puts the area's *marker*.
-2. A transaction that asks for the changes reads the marker in place of the range. Events arrive in order, without gaps
-   and in whole revisions. So the changes are complete once the watch has brought the marker's revision.
-3. If the watch is late, lost or compacted, a range at the revision of the transaction takes its place.
-4. A watch begins when a range has found no change. During a burst, one range is cheaper than an event for each key.
-   A first read that asks only for changes begins with the watch, because its range would go through all keys.
-5. A watch ends when its area is no longer asked for. Otherwise etcd would send events that are never read.
+1. A transaction that puts a key in an area also puts the area's *marker* key.
+2. A transaction that requests an area's changes reads the marker instead of the range. Watch events arrive in order,
+   without gaps, and in whole revisions. The changes are therefore complete once the watch reaches the marker's
+   revision.
+3. If the watch times out, disconnects or is compacted, the read falls back to a range request at the transaction's
+   revision.
+4. A watch starts once a range request finds no changes, because during a burst of writes one range request is cheaper
+   than an event per key. If the first read of an area is already incremental, the watch starts immediately, to avoid
+   scanning all keys.
+5. A watch is closed when its area is no longer read. Otherwise etcd would keep sending events that are never consumed.
 
-Other programs put no marker. What they write is returned as soon as the watch has brought it, also if that is later
-than a range would have.
+Other programs do not update the marker. Their writes are returned once the watch delivers them, which may be later than
+with a range request.
 
-Source: etcd documentation, "etcd API guarantees" (watch APIs); etcd's issue 15220 for the progress.
+Source: etcd documentation, "etcd API guarantees" (watch APIs); etcd's issue 15220 for progress notifications.
 """
 
 import contextlib
@@ -44,16 +48,21 @@ from lmres.system.sockets import Deadline
 WATCH_TIMEOUT_MS = 250
 """How long a read waits for its watch. etcd serves a new watch within 100 ms."""
 MAX_IDLE_READS = 4
-"""A watch ends after so many reads in a row of other areas only."""
+"""An area's watch is closed after this many consecutive reads that only request other areas."""
 _PARTIAL_LINE_TIMEOUT_MS = 5
 
 
 @dataclass(slots=True)
 class _AreaState:
-    """``read``: the revision of the last read. ``seen``: all changes up to this revision are returned or in ``events``.
+    """The read position and the watch of one area.
 
-    ``quiet``: that read has found no change from this revision on. An event is an entry; that of a deleted key has
-    the creation revision 0. ``unasked``: the reads of other areas since then.
+    Attributes:
+        read_revision: The store's revision at the last read of the area.
+        unchanged_since: The last read found no change at or after this revision.
+        seen_revision: All changes up to this revision have been returned or are buffered in ``events``.
+        idle_reads: The number of reads of other areas since the last read of this area.
+        watch: The connection of the area's watch, if one is open.
+        events: The buffered watch events, oldest first. A deletion has a ``create_revision`` of 0.
     """
 
     read_revision: int = 0
@@ -81,13 +90,13 @@ class _AreaRead:
 
 @dataclass(slots=True, kw_only=True)
 class ChangeReader:
-    """Runs the transactions of one client.
+    """Runs a client's transactions, and serves their incremental area reads from watches where possible.
 
     Attributes:
-        send: Runs a transaction in etcd as it is.
-        read_at: Reads a range as it was at a revision.
-        open_watch: Starts the watch of an area after a revision.
-        events_in: Returns the changes in a line of a watch.
+        send: Sends a transaction to etcd unmodified.
+        read_at: Reads a range as of a given revision.
+        open_watch: Opens a watch for changes to an area after a given revision.
+        parse_events: Decodes one line of a watch stream into the changed entries.
     """
 
     send: Callable[[Txn, Deadline], TxnResult]
@@ -97,7 +106,7 @@ class ChangeReader:
     _areas: dict[str, _AreaState] = field(default_factory=dict)
 
     def transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
-        """See ``Store``. After an error, call ``close_watches``."""
+        """Run a transaction like ``Store.transact``. After an error, the caller must call ``close_watches``."""
         self._watch_new_areas(txn.success, deadline)
 
         success = self._rewrite_ops(txn.success)
@@ -125,7 +134,8 @@ class ChangeReader:
             else:
                 reads.append(_without_markers(entries))
 
-        for area_read in area_reads:  # only now, because the caller gets nothing after an error
+        # Record the reads only once all have succeeded, because the caller receives no results after an error.
+        for area_read in area_reads:
             self._record_read(area_read, result.revision, deadline)
         if area_reads:
             self._close_idle_watches({request.prefix for request in area_requests.values()})
@@ -185,7 +195,7 @@ class ChangeReader:
             self._start_watch(request.prefix, deadline)
 
     def _close_idle_watches(self, read_prefixes: set[str]) -> None:
-        """Count a read of these areas, and close the watches of areas that too many reads in a row left out."""
+        """Count an idle read for each area not in ``read_prefixes``, and close its watch after ``MAX_IDLE_READS``."""
         for prefix in self._areas.keys() - read_prefixes:
             area = self._areas[prefix]
             area.idle_reads += 1
@@ -194,11 +204,11 @@ class ChangeReader:
 
     def _start_watch(self, prefix: str, deadline: Deadline) -> None:
         area = self._areas[prefix]
-        with contextlib.suppress(StoreError):  # the next read is a range then
+        with contextlib.suppress(StoreError):  # without a watch, the next read uses a range request
             area.watch = self.open_watch(prefix, area.seen_revision, deadline)
 
     def watches(self) -> list[MemberConnection]:
-        """Return the open connections. Any thread may call this."""
+        """Return the connections of the open watches. Thread-safe."""
         connections = [area.watch for area in list(self._areas.values())]
         return [connection for connection in connections if connection is not None]
 
@@ -207,7 +217,11 @@ class ChangeReader:
             area.close_watch()
 
     def _rewrite_ops(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
-        """Return the markers that these operations must put, and then one operation for each of them."""
+        """Translate one branch of a transaction into the operations to send to etcd.
+
+        The result starts with the marker writes, followed by exactly one operation for each of ``ops``. An area read
+        that a watch can serve becomes a read of the area's marker.
+        """
         rewritten_ops = list(ops)
         for index, op in _watchable_reads(ops).items():
             area = self._areas.get(op.prefix)
@@ -221,7 +235,7 @@ class ChangeReader:
         return (*marker_puts, *rewritten_ops)
 
     def _fallback_range(self, op: Range) -> Range:
-        """Return the range that misses nothing that the watch still owes."""
+        """Widen a range request to include any changes that the watch has not yet delivered to the caller."""
         area = self._areas.get(op.prefix)
         if area is None or not area.read_revision:
             return op
@@ -231,10 +245,20 @@ class ChangeReader:
     def _read_from_watch(
         self, area: _AreaState, request: Range, marker_revision: int, revision: int, deadline: Deadline
     ) -> tuple[StoreEntry, ...] | None:
-        """Return the changes up to ``revision``, or None if the watch has failed. ``written``: that of the marker."""
-        half_remaining_ms = int(
-            deadline.remaining_s() * 500
-        )  # the other half is for the range request if the watch fails
+        """Compute the result of an incremental read from the area's watch events.
+
+        Args:
+            area: The area to read. Its watch must be open.
+            request: The caller's read of the area.
+            marker_revision: The revision at which the area's marker was last written, or 0 if it does not exist.
+            revision: The revision of the transaction. Later changes are not returned.
+            deadline: The deadline of the transaction.
+
+        Returns:
+            The changed entries in key order, or None if the watch failed and was closed.
+        """
+        # Leave half of the time for the range request, in case the watch fails.
+        half_remaining_ms = int(deadline.remaining_s() * 500)
         try:
             self._receive_events(area, marker_revision, revision, Deadline(min(WATCH_TIMEOUT_MS, half_remaining_ms)))
         except StoreError:
@@ -251,7 +275,17 @@ class ChangeReader:
         return tuple(changes)
 
     def _receive_events(self, area: _AreaState, marker_revision: int, revision: int, deadline: Deadline) -> None:
-        """Take in the events up to ``written``, and those up to ``revision`` that have arrived. Raises StoreError."""
+        """Receive events from an area's watch and append them to ``area.events``.
+
+        Args:
+            area: The area to receive events for. Its watch must be open.
+            marker_revision: Block until the watch has reached this revision.
+            revision: Continue up to this revision, but only with events that have already arrived.
+            deadline: The deadline for reaching ``marker_revision``.
+
+        Raises:
+            StoreError: If the watch fails or times out.
+        """
         assert area.watch is not None
         while area.seen_revision < marker_revision or (area.seen_revision < revision and area.watch.has_pending_data()):
             if area.seen_revision < marker_revision:
@@ -264,13 +298,16 @@ class ChangeReader:
                     return
 
             events = self.parse_events(line)
-            # A range may have brought them already, and a member that is behind may send older ones.
+            # Skip events that a range request already returned, and old events from a lagging member.
             area.events.extend([event for event in events if event.mod_revision > area.seen_revision])
             area.seen_revision = max([area.seen_revision, *(event.mod_revision for event in events)])
 
 
 def _watchable_reads(ops: tuple[Op, ...]) -> dict[int, Range]:
-    """Return, by position, the reads of whole areas that see the transaction's revision, because no write follows."""
+    """Return the reads that a watch could serve, keyed by their index in ``ops``.
+
+    Such a read covers a whole watched area and is not followed by a write, so it sees the transaction's final revision.
+    """
     reads_by_area: dict[str, tuple[int, Range]] = {}
     for index, op in reversed(list(enumerate(ops))):
         if not isinstance(op, (Range, Get)):

@@ -1,16 +1,16 @@
-"""The client of an etcd cluster, with the same rules as that of the store process (``tcp.client``).
+"""The etcd client. It follows the rules of the TCP store's client (``lmres.store.tcp.client``), and adds failover.
 
-1. A call ends by its deadline and is not repeated after the request was sent, because only the caller knows what a
-   repetition may cost. A failed call drops the connection, and the next call uses the next member. So one member that
-   hangs costs one call.
-2. Connecting has no effect on the records. So one call tries all members, if there is time.
-3. The keys of a run belong to one lease of etcd. The agents keep it alive beside their requests. If all agents are
-   killed, etcd deletes the keys when the lease expires.
-4. A watch stays open between waits. It is opened again after each wait without a change, at the next member, since its
-   member may be cut off without a sign.
-5. When a host is lost and comes back, another program may use the port of its member, or another run's etcd. Once the
-   cluster has answered, such a member counts as one that is away.
-6. The changes of an area come from a watch of their own (``changes``).
+1. Every call ends by its deadline, and is not retried once the request has been sent, because only the caller knows
+   what a retry may cost. A failed call closes the connection, and the next call uses the next member. A hung member
+   therefore costs one call.
+2. Connecting has no side effects, so a single call tries to connect to all members if time permits.
+3. All of a run's keys are attached to one etcd lease, which agents renew alongside their requests. If all agents are
+   killed, the lease expires and etcd deletes the keys.
+4. A watch stays open between waits. After a wait without a change, the watch is reopened on the next member, because
+   its member may have been silently partitioned.
+5. When a lost host comes back, another program or another run's etcd may be using its member's port. Once the client
+   knows the cluster's id, it treats such an endpoint as an unavailable member.
+6. Incremental reads use a separate watch for each area (see ``changes``).
 """
 
 from __future__ import annotations
@@ -38,17 +38,20 @@ from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline, probe_hosts
 
 _RENEWALS_PER_TTL = 4
-"""How often the agents renew the lease before it would expire."""
+"""The number of times an agent renews the lease within its TTL."""
 _MEMBER_REFRESH_INTERVAL_S = 10.0
-"""How often other clients look who the members are."""
+"""The interval at which clients other than agents refresh the member list."""
 _T = TypeVar("_T")
 
 
 class EtcdStore:
-    """A ``StoreClient`` of an etcd cluster.
+    """A ``StoreClient`` for an etcd cluster.
 
-    ``client_id`` chooses the first member, so agents spread over all members. Only clients with the ``role`` "agent"
-    keep the run's keys alive. ``secret`` signs the records, and is the login at members that agents start.
+    Args:
+        address: The cluster's endpoints and credentials, and the run's id.
+        client_id: The id of the agent or tool. Its hash selects the first member, which spreads agents across members.
+        role: ``"agent"`` or ``"observer"``. Only agents renew the lease that keeps the run's keys alive.
+        secret: The run's secret, if any. It is used to sign records and to authenticate to an embedded cluster.
     """
 
     def __init__(
@@ -64,14 +67,14 @@ class EtcdStore:
         self._endpoint_index = zlib.crc32(client_id.encode())  # modulo the number of endpoints
         self._name = "etcd at " + ";".join(f"{host}:{port}" for host, port in address.endpoints)
         self.cluster_id = ""
-        """The id of the cluster, empty before its first answer."""
+        """The id of the cluster, or an empty string before its first reply."""
         self._auth = EtcdAuth(address.etcd, secret)
         self._wrong_cluster_endpoints: set[tuple[str, int]] = set()
-        """Members that belong to another cluster, since the last answer of ours."""
+        """The endpoints at which a different cluster has replied since the last reply from the run's cluster."""
         self._renew_at_s = 0.0
         self._connection: MemberConnection | None = None
         self._watch: _Watch | None = None
-        self._newest_connection: MemberConnection | None = None  # ``close`` must end it even before it is in use
+        self._newest_connection: MemberConnection | None = None  # lets ``close`` abort a connection attempt
         self._closed = threading.Event()
         self._call_lock = threading.Lock()
         self._change_reader = ChangeReader(
@@ -82,7 +85,13 @@ class EtcdStore:
         )
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
-        """Also raises TxnRejected, StoreDenied (access is refused) and StoreLost (another cluster answers)."""
+        """Run a transaction. See ``Store.transact`` for the errors common to all backends.
+
+        Raises:
+            TxnRejected: If the transaction exceeds a limit.
+            StoreDenied: If etcd denies access.
+            StoreLost: If all endpoints now belong to a different cluster.
+        """
         if self._signer is not None:
             txn = self._signer.sign(txn)
         check_txn(txn)
@@ -117,18 +126,18 @@ class EtcdStore:
 
             if not changed or watch.is_compacted:
                 self._close_watch()
-                if self._connection is None:  # else ``endpoint`` names its member
+                if self._connection is None:  # otherwise ``endpoint`` must keep naming the connected member
                     self._endpoint_index += 1
             if not changed and self._closed.is_set():
                 raise StoreUnavailable(f"{self._name}: this connection was closed")
             return changed
 
     def connect_probe(self, *, timeout_ms: int) -> None:
-        # A read needs the majority of the members, an empty transaction does not.
+        # Include a read, which requires a majority of the members. An empty transaction does not.
         self.transact(Txn(success=(Get(key=f"{ROOT}/{self.address.run}/"),)), timeout_ms=timeout_ms)
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
-        """Only a majority of the members can work without those that can be reached."""
+        """Return whether the unreachable members form a majority, and so could be serving other agents."""
         member_count = self._endpoints.member_count
         reachable_count = probe_hosts(self._endpoints.current, timeout_ms).count(True)
         return member_count - reachable_count > member_count // 2
@@ -138,12 +147,12 @@ class EtcdStore:
 
     @property
     def endpoints(self) -> tuple[tuple[str, int], ...]:
-        """The members that are used now."""
+        """The client endpoints of the currently known members."""
         return self._endpoints.current
 
     @property
     def endpoint(self) -> tuple[str, int]:
-        """The member that gets the next request if there is no connection."""
+        """The endpoint of the connected member, or the endpoint to try next if there is no connection."""
         return self._endpoints.current[self._endpoint_index % len(self._endpoints.current)]
 
     def local_address(self) -> str | None:
@@ -161,9 +170,10 @@ class EtcdStore:
         return clone
 
     def update_members(self, members: Sequence[ClusterMember]) -> None:
-        """Connect to these members from now on, also in all clones, if agents have started them.
+        """Update the endpoints of this client and its clones. Does nothing unless the cluster is an embedded one.
 
-        A member that was added counts before it has an endpoint: with it, others may have a majority without this host.
+        A newly added member counts toward the cluster size even before it has an endpoint, because it can help the
+        other members form a majority without this host.
         """
         endpoints = tuple(endpoint for member in members for endpoint in member.endpoints)
         is_unchanged = set(endpoints) == set(self.endpoints) and len(members) == self._endpoints.member_count
@@ -178,7 +188,7 @@ class EtcdStore:
         watch_connection = None if watch is None else watch.connection
         for connection in (newest_connection, self._connection, watch_connection, *self._change_reader.watches()):
             if connection is not None:
-                connection.abort()  # a call in another thread ends now and releases the lock
+                connection.abort()  # interrupt a call in another thread, so that it releases the lock
 
         with self._call_lock:
             self._close_all_connections()
@@ -186,13 +196,16 @@ class EtcdStore:
     # -- requests -----------------------------------------------------------------------------------------------------
 
     def _check_open(self) -> None:
-        """Call it also after a new connection was noted, because ``close`` may have run just before."""
+        """Raise StoreUnavailable if the client is closed.
+
+        Call this again after registering a new connection, because a concurrent ``close`` may have missed it.
+        """
         if self._closed.is_set():
             raise StoreUnavailable(f"{self._name}: this connection is closed")
 
     @contextlib.contextmanager
     def _fail_over_on_error(self) -> Iterator[None]:
-        """Drop the connections after an error, and use the next member from now on."""
+        """Close all connections and switch to the next member if the block raises anything but TxnRejected."""
         self._check_open()
         try:
             yield
@@ -208,6 +221,7 @@ class EtcdStore:
             raise
 
     def _transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
+        """Send a transaction unmodified. If the run's lease is missing, create it and send the transaction again."""
         body = messages.txn_request(txn, prefix=self._prefix, lease=self.address.lease_id)
         try:
             reply = self._request("kv/txn", body, messages.TxnReply, deadline)
@@ -224,13 +238,21 @@ class EtcdStore:
         return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
 
     def _read_at(self, op: Range, revision: int, deadline: Deadline) -> tuple[StoreEntry, ...]:
+        """Read a range as of the given revision."""
         body = messages.range_request(op, prefix=self._prefix, revision=revision)
         reply = self._request("kv/range", body, messages.RangeReply, deadline)
         self._check_cluster(reply.header)
         return messages.decode_entries(reply.kvs, self._prefix)
 
     def _request(self, path: str, body: bytes, reply_type: type[_T], deadline: Deadline) -> _T:
-        """Send a request to one member and return its reply."""
+        """Send a request to the current member and return the decoded reply.
+
+        Args:
+            path: The gateway path below ``/v3/``, such as ``kv/txn``.
+            body: The JSON request body.
+            reply_type: The type to decode the reply as.
+            deadline: The deadline for connecting, authenticating and receiving the reply.
+        """
         reply_body = self._auth.post(lambda: self._ensure_connected(deadline), path, body, deadline)
         return messages.decode(reply_body, reply_type)
 
@@ -241,7 +263,7 @@ class EtcdStore:
         return self._connection
 
     def _connect(self, deadline: Deadline) -> MemberConnection:
-        """Connect to the first member that can be reached. Each gets an equal share of the time left."""
+        """Connect to the first reachable member. Each attempt gets an equal share of the remaining time."""
         endpoints = self._endpoints.current
         errors: list[StoreError] = []
         for attempt in range(len(endpoints)):
@@ -263,7 +285,7 @@ class EtcdStore:
         message = "; ".join(unique_errors)
         if any(isinstance(error, StoreDenied) for error in errors):
             raise StoreDenied(message)
-        # Records in etcd outlive its members. So a refused connection does not mean here that they are lost.
+        # Not StoreRefused: the records outlive individual members, so a refused connection does not mean they are lost.
         raise StoreUnavailable(message)
 
     def _close_connection(self) -> None:
@@ -282,7 +304,12 @@ class EtcdStore:
         self._change_reader.close_watches()
 
     def _check_cluster(self, header: messages.Header) -> None:
-        """Raise StoreUnavailable if another cluster has answered, StoreLost if all members belong to others."""
+        """Check that a reply came from the same cluster as the first reply.
+
+        Raises:
+            StoreUnavailable: If the current endpoint belongs to a different cluster.
+            StoreLost: If all endpoints belong to different clusters.
+        """
         if not self.cluster_id or header.cluster_id == self.cluster_id:
             self.cluster_id = header.cluster_id
             self._wrong_cluster_endpoints.clear()
@@ -304,7 +331,7 @@ class EtcdStore:
     def _grant_lease(self, deadline: Deadline) -> None:
         ttl_s = self.address.etcd.keep_s
         body = msgspec.json.encode({"ID": self.address.lease_id, "TTL": ttl_s})
-        with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
+        with contextlib.suppress(messages.AlreadyExists):  # another agent created the lease first
             self._request("lease/grant", body, messages.LeaseReply, deadline)
         self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS_PER_TTL
 
@@ -322,8 +349,11 @@ class EtcdStore:
             self._close_connection()
 
     def _refresh_members(self, deadline: Deadline) -> None:
-        """Learn which members there are, since agents replace lost ones. (An agent's are set by its supervisor.) A
-        failure is ignored, because the next request tries again."""
+        """Refresh the member list if that is due, because agents may have replaced lost members.
+
+        Agents skip this, because their ``MemberSupervisor`` updates the list. A failure is ignored, and the next
+        request tries again.
+        """
         if self._role == "agent" or time.monotonic() < self._endpoints.refresh_at_s:
             return
 
@@ -354,6 +384,7 @@ class EtcdStore:
         return connection
 
     def _parse_events(self, line: bytes) -> tuple[StoreEntry, ...]:
+        """Decode one line of a watch stream into the changed entries. Raises StoreUnavailable if the watch failed."""
         response = messages.decode_watch_result(line)
         if response is None or response.header.cluster_id != self.cluster_id:
             raise StoreUnavailable("the etcd watch failed: its revisions were compacted, or another cluster answered")
@@ -362,8 +393,13 @@ class EtcdStore:
 
 @dataclass(slots=True)
 class _Endpoints:
-    """The members that a store and its clones use. They change when a member is replaced. ``refresh_at_s``: when to look
-    again."""
+    """The member list that an ``EtcdStore`` shares with its clones. It changes when a member is replaced.
+
+    Attributes:
+        current: The members' client endpoints.
+        member_count: The cluster size, including members that have no endpoint yet.
+        refresh_at_s: The monotonic time at which the next refresh is due.
+    """
 
     current: tuple[tuple[str, int], ...]
     member_count: int
@@ -372,7 +408,15 @@ class _Endpoints:
 
 @dataclass(slots=True)
 class _Watch:
-    """An open watch for changes after the revision ``after``. ``newest``: the revision that it has reported."""
+    """An open watch that serves ``EtcdStore.wait``.
+
+    Attributes:
+        connection: The connection that carries the watch stream.
+        prefixes: The watched key prefixes.
+        after_revision: The watch reports changes after this revision.
+        newest_revision: The revision of the newest change reported so far.
+        is_compacted: Whether the watch ended because etcd compacted the requested revisions.
+    """
 
     connection: MemberConnection
     prefixes: tuple[str, ...]
@@ -381,12 +425,13 @@ class _Watch:
     is_compacted: bool = False
 
     def wait(self, after_revision: int, deadline: Deadline) -> bool:
+        """Wait for a change after ``after_revision``. Return False if the deadline passes first."""
         while self.newest_revision <= after_revision:
             line = self.connection.next_line(deadline)
             if line is None:
                 return False
             response = messages.decode_watch_result(line)
-            if response is None:  # old changes are forgotten, so there may be one
+            if response is None:  # the history was compacted, so a change may have been missed
                 self.is_compacted = True
                 return True
             self.newest_revision = max([self.newest_revision, *(event.kv.mod_revision for event in response.events)])

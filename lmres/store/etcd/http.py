@@ -1,11 +1,11 @@
-"""A connection to one etcd member: requests to its JSON gateway, watches, and the login.
+"""The HTTP transport to an etcd member's JSON gateway: requests, watch streams and authentication.
 
-It uses ``http.client`` alone: ``etcd3gw`` knows one endpoint only, has no time limit for a whole call, and needs a
-thread for each watch.
+It is built on ``http.client`` because ``etcd3gw`` supports only one endpoint, has no deadline for a whole call, and
+needs a thread per watch.
 
-- Each step ends by its deadline, also if the member sends its answer byte by byte.
-- A watch is requested with HTTP 1.0. Then the answer has no chunks, each line is one message, and a wait that ends
-  between two bytes loses nothing.
+- Every operation ends by its deadline, even if the member sends its response one byte at a time.
+- Watches use HTTP/1.0, so the response is not chunked and each line is one message. A wait can therefore time out in
+  the middle of a message without losing data.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _MAX_LINE_BYTES = 64 << 20
 _CHUNK_BYTES = 1 << 16
 _TLS_PROBE_TIMEOUT_MS = 1_000
 _ROOT_NAME = "root"
-"""etcd can not ask for logins without this user and this role."""
+"""etcd requires a user and a role with this name before authentication can be enabled."""
 
 
 class MemberConnection(Connection):
-    """A connection for requests, one at a time, or for one watch."""
+    """An HTTP connection to one etcd member, which carries either sequential requests or a single watch."""
 
     def __init__(self, host: str, port: int, access: EtcdAccess) -> None:
         super().__init__(f"etcd at {host} port {port}")
@@ -48,10 +48,10 @@ class MemberConnection(Connection):
         self._deadline = Deadline(0)
         self._receive_buffer = bytearray()
         self._has_responded = False
-        """Whether the member has answered."""
+        """Whether the member has responded to a request on this connection."""
 
     def open(self, deadline: Deadline, closed: threading.Event) -> None:
-        """Connect. ``closed`` ends the lookup of the name."""
+        """Connect to the member, with TLS if configured. Setting ``closed`` cancels the name lookup."""
         context = tls_context(self._access) if self._access.has_tls else None
         sock = self._connect(lookup(self._host, self._port, deadline, closed), deadline)
         if context is not None:
@@ -62,7 +62,7 @@ class MemberConnection(Connection):
                 tls_sock.do_handshake()
 
     def ensure_open(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
-        """Return this connection, opened again if it can not be used."""
+        """Open or reopen the connection if it is not usable, and return it."""
         if not self.is_usable():
             self.close()
             self._receive_buffer.clear()
@@ -71,7 +71,17 @@ class MemberConnection(Connection):
         return self
 
     def post(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> bytes:
-        """Send a request and return the reply. Raises the errors of ``check_status`` too."""
+        """Send a POST request and return the response body.
+
+        Args:
+            path: The full URL path, such as ``/v3/kv/txn``.
+            body: The JSON request body.
+            deadline: The deadline for sending the request and receiving the whole response.
+            token: The auth token, if the cluster requires one.
+
+        Raises:
+            StoreError: If the connection fails, or etcd returns an error (see ``messages.check_status``).
+        """
         self._send("1.1", path, body, deadline, token)
         response = http.client.HTTPResponse(cast(socket.socket, _ResponseStream(self)), method="POST")
         try:
@@ -84,12 +94,22 @@ class MemberConnection(Connection):
 
         self._has_responded = True
         if not response.isclosed() or response.will_close:
-            self.close()  # the rest, or the end of the connection, would be taken for the next answer
+            self.close()  # leftover data or an EOF would be mistaken for the next response
         self._check_status(response.status, response_body)
         return response_body
 
     def watch(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> None:
-        """Start a watch, whose messages ``next_line`` returns. Raises the errors of ``check_status`` too."""
+        """Start a watch on this connection. Use ``next_line`` to read its messages.
+
+        Args:
+            path: The full URL path of the watch API.
+            body: The JSON request body.
+            deadline: The deadline for sending the request and receiving the response headers.
+            token: The auth token, if the cluster requires one.
+
+        Raises:
+            StoreError: If the connection fails, or etcd returns an error (see ``messages.check_status``).
+        """
         self._send("1.0", path, body, deadline, token)
         while (header_end := self._receive_buffer.find(b"\r\n\r\n")) < 0:
             self._receive(deadline)
@@ -108,7 +128,7 @@ class MemberConnection(Connection):
             self._check_status(status, bytes(self._receive_buffer))
 
     def next_line(self, deadline: Deadline) -> bytes | None:
-        """Return the next line of a watch that is not empty, None if there is none in time."""
+        """Return the next non-empty line of the watch stream, or None if the deadline passes first."""
         while True:
             while (line_end := self._receive_buffer.find(b"\n")) < 0:
                 if len(self._receive_buffer) > _MAX_LINE_BYTES:
@@ -126,7 +146,7 @@ class MemberConnection(Connection):
                 return line
 
     def has_pending_data(self) -> bool:
-        """Return whether a watch has received something that ``next_line`` has not returned, or has ended."""
+        """Return whether the watch stream has unread data or was closed by the member."""
         has_buffered_tls_data = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
         return b"\n" in self._receive_buffer or has_buffered_tls_data or not self._has_nothing_to_read()
 
@@ -137,16 +157,17 @@ class MemberConnection(Connection):
         return not poll.poll(0)
 
     def is_usable(self) -> bool:
-        """Return whether a further request may be sent. An idle connection with something to read was closed by the
-        member, for example because it was restarted."""
+        """Return whether another request can be sent on this connection.
+
+        If an idle connection is readable, the member has closed it, for example during a restart.
+        """
         if self._sock is None or self._sock.fileno() < 0:
             return False
-        return (
-            not self._has_responded or self._has_nothing_to_read()
-        )  # before an answer, what there is to read belongs to TLS
+        # Before the first response, any pending data belongs to the TLS protocol.
+        return not self._has_responded or self._has_nothing_to_read()
 
     def receive_into(self, buffer: Any) -> int:
-        """Receive a part of the answer to the current request."""
+        """Receive part of the current response into ``buffer``, and return the number of bytes received."""
         with self._with_deadline(self._deadline, "no answer") as sock:
             return sock.recv_into(buffer)
 
@@ -157,18 +178,27 @@ class MemberConnection(Connection):
             raise type(error)(f"{self._name}: {error}") from error
 
     def _send(self, version: str, path: str, body: bytes, deadline: Deadline, token: str | None) -> None:
+        """Write a POST request to the socket.
+
+        Args:
+            version: The HTTP version, ``"1.0"`` or ``"1.1"``.
+            path: The full URL path.
+            body: The JSON request body.
+            deadline: The deadline for sending. ``receive_into`` also applies it to the response.
+            token: The value of the ``Authorization`` header, or None to omit the header.
+        """
         self._deadline = deadline
         header_lines = [f"POST {path} HTTP/{version}", f"Host: {join_host_port(self._host, self._port)}"]
         if token is not None:
             header_lines.append(f"Authorization: {token}")
-        # A member that has lost the others must end a watch, not stay silent.
+        # Require a leader, so that a partitioned member cancels a watch instead of staying silent.
         header_lines += ["Grpc-Metadata-hasleader: true", f"Content-Length: {len(body)}", "", ""]
 
         with self._with_deadline(deadline, "request not sent") as sock:
             try:
                 sock.sendall("\r\n".join(header_lines).encode() + body)
             except OSError:
-                # With TLS 1.3 a member refuses a client only after the handshake. Reading raises the reason.
+                # With TLS 1.3, a member rejects a client only after the handshake. A read raises the actual TLS error.
                 if self._access.has_tls and not self._has_responded:
                     sock.recv(1)
                 raise
@@ -192,11 +222,12 @@ class MemberConnection(Connection):
                 f"{self._name}: it does not accept the certificate of this client ({error.reason}): "
                 "check etcd_cert and etcd_key"
             )
-        if self._access.has_tls and not self._has_responded:  # a plain member answers a greeting of TLS in many ways
+        if self._access.has_tls and not self._has_responded:  # TLS to a plaintext member can fail in many ways
             return self._connection_closed_error()
         return super()._wrap_error(error, failure)
 
     def _connection_closed_error(self) -> StoreUnavailable:
+        """Build the error for an unexpectedly closed connection, after checking for a TLS mismatch."""
         if not self._has_responded and self._probe_tls_mismatch():
             if self._access.has_tls:
                 return StoreDenied(
@@ -210,8 +241,10 @@ class MemberConnection(Connection):
         )
 
     def _probe_tls_mismatch(self) -> bool:
-        """Return whether the member answers with TLS if this client uses none, and the other way round. Members close
-        such connections without a word."""
+        """Return whether the member uses TLS while this client does not, or vice versa.
+
+        Members close such connections without an error message, so this reconnects with the opposite setting.
+        """
         remaining_ms = max(1, int(self._deadline.remaining_s() * 1000))
         deadline = Deadline(min(_TLS_PROBE_TIMEOUT_MS, remaining_ms))
         with contextlib.suppress(StoreUnavailable, OSError):
@@ -233,7 +266,7 @@ class MemberConnection(Connection):
 
 
 class _ResponseStream(io.RawIOBase):
-    """The part of a socket that ``http.client`` reads, and the stream of its file."""
+    """Adapts a ``MemberConnection`` to the socket and file interfaces that ``http.client.HTTPResponse`` reads from."""
 
     def __init__(self, connection: MemberConnection) -> None:
         self._connection = connection
@@ -249,19 +282,30 @@ class _ResponseStream(io.RawIOBase):
 
 
 class EtcdAuth:
-    """The login of a client and its clones. If the access names no user, the password is derived from ``secret``.
+    """Obtains and caches the etcd auth token that a client shares with its clones.
 
-    etcd forgets logins after some minutes without a request and when a member restarts. A request that is refused for
-    that has had no effect. So it is sent once more after a new login.
+    etcd invalidates a token after several idle minutes, and when a member restarts. A request that is rejected for that
+    reason has had no effect, so it is retried once with a new token.
+
+    Args:
+        access: The configured user and password file.
+        secret: The run's secret. If ``access`` names no user, the root password is derived from it.
     """
 
     def __init__(self, access: EtcdAccess, secret: Secret | None) -> None:
         self._access = access
         self._secret = secret
-        self._token: str | None = None  # "" if the cluster asks for no login
+        self._token: str | None = None  # "" if the cluster has authentication disabled
 
     def post(self, get_connection: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
-        """Send a request and return the reply. ``connected`` returns a connection that can be used."""
+        """Send an authenticated request and return the response body.
+
+        Args:
+            get_connection: Returns a usable connection to a member.
+            path: The gateway path below ``/v3/``, such as ``kv/txn``.
+            body: The JSON request body.
+            deadline: The deadline for the whole call, including authentication and the retry.
+        """
         for is_last_attempt in (False, True):
             token = self.get_token(get_connection, deadline)
             try:
@@ -273,7 +317,7 @@ class EtcdAuth:
         raise AssertionError("unreachable")
 
     def get_token(self, get_connection: Callable[[], MemberConnection], deadline: Deadline) -> str | None:
-        """Return what the cluster has given for the password, None if there is no need for it."""
+        """Return the auth token, logging in if necessary. Return None without credentials or if auth is disabled."""
         user = self._access.user
         has_credentials = user is not None or self._secret is not None
         if self._token is None and has_credentials:
@@ -288,7 +332,7 @@ class EtcdAuth:
         return self._token or None
 
     def invalidate_token(self) -> None:
-        """Log in again before the next request."""
+        """Discard the cached token, so that the next request logs in again."""
         self._token = None
 
     def _password(self) -> str:
@@ -301,11 +345,12 @@ class EtcdAuth:
 
 
 def derive_password(secret: Secret) -> str:
+    """Derive an embedded cluster's root password from the run's secret."""
     return secret.digest(b"etcd").hex()
 
 
 def enable_auth(post: Callable[[str, bytes], object], secret: Secret) -> None:
-    """Let a cluster answer only clients that know the secret. Doing it again has no effect."""
+    """Enable authentication in a cluster, so that it only serves clients that know the secret. Idempotent."""
     requests: tuple[tuple[str, dict[str, str]], ...] = (
         ("auth/user/add", {"name": _ROOT_NAME, "password": derive_password(secret)}),
         ("auth/role/add", {"name": _ROOT_NAME}),
@@ -313,12 +358,12 @@ def enable_auth(post: Callable[[str, bytes], object], secret: Secret) -> None:
         ("auth/enable", {}),
     )
     for path, message in requests:
-        with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
+        with contextlib.suppress(messages.AlreadyExists):  # another agent created the user or role first
             post(path, msgspec.json.encode(message))
 
 
 def tls_context(access: EtcdAccess) -> ssl.SSLContext:
-    """Return the settings of secure connections. Raises StoreDenied if a file can not be used."""
+    """Create the client's TLS context. Raises StoreDenied if a certificate or key cannot be loaded."""
     try:
         context = ssl.create_default_context(cafile=access.ca_cert)
     except OSError as error:

@@ -1,9 +1,10 @@
-"""The members that a run starts for itself, if no etcd listens at its endpoints: one for each endpoint.
+"""Decide which members of an embedded etcd cluster to start or replace.
 
-Every agent derives the same members from the endpoints, so they need no other meeting point to form a cluster.
+If no etcd is listening at the run's endpoints, the agents start one member per endpoint. Every agent derives the same
+member list from the endpoints, so forming the cluster needs no separate discovery.
 
-A host that comes back has lost its member's data. It must not take part again under the old identity, because it would
-have forgotten what it has voted for (Raft, section 5.2). So the old member is removed and a new one is added.
+A host that comes back has lost its member's data. The member must not rejoin under its old identity, because it has
+forgotten its votes (Raft, section 5.2). The old member is therefore removed, and a new one is added.
 """
 
 from collections.abc import Collection, Sequence
@@ -16,12 +17,12 @@ from lmres.errors import ConfigError
 from lmres.store.address import join_host_port
 
 MEMBER_NAME_PREFIX = "lmres-"
-"""The names of such members begin with this. Any other cluster is left as it is."""
+"""The name prefix of embedded members. Agents never change the membership of a cluster without such a member."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberAddress:
-    """The place of one member. ``peer_port``: where it listens for the other members."""
+    """The address of an embedded member, which serves clients on ``port`` and other members on ``peer_port``."""
 
     host: str
     port: int
@@ -41,8 +42,10 @@ class MemberAddress:
 
 
 class ClusterMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A member as etcd lists it. ``client_urls`` is empty until it has started. So is ``name``, if the member was added
-    later."""
+    """An entry in etcd's member list.
+
+    ``client_urls`` is empty until the member has started. So is ``name``, unless the member is an initial one.
+    """
 
     id: int = msgspec.field(name="ID")
     name: str = ""
@@ -51,21 +54,27 @@ class ClusterMember(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def endpoints(self) -> tuple[tuple[str, int], ...]:
-        """Return where clients can connect."""
+        """The ``(host, port)`` pairs at which the member serves clients."""
         urls = map(urlsplit, self.client_urls)
         return tuple((url.hostname, url.port) for url in urls if url.hostname and url.port)
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """Return where the member runs, also if it has not started."""
+        """The hosts in the member's peer URLs, which are known even before the member has started."""
         hostnames = (urlsplit(url).hostname for url in self.peer_urls)
         return tuple(hostname for hostname in hostnames if hostname)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStart:
-    """What an agent does to get a member on its host. ``founds``: the first members begin a new cluster. Otherwise the
-    member is added to the cluster, after ``removed`` was taken out."""
+    """A decision to start an etcd member on this host.
+
+    Attributes:
+        address: The new member's address.
+        is_initial_member: Whether the member is part of the cluster's bootstrap configuration. Otherwise it must be
+            added to the running cluster first.
+        replaces: The member to remove before the new member is added, if any.
+    """
 
     address: MemberAddress
     is_initial_member: bool = False
@@ -73,7 +82,7 @@ class MemberStart:
 
 
 def member_addresses(endpoints: Sequence[tuple[str, int]]) -> tuple[MemberAddress, ...]:
-    """Return an address for each endpoint. Its peer port is the next free one above the endpoint's port."""
+    """Return a member address for each endpoint. The peer port is the next higher port that no other member uses."""
     used_endpoints = set(endpoints)
     addresses = []
     for host, port in endpoints:
@@ -98,11 +107,18 @@ def plan_member_start(
     lost_ids: Collection[int],
     is_first_start: bool,
 ) -> MemberStart | None:
-    """Return what an agent without a member must do, None for nothing.
+    """Decide whether an agent that runs no etcd member should start one, and how.
 
-    ``own``: the address on its host, if nothing listens there. ``spare``: another one on its host, if it may take over
-    the member of another host. ``members``: the cluster as it is now, None if there is none yet. ``lost``: ids of the
-    members that are out of reach. ``is_first``: this agent has started no member yet.
+    Args:
+        addresses: The planned member addresses, one per endpoint.
+        local_address: A planned address on this host at which nothing is listening, if any.
+        spare_address: Another free address on this host, if the agent may replace another host's member.
+        members: The cluster's current members, or None if there is no cluster yet.
+        lost_ids: The ids of the members that have exited or are unreachable.
+        is_first_start: Whether this agent has not started any member yet.
+
+    Returns:
+        The member to start, or None if there is nothing to do.
     """
     if members is None:
         if local_address is None:
@@ -131,6 +147,7 @@ def plan_member_start(
 
 
 def is_embedded_cluster(members: Sequence[ClusterMember]) -> bool:
+    """Return whether lmres agents started the cluster."""
     return any(member.name.startswith(MEMBER_NAME_PREFIX) for member in members)
 
 
@@ -140,7 +157,7 @@ def is_cluster_complete(members: Sequence[ClusterMember], addresses: Sequence[Me
 
 
 def format_initial_cluster(address: MemberAddress, members: Sequence[ClusterMember]) -> str:
-    """Return the members as etcd's option of this name wants them."""
+    """Format the value of etcd's ``--initial-cluster`` flag for the member at ``address``."""
     names_by_url = {}
     for member in members:
         for url in member.peer_urls:
@@ -150,7 +167,7 @@ def format_initial_cluster(address: MemberAddress, members: Sequence[ClusterMemb
 
 
 def initial_members(addresses: Sequence[MemberAddress]) -> tuple[ClusterMember, ...]:
-    """Return the first members. Raises ConfigError for two."""
+    """Return the member list of a new cluster. Raises ConfigError for two members, which cannot tolerate a failure."""
     if len(addresses) == 2:
         raise ConfigError(
             "--rdzv-endpoint: no etcd is listening there, and two hosts cannot form a fault-tolerant etcd cluster: "

@@ -1,7 +1,7 @@
-"""The messages of etcd's JSON gateway: requests from transactions, results from replies, errors from their codes.
+"""Encode requests for etcd's JSON gateway, decode its replies, and map its errors to exceptions.
 
-Bytes are base64, whole numbers may be text, and fields with their default value are absent (protobuf's JSON mapping).
-Replies are not trusted: msgspec checks each field.
+The gateway uses protobuf's JSON mapping: bytes are base64, integers may be strings, and fields with default values are
+omitted. Replies are not trusted, so msgspec validates each field.
 
 Source: etcd documentation, "Why gRPC gateway"; ``rpc.proto`` and ``rpctypes/error.go`` of etcd 3.4 to 3.6.
 """
@@ -20,7 +20,7 @@ _GRPC_INVALID_ARGUMENT = 3
 _GRPC_PERMISSION_DENIED = 7
 
 
-# The client handles these errors. If one comes back at once, it is for its callers an outage as any other.
+# The client handles these errors itself. If one recurs immediately, callers see it as an ordinary outage.
 
 
 class LeaseMissing(StoreUnavailable):
@@ -28,23 +28,23 @@ class LeaseMissing(StoreUnavailable):
 
 
 class AlreadyExists(StoreUnavailable):
-    """Another agent has made this lease, user or role already."""
+    """Another agent has already created the lease, user or role."""
 
 
 class TokenExpired(StoreUnavailable):
-    """The member does not know the login of this client (any more). The request had no effect."""
+    """The client's auth token is invalid or has expired. The request had no effect."""
 
 
 class AuthDisabled(StoreUnavailable):
-    """The cluster asks for no login."""
+    """The client tried to log in, but the cluster has authentication disabled."""
 
 
 class LoginNeeded(StoreDenied):
-    """The cluster asks for a login. The request had no effect."""
+    """The cluster requires authentication. The request had no effect."""
 
 
 class Header(msgspec.Struct):
-    """``member_id``: the member that has answered."""
+    """etcd's response header: the store's revision, and the ids of the cluster and member that replied."""
 
     revision: int = 0
     cluster_id: str = ""
@@ -59,6 +59,8 @@ class _KeyValue(msgspec.Struct):
 
 
 class RangeReply(msgspec.Struct):
+    """The reply to a range request."""
+
     header: Header = msgspec.field(default_factory=Header)
     kvs: list[_KeyValue] = []
 
@@ -68,22 +70,28 @@ class _OpReply(msgspec.Struct):
 
 
 class TxnReply(msgspec.Struct):
+    """The reply to a transaction, with one response for each operation that ran."""
+
     header: Header
     succeeded: bool = False
     responses: list[_OpReply] = []
 
 
 class LoginReply(msgspec.Struct):
+    """The reply to an authentication request."""
+
     token: str
 
 
 class LeaseReply(msgspec.Struct):
-    """``ttl``: the seconds left, 0 if there is no such lease."""
+    """The result of granting or renewing a lease. ``ttl`` is the remaining seconds, or 0 if there is no such lease."""
 
     ttl: int = msgspec.field(name="TTL", default=0)
 
 
 class KeepAliveReply(msgspec.Struct):
+    """The reply to a lease renewal."""
+
     result: LeaseReply
 
 
@@ -104,12 +112,14 @@ class _WatchReply(msgspec.Struct):
 
 
 class MembersReply(msgspec.Struct):
+    """The reply to a request that lists, adds or removes members."""
+
     header: Header
     members: tuple[ClusterMember, ...] = ()
 
 
 class _ErrorReply(msgspec.Struct):
-    """A failed request. Old versions name the text ``error``, new ones ``message``."""
+    """The reply to a failed request. Older etcd versions put the text in ``error``, and newer ones in ``message``."""
 
     code: int
     message: str = ""
@@ -120,7 +130,7 @@ class _ErrorReply(msgspec.Struct):
 
 
 def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
-    """Return the body of a transaction. ``prefix`` comes before each key; what is written belongs to the lease."""
+    """Encode a transaction, prepending ``prefix`` to each key and attaching the written keys to ``lease``."""
     compares = [
         {
             "key": (prefix + compare.key).encode(),
@@ -136,19 +146,19 @@ def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
 
 
 def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
-    """Return the body that watches these prefixes in one stream."""
+    """Encode a request that watches all of the prefixes in one stream, starting at ``first_revision``."""
     requests = [{"create_request": {**_prefix_range(prefix), "start_revision": first_revision}} for prefix in prefixes]
     return b"\n".join(map(msgspec.json.encode, requests))
 
 
 def range_request(op: Range, *, prefix: str, revision: int) -> bytes:
-    """Return the body that reads a range as it was at this revision."""
+    """Encode a request that reads a range as of the given revision."""
     request = _encode_op(op, prefix, lease=0)["request_range"]
     return msgspec.json.encode({**request, "revision": revision})
 
 
 def newest_key_request(prefix: str) -> bytes:
-    """Return the body of a range that finds the key with this prefix that was changed last."""
+    """Encode a range request for the most recently modified key with the prefix."""
     options = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
     return msgspec.json.encode({**_prefix_range(prefix), **options})
 
@@ -168,7 +178,7 @@ def _encode_op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
 
 
 def _prefix_range(prefix: str) -> dict[str, object]:
-    """Return the range of all keys with this prefix. UTF-8 never has a byte 255, so the last byte can be raised."""
+    """Return etcd's key range for a prefix. Incrementing the last byte is safe, because UTF-8 never contains 0xFF."""
     range_start = prefix.encode()
     if not range_start:
         return {"key": b"\0", "range_end": b"\0"}  # all keys
@@ -180,17 +190,19 @@ def _prefix_range(prefix: str) -> dict[str, object]:
 
 
 def decode(body: bytes, reply_type: type[T]) -> T:
-    """Return the message in a reply. Raises StoreProtocolError."""
+    """Decode a response body as ``reply_type``. Raises StoreProtocolError if the body is invalid."""
     try:
-        return msgspec.json.decode(body, type=reply_type, strict=False)  # whole numbers come as text
+        return msgspec.json.decode(body, type=reply_type, strict=False)  # integers arrive as strings
     except (ValueError, RecursionError) as error:
         raise StoreProtocolError(f"the reply {body[:60]!r} is not a valid etcd response: {error!s:.200}") from error
 
 
 def decode_entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
-    """Return the keys of a reply without the prefix, and their values.
+    """Convert etcd key-value pairs to store entries, stripping ``prefix`` from the keys.
 
-    What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
+    Invalid UTF-8 can only come from other programs. It is decoded with replacement characters, and readers then ignore
+    the entry as an invalid record.
+    """
     prefix_length = len(prefix.encode())
     return tuple(
         StoreEntry(
@@ -204,7 +216,11 @@ def decode_entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
 
 
 def decode_watch_result(line: bytes) -> _WatchResult | None:
-    """Return a message of a watch, None if the history is compacted. Raises StoreUnavailable if the watch has ended."""
+    """Decode one line of a watch stream. Return None if the requested revisions were compacted.
+
+    Raises:
+        StoreUnavailable: If etcd closed or canceled the watch.
+    """
     response = decode(line, _WatchReply).result
     if response is None:
         raise StoreUnavailable(f"etcd closed the watch: {line[:200].decode(errors='replace')}")
@@ -218,7 +234,7 @@ def decode_watch_result(line: bytes) -> _WatchResult | None:
 
 
 def check_status(status: int, body: bytes) -> None:
-    """Raise the error that a failed reply stands for. If it is StoreUnavailable, the outcome is unknown."""
+    """Raise the StoreError that matches an error response. After a plain StoreUnavailable, the outcome is unknown."""
     if status == 200:
         return
 
@@ -256,7 +272,8 @@ def check_status(status: int, body: bytes) -> None:
 
 
 def _unexpected_response_error(status: int, body: bytes) -> StoreError:
-    if b"CommonName" in body:  # the gateway can not pass on such an identity, and etcd refuses to guess
+    """Build the exception for an error response whose body is not an etcd JSON error."""
+    if b"CommonName" in body:  # the gateway cannot forward a certificate's identity, so etcd rejects the request
         return StoreDenied(
             "with authentication enabled, etcd's JSON gateway rejects client certificates that have a common name "
             "(CN): set etcd_cert to a certificate without a common name"

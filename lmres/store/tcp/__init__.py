@@ -1,1 +1,1 @@
-"""``store_type=tcp``: a store in a process of its own, and its client."""
+"""The ``store_type=tcp`` backend: an in-memory store that runs in a separate process, and its client."""

@@ -1,15 +1,15 @@
-"""The client of the store process: one blocking connection, opened at the first call.
+"""The client of the TCP store. It uses one blocking connection, which is opened on the first call.
 
 Rules:
 
-1. A call ends by its deadline, which covers the lookup, connecting, sending and reading. The client does not retry,
-   because only the caller knows what a retry may cost.
-2. After a late, incomplete or unexpected reply the connection is closed and the next call opens a new one. So a reply
-   cannot be taken for that of another request. The ids of request and reply are compared as well.
-3. Revisions belong to one store process. If another process answers at the endpoint later, the old contents are lost
-   and the caller's revisions have no meaning. The client then raises StoreLost instead of showing an empty store.
-4. The server ends a wait slightly before the caller's deadline. So the reply "nothing changed" arrives in time and the
-   server does not seem lost.
+1. Every call ends by its deadline, which covers name resolution, connecting, sending and receiving. The client never
+   retries, because only the caller knows what a retry may cost.
+2. After a late, incomplete or unexpected reply, the client closes the connection, and the next call reconnects. A reply
+   can therefore never be matched to the wrong request. The request and reply ids are compared as well.
+3. Revisions are only meaningful within one store process. If a different process later answers at the endpoint, the old
+   contents are gone, so the client raises StoreLost instead of returning results from an empty store.
+4. The server ends a wait slightly before the caller's deadline. The "nothing changed" reply then arrives in time, and
+   the server is not mistaken for unavailable.
 """
 
 from __future__ import annotations
@@ -33,11 +33,15 @@ _T = TypeVar("_T")
 
 
 class TcpStore:
-    """A ``StoreClient`` of the store process at an endpoint.
+    """A ``StoreClient`` for the TCP store.
 
-    ``endpoint`` is host and port. ``addresses``, if given, are the host's IP addresses; they are tried in order
-    without a name lookup, and may be changed between two calls. All connections of one agent share a ``client_id``
-    that no other agent has. Only clients with the ``role`` "agent" keep the server alive.
+    Args:
+        endpoint: The host and port of the store process.
+        client_id: A unique id for the agent or tool, shared by all of its connections.
+        role: ``"agent"`` or ``"observer"``. Only agents keep the server alive.
+        addresses: The host's IP addresses. If given, they are tried in order instead of resolving the host name. The
+            attribute of the same name may be changed between calls.
+        secret: The run's secret for the handshake, or None if the run has no secret.
     """
 
     def __init__(
@@ -55,19 +59,24 @@ class TcpStore:
         self._hello = wire.StoreHello(client_id=client_id, role=role)
         self._name = f"store at {self._host} port {self._port}"
         self.store_id: str | None = None
-        """Of the store process that this client uses; None before the first connection."""
+        """The id of the store process that this client uses, or None before the first connection."""
         self._next_id = 1
         self._channel: StoreChannel | None = None
         self._closed = threading.Event()
         self._call_lock = threading.Lock()
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
-        """Also raises TxnRejected (a limit is broken) and StoreLost (rule 3)."""
+        """Run a transaction. See ``Store.transact`` for the errors common to all backends.
+
+        Raises:
+            TxnRejected: If the transaction exceeds a limit.
+            StoreLost: If the store process was replaced by a new one.
+        """
         check_txn(txn)
         return self._call(wire.TxnRequest(txn=txn), TxnResult, timeout_ms)
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
-        """The result "nothing changed" comes up to 250 ms before the timeout (rule 4)."""
+        """Wait for a change under one of the prefixes. Without one, return False up to 250 ms before the timeout."""
         check_wait(prefixes)
         request = wire.WaitRequest(prefixes=prefixes, after_revision=max(0, after_revision))
         return self._call(request, bool, timeout_ms)
@@ -81,7 +90,7 @@ class TcpStore:
         return not any(probe_hosts(endpoints, timeout_ms))
 
     def bye(self, *, timeout_ms: int) -> None:
-        with contextlib.suppress(StoreError):  # the server does not depend on it
+        with contextlib.suppress(StoreError):  # best effort: the server also exits without a bye
             self._call(wire.ByeRequest(), bool, timeout_ms)
         self.close()
 
@@ -103,12 +112,12 @@ class TcpStore:
         self._closed.set()
         channel = self._channel
         if channel is not None:
-            channel.abort()  # a call in another thread ends now and releases the lock
+            channel.abort()  # interrupt a call in another thread, so that it releases the lock
         with self._call_lock:
             self._close_channel()
 
     def _call(self, request: wire.Request, result_type: type[_T], timeout_ms: int) -> _T:
-        """Send a request and return the result in its reply, which must be of this kind."""
+        """Send a request, connecting first if necessary, and return its result, which must be a ``result_type``."""
         deadline = Deadline(timeout_ms)
         with self._call_lock:
             try:
@@ -134,10 +143,11 @@ class TcpStore:
                 raise
 
     def _ensure_connected(self, deadline: Deadline) -> StoreChannel:
+        """Return an open channel. Raises StoreLost if reconnecting reaches a different store process."""
         is_new = self._channel is None
         channel = self._channel or StoreChannel(self._name, self._secret)
         self._channel = channel
-        if self._closed.is_set():  # only now, because close() may have run just before the line above
+        if self._closed.is_set():  # check after the assignment, because a concurrent close() may have missed it
             raise StoreUnavailable(f"{self._name}: this connection is closed")
         if not is_new:
             return channel
@@ -160,7 +170,12 @@ class TcpStore:
 
 
 class StoreChannel(Connection):
-    """One connection of a ``TcpStore``: hellos, then one request at a time. ``secret``: that of the run, if any."""
+    """One socket connection of a ``TcpStore``. After the handshake and hello, it carries one request at a time.
+
+    Args:
+        name: A description of the store for error messages.
+        secret: The run's secret, if it has one.
+    """
 
     def __init__(self, name: str, secret: Secret | None) -> None:
         super().__init__(name)
@@ -168,7 +183,7 @@ class StoreChannel(Connection):
         self._frames = FrameReader(wire.MAX_FRAME_BYTES)
 
     def open(self, targets: Sequence[SocketAddress], hello: wire.StoreHello, deadline: Deadline) -> str:
-        """Connect and send the hello. Return the id of the store that answers."""
+        """Connect, perform the handshake and send the hello. Return the id of the store process."""
         self._connect(targets, deadline)
         with self._with_deadline(deadline, "no answer") as sock:
             try:
@@ -182,7 +197,7 @@ class StoreChannel(Connection):
         return welcome.store_id
 
     def request(self, request: wire.Request, deadline: Deadline) -> TxnResult | bool | None:
-        """Send a request and return the result in its reply. The channel can still be used after TxnRejected."""
+        """Send a request and return its result. The channel remains usable after TxnRejected."""
         frame = wire.encode_frame(request)
         if len(frame) > wire.MAX_FRAME_BYTES:
             raise TxnRejected(
@@ -197,6 +212,8 @@ class StoreChannel(Connection):
         return reply.ok
 
     def _exchange(self, frame: bytes, reply_type: type[_T], deadline: Deadline) -> _T:
+        """Send one frame, then receive one frame and decode it as ``reply_type``."""
+
         def receive(_: int) -> bytes:
             with self._with_deadline(deadline, "no answer") as sock:
                 data = sock.recv(_CHUNK_BYTES)

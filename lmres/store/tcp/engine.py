@@ -1,18 +1,17 @@
-"""The contents of a store in memory: a map with one revision counter, changed by transactions (``lmres.store.api``).
+"""The in-memory key-value map behind the TCP store. It implements the transactions of ``lmres.store.api``.
 
 Rules:
 
-1. All limits of a transaction are checked before its first write, so it happens completely or not at all.
-2. All writes of a transaction get the same revision, one above the last. A transaction without a write does not
-   increase the revision. A Put always writes, even if the value is the same; a DeletePrefix writes only if it finds a
-   key.
-3. Entries are kept in the order of their last change. Most reads ask only for the changes since a revision. They walk
-   back from the newest entry of their area (``lmres.store.api``), so their cost depends neither on the size of the
-   store nor on the heartbeats of other agents.
-4. Deletions are remembered only for waits, and only the newest 1024. A wait for an older revision returns "changed": a
-   needless wake-up costs one read, but a missed one would cost a timeout.
+1. All limits are checked before a transaction's first write, so a transaction is applied completely or not at all.
+2. All writes in a transaction get the same revision, one higher than the previous one. A transaction without writes
+   does not increment the revision. A ``Put`` always counts as a write, even if the value is unchanged. A deletion
+   counts only if it matches a key.
+3. Entries are kept in modification order. Most reads request only the changes since a revision, and scan backward from
+   the newest entry in their area. Their cost is therefore independent of the size of the store and of other agents'
+   heartbeats.
+4. The last 1024 deletions are retained, only to serve waits. A wait from an older revision reports a change, because a
+   spurious wake-up costs one read, whereas a missed wake-up costs a timeout.
 
-This class is not thread-safe; its owner must serialize the calls.
 Source of the semantics: etcd v3 API, KV.Txn and RangeRequest.min_mod_revision.
 """
 
@@ -41,20 +40,24 @@ MAX_DELETION_HISTORY = 1024
 
 
 class StoreEngine:
-    """The contents of one store. ``revision`` is that of the last transaction that wrote, 0 at first."""
+    """An in-memory, transactional key-value map. Not thread-safe; the owner must serialize calls.
+
+    Attributes:
+        revision: The revision of the last transaction that wrote, initially 0.
+    """
 
     def __init__(self, *, max_bytes: int = MAX_STORE_BYTES) -> None:
         self._max_bytes = max_bytes
         self._used_bytes = 0
         self.revision = 0
         self._entries: dict[str, StoreEntry] = {}  # in order of last change, oldest first
-        self._entries_by_area: dict[str, dict[str, StoreEntry]] = {}  # the same for each area
-        self._sorted_keys: list[str] = []  # sorted
+        self._entries_by_area: dict[str, dict[str, StoreEntry]] = {}  # each area's entries, in the same order
+        self._sorted_keys: list[str] = []
         self._deletions: deque[tuple[int, str]] = deque()  # (revision, key), oldest first
         self._compacted_revision = 0
 
     def apply(self, txn: Txn) -> TxnResult:
-        """Run a transaction. Raises TxnRejected, without any change, if it breaks a limit."""
+        """Apply a transaction. If it exceeds a limit, raise TxnRejected and leave the store unchanged."""
         check_txn(txn)
 
         succeeded = True
@@ -105,7 +108,7 @@ class StoreEngine:
 
     def _put(self, put: Put, revision: int) -> None:
         self.revision = revision
-        old_entry = self._entries.pop(put.key, None)  # removed and inserted again, so that it is the newest
+        old_entry = self._entries.pop(put.key, None)  # reinserting the key moves it to the end
         if old_entry is None:
             insort(self._sorted_keys, put.key)
             create_revision = revision
@@ -121,7 +124,7 @@ class StoreEngine:
         area_entries[put.key] = entry
 
     def _delete(self, keys: list[str], revision: int) -> None:
-        """Delete keys that exist and are neighbours in key order."""
+        """Delete the given keys, which must exist and be consecutive in key order."""
         if not keys:
             return
 
@@ -146,7 +149,7 @@ class StoreEngine:
         else:
             entries = sorted(self._iter_changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key)
 
-        if 0 < op.limit < len(entries):  # those of one revision stay together
+        if 0 < op.limit < len(entries):  # never split the entries of one revision
             revisions = sorted(entry.mod_revision for entry in entries)
             last_revision = revisions[op.limit - 1]
             entries = [entry for entry in entries if entry.mod_revision <= last_revision]
@@ -170,6 +173,7 @@ class StoreEngine:
         return self._sorted_keys[start:end]
 
     def _check_capacity(self, branch: tuple[Op, ...]) -> None:
+        """Raise TxnRejected if the operations would grow the store beyond its size limit."""
         new_bytes = self._used_bytes
         for op in branch:
             if isinstance(op, Put):

@@ -1,18 +1,19 @@
-"""The store process behind ``store_type=tcp``: one engine and one event loop, without torch.
+"""The server for ``store_type=tcp``. It runs a ``StoreEngine`` in an asyncio event loop, and does not import torch.
 
-It is a separate process, so that it outlives the agent that started it. It is the last process of a run to end.
+The server is a separate process so that it outlives the agent that started it. It is the last process of a run to exit.
 
 Rules:
 
-1. The agent that binds the port hosts the store, and the process inherits the socket. So if two agents of one host both
-   try, one of them fails at once, and clients that connect early wait in the listen queue.
-2. It ends by itself when no agent needs it (``ServerLifetime``). It ignores the signals that ask all processes of a terminal
-   or a job to end: the agents get them too and must still be able to commit their last plan. SIGKILL always works.
-3. A faulty client affects only its own connection. Frames and output are bounded. A client that sends invalid data is
-   disconnected with one line in the log; a client that does not read its replies is disconnected after a while.
-4. Time is counted in ticks during which the process ran (``_TICK_S``). After a stop of the whole process (SIGSTOP, a
-   suspended machine) it first reads all waiting data, and only then checks for late clients.
-5. If the run has a secret, only clients that know it are served.
+1. The agent that binds the port hosts the store, and the server inherits the socket. If two agents on one host race,
+   one of them fails to bind immediately, and clients that connect early wait in the listen queue.
+2. The server exits once no agent needs it (see ``ServerLifetime``). It ignores termination signals that are sent to a
+   whole terminal or job, because the agents receive them too and must still commit their last plan. SIGKILL always
+   works.
+3. A faulty client affects only its own connection. Frame sizes and output buffers are limited. A client that sends
+   invalid data is disconnected with one log line, and a client that stops reading is disconnected after a timeout.
+4. Timeouts only count ticks during which the process was running. After the process was suspended (by SIGSTOP, or with
+   the machine), it reads all pending data before it checks for client timeouts.
+5. If the run has a secret, the server only accepts clients that know it.
 """
 
 import asyncio
@@ -45,7 +46,7 @@ from lmres.system.sockets import LISTEN_BACKLOG, enable_keepalive
 MAX_CONNECTIONS = 8192
 _TICK_S = 0.05
 _STEADY_TICK_S = 0.8
-"""The tick while all agents are connected. It is longer because each tick takes processor time from the training."""
+"""The tick interval while all agents are connected. It is longer because each tick takes CPU time from training."""
 _SUSPEND_THRESHOLD_S = 1.0
 _HELLO_TIMEOUT_MS = 5_000
 _MAX_WAIT_MS = 24 * 60 * 60 * 1000
@@ -54,8 +55,14 @@ SHUTDOWN_GRACE_MS = 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """``linger_ms`` and ``first_agent_ms``: see ``ServerLifetime``. ``stall_ms``: how long a client may leave a reply
-    unread. ``secret_file``: clients must know what it contains. None: every process may connect."""
+    """The settings of the store server.
+
+    Attributes:
+        linger_ms: How long to wait for an agent that disconnected without a bye to reconnect.
+        first_agent_ms: How long to wait for the first agent to connect.
+        stall_ms: How long a client may leave a reply unread before it is disconnected.
+        secret_file: The path of the secret that clients must know. If None, any process may connect.
+    """
 
     linger_ms: int = 5_000
     first_agent_ms: int = 60_000
@@ -64,33 +71,37 @@ class ServerOptions:
 
 
 class ServerLifetime:
-    """Decides how long the process must live: a table of its agents. Observers (command line tools) do not count.
+    """Tracks the connected agents to decide when the server can exit. Observers, such as the CLI, are not counted.
 
-    An agent, known by its client id, is present while it has a connection. Without a bye it may reconnect, so the
-    server waits ``linger_ms`` for it. After a bye it waits only ``SHUTDOWN_GRACE_MS``, because the hello of another agent may
-    already be in the listen queue. At the start it waits ``first_agent_ms``. Time advances only through ``passed``.
+    An agent is identified by its client id, and is present while it has at least one connection. After a bye, the
+    server still waits ``SHUTDOWN_GRACE_MS``, because another agent's hello may already be in the listen queue. Time
+    only advances through ``advance_time``.
+
+    Args:
+        linger_ms: How long to wait for an agent that disconnected without a bye to reconnect.
+        first_agent_ms: How long to wait for the first agent to connect.
     """
 
     def __init__(self, *, linger_ms: int, first_agent_ms: int) -> None:
         self._linger_ms = linger_ms
-        self._first_agent_ms = first_agent_ms  # 0 once an agent has come
+        self._first_agent_ms = first_agent_ms  # 0 once an agent has connected
         self._connection_counts = Counter[str]()
         self._leaving_agents: set[str] = set()
         self._reconnect_wait_ms: dict[str, int] = {}  # the remaining wait for each agent that left
 
     def on_connect(self, client_id: str) -> None:
-        """Record that a connection of this agent sent its hello."""
+        """Record that an agent sent its hello on a new connection."""
         self._first_agent_ms = 0
         self._connection_counts[client_id] += 1
         self._leaving_agents.discard(client_id)
         self._reconnect_wait_ms.pop(client_id, None)
 
     def on_bye(self, client_id: str) -> None:
-        """Record that this agent will not return after its connections are closed."""
+        """Record that an agent will not reconnect once its connections are closed."""
         self._leaving_agents.add(client_id)
 
     def on_disconnect(self, client_id: str) -> None:
-        """Record that a connection of this agent was closed. It must have joined before."""
+        """Record that one of an agent's connections closed. Must follow a matching ``on_connect``."""
         self._connection_counts[client_id] -= 1
         if self._connection_counts[client_id]:
             return
@@ -103,7 +114,7 @@ class ServerLifetime:
         self._leaving_agents.discard(client_id)
 
     def advance_time(self, elapsed_ms: int) -> None:
-        """Record that the server ran for this long and could have received messages."""
+        """Advance the timeouts by a period during which the server was able to receive messages."""
         self._first_agent_ms = max(0, self._first_agent_ms - elapsed_ms)
         self._reconnect_wait_ms = {
             client_id: remaining_ms - elapsed_ms
@@ -113,7 +124,7 @@ class ServerLifetime:
 
     @property
     def is_steady(self) -> bool:
-        """Whether agents are present and no other agent is expected back."""
+        """Whether at least one agent is connected, and no agent is expected to reconnect."""
         return bool(self._connection_counts) and not self._reconnect_wait_ms
 
     @property
@@ -123,7 +134,7 @@ class ServerLifetime:
 
 
 class StoreServer:
-    """The engine and its connections. All run in one event loop, so each request is atomic."""
+    """Serves a ``StoreEngine`` over TCP. All connections share one event loop, so each request is atomic."""
 
     def __init__(self, options: ServerOptions, log: Callable[[str], None] = log) -> None:
         self.options = options
@@ -134,13 +145,13 @@ class StoreServer:
         self.store_id = os.urandom(8).hex()
         self.connections: set[ClientConnection] = set()
         self.waiters_by_area: dict[str, set[ClientConnection]] = {}
-        """The waiting connections by the areas of their prefixes. Under "" are those whose prefix is in no area."""
+        """The connections with a pending wait, by the areas they wait on. Prefixes outside any area use the key ""."""
         self._agent_left = asyncio.Event()
         self._last_tick_s = 0.0
         self._stop_requested = False
 
     async def serve(self, listener: socket.socket) -> None:
-        """Serve until no agent needs the store any more, or ``end`` is called."""
+        """Serve clients until no agent needs the store, or until ``stop`` is called."""
         loop = asyncio.get_running_loop()
         log = self.log
         loop.set_exception_handler(lambda _, context: log(f"event loop error: {context.get('message')}"))
@@ -166,11 +177,11 @@ class StoreServer:
         self._agent_left.set()
 
     def _advance_time(self) -> None:
-        """Report the running time since the last call to the lifetime table and to all connections."""
+        """Advance the timeouts of the server and of all connections by the running time since the last call."""
         now_s = asyncio.get_running_loop().time()
         elapsed_s = now_s - self._last_tick_s
         self._last_tick_s = now_s
-        # A very long time means that the process was stopped (rule 4).
+        # A long gap means that the process was suspended, which does not count toward timeouts.
         if elapsed_s < _SUSPEND_THRESHOLD_S:
             elapsed_ms = round(elapsed_s * 1000)
         else:
@@ -181,13 +192,13 @@ class StoreServer:
             connection.advance_time(elapsed_ms)
 
     def on_agent_disconnect(self, client_id: str) -> None:
-        """Record that a connection of this agent was closed."""
+        """Record that one of an agent's connections closed, and wake the main loop."""
         self._advance_time()  # so that earlier time does not count against this agent
         self.lifetime.on_disconnect(client_id)
         self._agent_left.set()
 
     def wake_waiters(self, previous_revision: int, ops: tuple[Op, ...]) -> None:
-        """Answer the waits that these operations affect. They ran after revision ``before``."""
+        """Complete the pending waits affected by operations that were applied after ``previous_revision``."""
         if any(isinstance(op, DeletePrefix) for op in ops):
             areas = set(self.waiters_by_area)
         else:
@@ -201,7 +212,7 @@ class StoreServer:
 
 
 class ClientConnection(asyncio.Protocol):
-    """The connection of one client: the handshake, a hello, then one request at a time."""
+    """The server side of a client connection. After the handshake and hello, it handles one request at a time."""
 
     transport: asyncio.Transport
 
@@ -211,10 +222,10 @@ class ClientConnection(asyncio.Protocol):
         self._handshake = Handshake(STORE, server.secret, is_server=True)
         self._frames = FrameReader(wire.MAX_HELLO_BYTES)
         self._received_hello = False
-        self._agent_id = ""  # its client id; empty for an observer
+        self._agent_id = ""  # the client id of an agent; empty for an observer
         self._pending_wait: wire.WaitRequest | None = None
         self._wait_timer: asyncio.TimerHandle | None = None
-        self._is_write_paused = False  # the client does not read its replies, so no more requests are read from it
+        self._is_write_paused = False  # backpressure: no requests are read until the client reads its replies
         self._age_ms = 0
         self._unread_bytes = 0
         self._stalled_ms = 0
@@ -231,7 +242,7 @@ class ClientConnection(asyncio.Protocol):
             host, port = peer[:2]
             self._peer = f"{host}:{port}"
 
-        with contextlib.suppress(OSError):  # the client may be gone already
+        with contextlib.suppress(OSError):  # the client may have disconnected already
             enable_keepalive(transport.get_extra_info("socket"))
         if len(self._server.connections) > MAX_CONNECTIONS:
             self._disconnect(f"more than {MAX_CONNECTIONS} connections")
@@ -266,8 +277,7 @@ class ClientConnection(asyncio.Protocol):
     # -- time
 
     def advance_time(self, elapsed_ms: int) -> None:
-        """Count ``ran_ms`` of running time. Disconnect a client that sends no hello or leaves its replies unread for
-        too long."""
+        """Advance the connection's timeouts, and disconnect a client that sends no hello or stops reading."""
         self._age_ms += elapsed_ms
         if not self._received_hello and self._age_ms > _HELLO_TIMEOUT_MS:
             self._disconnect(f"the client sent no hello message within {_HELLO_TIMEOUT_MS} ms")
@@ -333,6 +343,7 @@ class ClientConnection(asyncio.Protocol):
             self.transport.write(wire.encode_frame(wire.Reply(id=request.id, rejected=str(error))))
 
     def _start_wait(self, request: wire.WaitRequest) -> None:
+        """Reply immediately if a matching key has already changed. Otherwise register the wait and start its timer."""
         if self._server.engine.changed_since(request.prefixes, request.after_revision):
             self._reply(request.id, True)
             return
@@ -344,7 +355,7 @@ class ClientConnection(asyncio.Protocol):
         self._wait_timer = asyncio.get_running_loop().call_later(delay_s, self._finish_wait, False)
 
     def wake_if_changed(self, previous_revision: int) -> None:
-        """End the waiting request if a change after revision ``before`` affects it."""
+        """Complete the pending wait if a matching key changed after ``previous_revision``."""
         if self._pending_wait is not None:
             after_revision = max(self._pending_wait.after_revision, previous_revision)
             if self._server.engine.changed_since(self._pending_wait.prefixes, after_revision):
@@ -387,12 +398,21 @@ class ClientConnection(asyncio.Protocol):
 
 
 def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = False) -> socket.socket | None:
-    """Return a listening socket for the endpoint, or None if the port is in use.
+    """Open the store's listening socket.
 
-    ``addresses`` are the IP addresses of the endpoint's host name. ``is_public``: other hosts may resolve the name
-    differently. Otherwise, if all are loopback addresses, the socket listens only on loopback. IPv4 is preferred, so
-    that every process of this host chooses the same loopback address. Raises ConfigError if the port cannot be used at
-    all.
+    If all addresses are loopback addresses, the socket only listens on loopback. IPv4 is preferred, so that every
+    process on this host picks the same loopback address.
+
+    Args:
+        addresses: The IP addresses to which the endpoint's host name resolves.
+        port: The port to listen on.
+        is_public: Listen on all interfaces regardless, because other hosts may resolve the name differently.
+
+    Returns:
+        The listening socket, or None if the port is in use.
+
+    Raises:
+        ConfigError: If binding fails for any other reason.
     """
     if is_public:
         ip_addresses = []
@@ -417,10 +437,15 @@ def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = Fals
 
 
 def start_server(listener: socket.socket, *, log_path: Path, **options: int | str | None) -> subprocess.Popen[bytes]:
-    """Start the store process on a socket from ``bind_endpoint``, and close the socket here.
+    """Start the store server as a detached process.
 
-    ``options``: see ``ServerOptions``. The caller keeps the Popen and polls it, so that no zombie remains if the
-    server ends first. The caller never has to end the server.
+    Args:
+        listener: A socket from ``bind_endpoint``. The server inherits it, and it is closed in this process.
+        log_path: The server's log file.
+        **options: Fields of ``ServerOptions``.
+
+    Returns:
+        The server process. The caller never needs to stop it, but should poll it to avoid a zombie if it exits first.
     """
     try:
         return start_detached(
@@ -436,7 +461,7 @@ def start_server(listener: socket.socket, *, log_path: Path, **options: int | st
 
 
 def main(argv: list[str]) -> None:
-    """Run the server. ``argv``: the listening socket, and the options as JSON (see ``start_server``)."""
+    """Run the server. The arguments are the listening socket's file descriptor and the ``ServerOptions`` as JSON."""
     listener_fd = int(argv[0])
     listener = init_daemon(listener_fd, max_open_files=MAX_CONNECTIONS + 64)
     options = ServerOptions(**json.loads(argv[1]))

@@ -1,6 +1,6 @@
-"""The messages on a store connection, after the handshake (``lmres.system.handshake``). Each frame is one JSON object.
+"""The wire protocol of the TCP store.
 
-::
+After the handshake (``lmres.system.handshake``), each frame holds one JSON object::
 
     client                                server
     hello {client_id, role}           ──▶
@@ -37,35 +37,47 @@ class _StoreMessage(msgspec.Struct, tag_field="op"):
 
 
 class StoreHello(_StoreMessage, kw_only=True, tag="hello"):
+    """The client's first message, which identifies the client and its role."""
+
     client_id: Annotated[str, msgspec.Meta(min_length=1, max_length=512)]
     role: Role
 
 
 class StoreWelcome(_StoreMessage, kw_only=True, tag="welcome"):
+    """The server's reply to a hello. The random ``store_id`` lets clients detect that the server was replaced."""
+
     store_id: str
 
 
 class _StoreRequest(_StoreMessage):
-    """``id``: set by the client when it sends the request."""
+    """The base class of requests. The client assigns ``id`` when it sends the request."""
 
     id: NonNegativeInt = 0
 
 
 class TxnRequest(_StoreRequest, kw_only=True, tag="txn"):
+    """A request to run a transaction."""
+
     txn: Txn
 
 
 class WaitRequest(_StoreRequest, kw_only=True, tag="wait"):
+    """A request to wait until a key with one of the prefixes has changed after ``after_revision``."""
+
     prefixes: tuple[str, ...]
     after_revision: NonNegativeInt = msgspec.field(name="after")
     timeout_ms: NonNegativeInt = 0
 
 
 class ByeRequest(_StoreRequest, tag="bye"):
+    """A notification that the client will not reconnect."""
+
     pass
 
 
 class PingRequest(_StoreRequest, tag="ping"):
+    """A request that only checks whether the server responds."""
+
     pass
 
 
@@ -73,7 +85,13 @@ Request: TypeAlias = TxnRequest | WaitRequest | ByeRequest | PingRequest
 
 
 class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """``ok``: the result. ``rejected``: which limit the request breaks."""
+    """The server's reply to a request.
+
+    Attributes:
+        id: The id of the request.
+        ok: The result, unless the request was rejected.
+        rejected: A description of the limit that the request exceeded, if any.
+    """
 
     id: NonNegativeInt
     ok: TxnResult | bool | None = None
@@ -81,12 +99,12 @@ class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 def encode_frame(message: object) -> bytes:
-    """Return the frame of a message. Callers with large messages must compare its length with MAX_FRAME_BYTES."""
+    """Encode a message as a frame. If it may be large, the caller must check its size against ``MAX_FRAME_BYTES``."""
     return frame(msgspec.json.encode(message))
 
 
 def decode_body(body: bytes | bytearray, message_type: type[_T] | Any) -> _T:
-    """Return the message in a frame. ``kind``: the class or union that is expected. Raises RecordError."""
+    """Decode a frame's body as ``message_type``, a class or union. Raises RecordError if the body is invalid."""
     try:
         message: _T = msgspec.json.decode(body, type=message_type)
     except (ValueError, RecursionError) as error:

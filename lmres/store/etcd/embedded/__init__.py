@@ -1,1 +1,1 @@
-"""The etcd members that agents start themselves if nothing listens at the endpoints."""
+"""The *embedded* etcd cluster, which the agents start and maintain if no etcd is listening at the run's endpoints."""

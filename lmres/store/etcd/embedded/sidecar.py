@@ -1,10 +1,11 @@
-"""The process beside an etcd member that agents have started: it starts the member, and ends it with the run.
+"""The sidecar process that runs one embedded etcd member and stops it when the run ends.
 
-It outlives its agent, so the death of an agent costs no member. If this process is killed, the kernel ends the member
-too. The member's data is deleted at the end, because a member that comes back begins without data.
+The sidecar outlives its agent, so the cluster does not lose a member when an agent dies. If the sidecar is killed, the
+kernel also kills the member. The data directory is deleted on exit, because a replacement member starts without data.
 
-Some schedulers send SIGTERM to every process of a job. The agents still need the store then, but etcd can not ignore
-this signal. So a member that was ended by a signal starts again with its data, which a killed process does not lose.
+Some schedulers send SIGTERM to every process in a job. The agents still need the store at that point, but etcd cannot
+ignore the signal. The sidecar therefore restarts a member that was terminated by a signal, and reuses its data, which
+survives the process being killed.
 """
 
 import ctypes
@@ -40,19 +41,24 @@ SHUTDOWN_GRACE_MS = 1_000
 
 @dataclass(kw_only=True)
 class MemberLifetime:
-    """Decides how long a member must live. ``end`` is the reason to end, empty while it must live.
+    """Decides when an embedded member should stop.
 
-    1. It lives while the records of a run change, because agents send heartbeats.
-    2. It ends when the records are deleted, which the last agent of a run does. It also ends when nothing changes for
-       ``silent_ms``: then all agents were killed.
-    3. It waits ``SHUTDOWN_GRACE_MS`` before it ends, so that the other members see the same before the majority is gone.
-    4. If it can not read, it is cut off from the others, or they have ended. It then waits ``cut_off_ms``, which is
-       longer than agents live without their store.
-    5. Replicas that use ``lmres.quorum`` without agents send no heartbeats (``has_heartbeats``). When all have ended,
-       the lease of their records expires, and etcd deletes them.
-    6. The first members wait for each other and for the first record, as long as their agents live (``founds``).
+    1. The member keeps running while the run's records change, which the agents' heartbeats ensure.
+    2. It stops when the records are deleted, which the run's last agent does, or when they stop changing.
+    3. It waits ``SHUTDOWN_GRACE_MS`` before stopping, so that the other members reach the same decision before the
+       cluster loses its majority.
+    4. If reads fail, the member is partitioned or the other members have stopped. It then stops after ``cut_off_ms``.
 
-    Time advances only through ``passed_ms``. So a time in which the process was stopped does not count.
+    Time only advances through ``observe``, so time during which the process was suspended does not count.
+
+    Attributes:
+        founds: Whether the member bootstraps a new cluster. Such a member waits for its peers and for the first record
+            as long as its agent is alive.
+        silent_ms: If no record changes for this long, all agents are assumed to have been killed.
+        cut_off_ms: How long reads may keep failing. This is longer than agents survive without their store.
+        has_heartbeats: False for replicas that use ``lmres.quorum`` without agents, and so send no heartbeats. Once
+            they have all exited, their lease expires and etcd deletes their records.
+        stop_reason: Why the member should stop, or an empty string while it must keep running.
     """
 
     founds: bool
@@ -70,9 +76,13 @@ class MemberLifetime:
         self.stop_reason = ""
 
     def observe(self, newest_revision: int | None, elapsed_ms: int, *, has_agent: bool) -> None:
-        """``newest``: the newest revision of a record, 0 if there is no record, None if it can not be read.
-        ``passed_ms``: the time since the last observation. ``has_agent``: the agent that has started the member still
-        runs."""
+        """Process the result of one poll, and set ``stop_reason`` if the member should stop.
+
+        Args:
+            newest_revision: The revision of the newest record, 0 if there are no records, or None if the read failed.
+            elapsed_ms: The time since the previous poll.
+            has_agent: Whether the agent that started the member is still running.
+        """
         if not newest_revision and not self._is_past_bootstrap and has_agent:
             self._unchanged_ms = 0
             self._unreachable_ms = 0
@@ -105,8 +115,18 @@ class MemberLifetime:
 
 
 class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """``agent``: the pid of the agent. ``command``: that of the member. ``host`` and ``port``: where it answers.
-    ``prefix``: of the run's records. ``secret_file``: the run's secret."""
+    """The settings that an agent passes to the sidecar on its command line.
+
+    Attributes:
+        agent: The agent's pid.
+        command: The etcd command line.
+        data: The member's data directory.
+        host: The address at which the sidecar connects to the member.
+        port: The member's client port.
+        prefix: The key prefix of the run's records.
+        secret_file: The path of the run's secret, if it has one.
+        lifetime: Decides when the member stops.
+    """
 
     agent: int
     command: tuple[str, ...]
@@ -119,13 +139,17 @@ class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def main(argv: list[str]) -> None:
-    """Run one member. ``argv``: the socket that claims the endpoint, and the settings as JSON."""
+    """Run one etcd member until it is no longer needed.
+
+    Args:
+        argv: The file descriptor of the socket that reserves the member's port, and the ``SidecarSettings`` as JSON.
+    """
     claim_fd = int(argv[0])
     claim = init_daemon(claim_fd, max_open_files=_MAX_FILES)
     settings = msgspec.json.decode(argv[1], type=SidecarSettings)
 
     signals: list[int] = []
-    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely gets them too
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely receives the same signal
         signal.signal(signum, lambda signum, _: signals.append(signum))
 
     shutil.rmtree(settings.data, ignore_errors=True)
@@ -140,7 +164,7 @@ def main(argv: list[str]) -> None:
 
 
 def _run_member(settings: SidecarSettings, signals: list[int]) -> bool:
-    """Run the member until it must end or has ended. Return whether a signal has ended it."""
+    """Run the etcd process until it exits or should stop. Return whether a signal ended it."""
     prctl = ctypes.CDLL(None).prctl
     member = subprocess.Popen(
         settings.command,
@@ -155,7 +179,7 @@ def _run_member(settings: SidecarSettings, signals: list[int]) -> bool:
         was_killed = member.returncode is not None and member.returncode < 0
         return bool(signals) or was_killed
     finally:
-        if signals:  # it would take seconds to end by itself, and is needed at once
+        if signals:  # a graceful shutdown takes seconds, and the member must restart immediately
             signals.clear()
             member.kill()
         member.terminate()
@@ -167,8 +191,11 @@ def _run_member(settings: SidecarSettings, signals: list[int]) -> bool:
 
 
 def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a member. etcd reads options from it, and would send what members tell each other
-    through a proxy. On some processors etcd 3.4 runs only if the user has set ETCD_UNSUPPORTED_ARCH."""
+    """Return the environment for the etcd process, without ``ETCD_*`` options and proxy settings.
+
+    etcd would otherwise apply those options, and route peer traffic through the proxy. ``ETCD_UNSUPPORTED_ARCH`` is
+    kept, because etcd 3.4 requires it on some CPU architectures.
+    """
     environment = {}
     for name, value in environ.items():
         is_etcd_option = name.startswith("ETCD_") and name != "ETCD_UNSUPPORTED_ARCH"
@@ -179,7 +206,7 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
-    """Wait until the member must end or has ended, and return why."""
+    """Poll the member until it exits or should stop, and return the reason."""
     login = EtcdAuth(EtcdAccess(), read_secret(settings.secret_file))
     connection = MemberConnection(settings.host, settings.port, EtcdAccess())
     never_closed = threading.Event()
@@ -189,7 +216,7 @@ def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, 
 
     while not lifetime.stop_reason:
         time.sleep(_POLL_INTERVAL_S)
-        trim_log()  # the member writes there too
+        trim_log()  # etcd writes to the same log file
         if member.poll() is not None:
             return f"the etcd process exited with code {member.returncode}"
         if signals:
@@ -208,7 +235,7 @@ def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, 
             log("the etcd member now holds the run's records, and will stop when they are deleted")
 
         now_s = time.monotonic()
-        # A longer time was spent stopped, together with the agents of this host.
+        # A longer gap means that this process was suspended, along with this host's agents.
         elapsed_s = min(now_s - last_poll_s, _POLL_INTERVAL_S + _REQUEST_TIMEOUT_MS / 1000 + 1)
         is_agent_alive = os.getppid() == settings.agent
         lifetime.observe(newest_revision, round(elapsed_s * 1000), has_agent=is_agent_alive)

@@ -1,7 +1,8 @@
-"""Start an etcd member on this host if the run needs one, and replace lost members.
+"""Start an embedded etcd member on this host when the run needs one, and replace lost members.
 
-This happens only if no etcd listens at the endpoints when the agent starts, or if the cluster there was started in the
-same way. The agent looks until it has connected, and then a thread does. ``members`` decides, this module acts.
+This only applies if no etcd is listening at the endpoints when the agent starts, or if the cluster there was started by
+agents. The agent polls the supervisor until it has connected to the store, and a background thread polls after that.
+``lmres.store.etcd.members`` decides what to start, and this module carries out the decision.
 """
 
 import contextlib
@@ -52,26 +53,40 @@ QUERY_TIMEOUT_MS = 1_000
 CHANGE_TIMEOUT_MS = 5_000
 MIN_POLL_INTERVAL_S = 1.0
 MAX_POLLS_PER_S = 50
-"""With more agents each looks less often, so that the members get no more requests."""
+"""The maximum combined poll rate of all agents. In larger runs, each agent polls less often."""
 UNREACHABLE_TIMEOUT_S = 10.0
-"""How long a member may be out of reach before another host replaces it. One whose process has ended is replaced at
-once, since it has no data to come back with."""
+"""How long a member may be unreachable before another host replaces it.
+
+A member whose process has exited is replaced immediately, because its data is gone.
+"""
 SPARE_PORT_PAIRS = 16
-"""How many pairs of ports are tried for a member that takes over."""
+"""The number of client and peer port pairs to try when replacing another host's member."""
 WARN_AFTER_FAILURES = 10
-"""etcd refuses to add a member until the others have been connected for some seconds."""
+"""The number of consecutive failed polls before a warning is logged.
+
+Some failures are expected, because etcd only adds a member once the existing members have been connected for several
+seconds.
+"""
 MIN_VERSION = (3, 4)
 MEMBER_LIST_PATH = "cluster/member/list"
 LOG_FILE_NAME = "etcd.log"
-"""In the state folder."""
+"""The name of the member's log file in the state directory."""
 
 
 @dataclass(kw_only=True, eq=False)
 class MemberSupervisor:
-    """Runs at most one member for this agent. ``max_nodes`` to ``read_timeout_s`` are the agent's options.
+    """Monitors the embedded cluster, and runs at most one of its members on behalf of this agent.
 
-    ``idle_timeout_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
-    ``secret``: the members answer only clients that know it.
+    Attributes:
+        store: The agent's store client. The supervisor keeps its endpoints up to date.
+        max_nodes: The maximum number of nodes in the run, which determines the poll interval.
+        is_host: If False, this agent never starts a member.
+        etcd_binary: The path of the etcd executable, or None to search ``PATH``.
+        read_timeout_s: How long agents tolerate an unreachable store.
+        state_dir: The directory for the member's data and log.
+        idle_timeout_s: If no agent sends a heartbeat for this long, all agents are assumed to have exited.
+        has_heartbeats: Whether the store's clients send heartbeats. See ``MemberLifetime``.
+        secret: If set, the cluster only serves clients that know this secret.
     """
 
     store: EtcdStore
@@ -86,19 +101,25 @@ class MemberSupervisor:
 
     def __post_init__(self) -> None:
         self._auth = EtcdAuth(EtcdAccess(), self.secret)
-        self._pending_secret = self.secret  # until the members know it
+        self._pending_secret = self.secret  # cleared once authentication is enabled in the cluster
         self._planned_addresses = member_addresses(self.store.address.endpoints)
         self._sidecar: subprocess.Popen[bytes] | None = None
         self._retry = RestartBackoff()
         self._replaced_name = ""
-        """The lost member that this host replaces. A new one can often be added only some seconds later."""
+        """The name of the lost member that this host is replacing.
+
+        It is kept across polls, because etcd often accepts the replacement only several seconds after the removal.
+        """
         self._host_address: str | None = None
         self._unreachable_since: dict[int, float] = {}
         self._stop_event = threading.Event()
 
     def start(self, address: str) -> None:
-        """Keep looking, if agents have started the cluster. ``address``: this host's, where it may take over the member
-        of another host."""
+        """Start polling in a background thread, unless the cluster is known to be an external one.
+
+        Args:
+            address: This host's address, at which it can run a replacement for another host's member.
+        """
         members = self._list_members()
         if members is not None and not is_embedded_cluster(members):
             return
@@ -106,7 +127,7 @@ class MemberSupervisor:
         threading.Thread(target=self._run, name="lmres-etcd", daemon=True).start()
 
     def stop(self) -> None:
-        """Start no further member. One that runs here ends by itself with the run."""
+        """Stop polling. A member that is already running on this host stops by itself when the run ends."""
         self._stop_event.set()
 
     def _run(self) -> None:
@@ -116,13 +137,17 @@ class MemberSupervisor:
             try:
                 self.poll()
                 failures = 0
-            except (LmresError, OSError) as error:  # the run goes on with the members that there are
+            except (LmresError, OSError) as error:  # the run continues with the remaining members
                 failures += 1
                 if failures == WARN_AFTER_FAILURES:
                     log.warning("failed to replace a lost etcd member from this host; still retrying: %s", error)
 
     def poll(self) -> None:
-        """Look at the members once, and start one here if that is needed. Raises ConfigError if this host can not."""
+        """Check the cluster's members once, and start a member on this host if one is needed.
+
+        Raises:
+            ConfigError: If a member is needed but this host cannot start one.
+        """
         if self._sidecar is not None and self._sidecar.poll() is not None:
             self._sidecar = None
             log.warning("the etcd member on this host exited; see %s for the reason", self.state_dir / LOG_FILE_NAME)
@@ -137,7 +162,7 @@ class MemberSupervisor:
                 enable_auth(self._send, self._pending_secret)
                 self._pending_secret = None
         elif self._host_address is not None:
-            return  # the cluster is away. A new one would not have the run's records
+            return  # the cluster is unreachable, and a new cluster would not have the run's records
 
         if is_running or self.is_host is False or time.monotonic() * 1000 < self._retry.due_ms:
             return
@@ -178,17 +203,17 @@ class MemberSupervisor:
         end_port = min(first_port + 2 * SPARE_PORT_PAIRS, 65_535)
         return [MemberAddress(host=host, port=port, peer_port=port + 1) for port in range(first_port, end_port, 2)]
 
-    # -- what there is ------------------------------------------------------------------------------------------------
+    # -- requests to the cluster --------------------------------------------------------------------------------------
 
     def _list_members(self) -> tuple[ClusterMember, ...] | None:
-        """Return the members as one of them lists them, None if none answers."""
+        """Fetch the cluster's member list. Return None if no member responds."""
         try:
             return decode(self._send(MEMBER_LIST_PATH, b"{}", QUERY_TIMEOUT_MS), MembersReply).members
         except StoreError:
             return None
 
     def _change_membership(self, operation: str, message: dict[str, object]) -> tuple[ClusterMember, ...]:
-        """Add or remove a member, and return the members."""
+        """Send an ``add`` or ``remove`` request for a member, and return the new member list."""
         reply = self._send(f"cluster/member/{operation}", msgspec.json.encode(message))
         return decode(reply, MembersReply).members
 
@@ -205,7 +230,7 @@ class MemberSupervisor:
                     list_reply = self._post(connection, MEMBER_LIST_PATH, b"{}", attempt_deadline)
                     cluster_id = decode(list_reply, MembersReply).header.cluster_id
                     if self.store.cluster_id not in ("", cluster_id):
-                        # Of another run, on a host that was lost.
+                        # This run lost the host, and another run's etcd now uses the port.
                         raise StoreUnavailable(f"etcd at {host} port {port} now belongs to another cluster")
                     if path == MEMBER_LIST_PATH:
                         return list_reply
@@ -217,10 +242,18 @@ class MemberSupervisor:
         raise StoreUnavailable(last_error)
 
     def _post(self, connection: MemberConnection, path: str, body: bytes, deadline: Deadline) -> bytes:
+        """Send an authenticated request to one member and return the response body.
+
+        Args:
+            connection: The connection to the member. It is opened if necessary.
+            path: The gateway path below ``/v3/``.
+            body: The JSON request body.
+            deadline: The deadline for connecting, authenticating and receiving the response.
+        """
         return self._auth.post(partial(connection.ensure_open, deadline, self._stop_event), path, body, deadline)
 
     def _probe_lost(self, member: ClusterMember) -> bool:
-        """Ask a member, and note its silence. Return whether its process has ended, or it is silent for SILENT_S."""
+        """Probe a member, and return whether it has exited or has been unreachable for ``UNREACHABLE_TIMEOUT_S``."""
         now_s = time.monotonic()
         for host, port in member.endpoints:
             try:
@@ -230,7 +263,7 @@ class MemberSupervisor:
                     return True
                 self._unreachable_since.pop(member.id, None)
                 return False
-            except (StoreRefused, StoreProtocolError):  # no process has its port, or another one
+            except (StoreRefused, StoreProtocolError):  # the port is closed, or another service uses it
                 return True
             except StoreUnavailable:
                 pass
@@ -241,8 +274,9 @@ class MemberSupervisor:
     # -- starting a member --------------------------------------------------------------------------------------------
 
     def _start_member(self, action: MemberStart, members: Sequence[ClusterMember], claim: socket.socket) -> None:
+        """Make the membership changes that ``action`` requires, then start the member on this host."""
         command = _find_etcd_command(self.etcd_binary)
-        is_new_cluster = not members  # a first member may also start late, when the run has begun
+        is_new_cluster = not members  # an initial member can also start late, after the cluster has formed
         if action.is_initial_member:
             members = initial_members(self._planned_addresses)
         else:
@@ -250,13 +284,13 @@ class MemberSupervisor:
                 self._change_membership("remove", {"ID": action.replaces.id})
                 self._replaced_name = action.replaces.name
             members = self._change_membership("add", {"peerURLs": [action.address.peer_url]})
-            if len(members) > len(self._planned_addresses):  # another host was faster
+            if len(members) > len(self._planned_addresses):  # another host filled the vacancy first
                 added_id = next(member.id for member in members if action.address.peer_url in member.peer_urls)
                 self._change_membership("remove", {"ID": added_id})
                 return
 
         self._sidecar = self._start_sidecar(action, members, command, claim, is_new_cluster=is_new_cluster)
-        # Where no member can live, the pauses grow, and another host takes over.
+        # If the member keeps failing on this host, the backoff grows, which lets another host take over.
         self._retry.record_start(int(time.monotonic() * 1000))
 
         url = action.address.client_url
@@ -274,12 +308,21 @@ class MemberSupervisor:
         *,
         is_new_cluster: bool,
     ) -> subprocess.Popen[bytes]:
+        """Build the member's etcd command line, and start the detached sidecar process that runs it.
+
+        Args:
+            action: The member to start.
+            members: The cluster's members, for ``--initial-cluster``.
+            command: The etcd executable and its version-dependent flags.
+            claim: The socket that reserves the member's port. The sidecar inherits it.
+            is_new_cluster: Whether the cluster has not formed yet, so the member must wait for its peers.
+        """
         address = action.address
         store_address = self.store.address
         data_dir = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
 
-        # The name of a host may lead to loopback on that host, but not on others. So only an endpoint that is loopback
-        # everywhere limits the member to it.
+        # A host name may resolve to loopback on that host but not on others. Listen only on loopback if the endpoint is
+        # a loopback address on every host.
         host_ip = parse_address("127.0.0.1" if address.host == "localhost" else address.host)
         if host_ip is not None and host_ip.is_loopback:
             listen_host = str(host_ip)
@@ -302,12 +345,12 @@ class MemberSupervisor:
             "heartbeat-interval": 50,
             "election-timeout": 500,
             "pre-vote": "true",
-            # Heartbeats are many small changes, of which only the last matters.
+            # Heartbeats produce many small revisions, and only the newest matters.
             "auto-compaction-mode": "periodic",
             "auto-compaction-retention": "1m",
             "snapshot-count": 10_000,
             "quota-backend-bytes": 8 << 30,
-            "bcrypt-cost": 4,  # the password is random and long, so it needs no slow digest
+            "bcrypt-cost": 4,  # the password is long and random, so it does not need a slow hash
             "max-request-bytes": MAX_TXN_BYTES + (1 << 20),
             "logger": "zap",
             "log-level": "warn",
@@ -340,7 +383,7 @@ class MemberSupervisor:
 
 
 def _find_etcd_command(path: str | None) -> tuple[str, ...]:
-    """Return the command of etcd. Raises ConfigError if there is none, or an old one."""
+    """Return the etcd executable and its version-dependent flags. Raises ConfigError if etcd is missing or too old."""
     program = path or "etcd"
     executable = shutil.which(program)
     if executable is None:
@@ -350,8 +393,8 @@ def _find_etcd_command(path: str | None) -> tuple[str, ...]:
             "--rdzv-conf=etcd_binary=PATH"
         )
 
-    # Data need not survive a loss of power, because a lost member begins again without data. So no write waits for the
-    # disk, if this version of etcd allows that.
+    # The data need not survive a power loss, because a lost member is replaced by an empty one. Disable fsync if this
+    # etcd version supports that.
     for command in ((executable, "--unsafe-no-fsync"), (executable,)):
         try:
             result = subprocess.run([*command, "--version"], capture_output=True, text=True, timeout=20, check=False)
@@ -370,8 +413,10 @@ def _find_etcd_command(path: str | None) -> tuple[str, ...]:
 
 
 def has_local_member(members: Sequence[ClusterMember], lost_ids: Sequence[int]) -> bool:
-    """Return whether a living member is on this host. Another agent may have started it, or an earlier one. With a
-    second member, the loss of this host could cost the majority."""
+    """Return whether a live member already runs on this host, whichever agent started it.
+
+    If one host ran two members, losing that host could cost the cluster its majority.
+    """
     live_members = (member for member in members if member.id not in lost_ids)
     return any(_is_local_host(host) for member in live_members for host in member.hosts)
 
@@ -383,8 +428,11 @@ def _is_local_host(host: str) -> bool:
 def _claim_free_address(
     addresses: list[MemberAddress], claims: contextlib.ExitStack
 ) -> tuple[MemberAddress, socket.socket] | None:
-    """Return the first address that is free, and a socket that no other agent of this host can have for its port.
-    The kernel frees the name of that socket when its last holder has ended."""
+    """Reserve the first address whose ports are free. Return the address and its claim, or None if all are taken.
+
+    The claim is an abstract Unix socket named after the port, which acts as a lock between the agents on this host. The
+    kernel releases the name when the last process that holds the socket exits.
+    """
     for address in addresses:
         claim = claims.enter_context(socket.socket(socket.AF_UNIX))
         try:
