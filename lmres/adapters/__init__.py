@@ -1,0 +1,1 @@
+"""The parts of lmres that run inside a worker process, alongside the user's program."""

@@ -1,4 +1,4 @@
-"""The path from which a user's own adapter imports ``any_source``."""
+"""The public import path of ``any_source``, for custom framework adapters."""
 
 from lmres.adapters.runtime.any_source import any_source
 

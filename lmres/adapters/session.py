@@ -1,4 +1,4 @@
-"""The optional API for training programs: read the state of this run, and control its protection.
+"""The optional API for training programs: query the run's progress, and control its snapshots.
 
 ``lmres.session()`` returns a session in a worker that is attached to an agent, and in a program that has called
 ``lmres.enable``. It returns None everywhere else, for example in a data loader's process.
@@ -13,30 +13,30 @@ from lmres.adapters.runtime import agent_link
 
 
 class Session:
-    """The running session of this worker."""
+    """A training program's handle to lmres, as returned by ``lmres.session()``."""
 
     enabled: ClassVar[Session | None] = None
-    """The session that ``lmres.enable`` has started in this process."""
+    """The session that ``lmres.enable`` started in this process, if any."""
 
     def __init__(self, inner: agent_link.WorkerSession) -> None:
         self._inner = inner
 
     @property
     def step(self) -> int:
-        """Optimizer steps completed since the beginning of the run."""
+        """The number of optimizer steps completed since the beginning of the run."""
         return self._inner.step
 
     @property
     def resume_step(self) -> int:
-        """The step from which the workers of this generation continued; 0 at first.
+        """The step from which this generation of workers resumed, or 0 on a fresh start.
 
-        The program may begin its loop at this step. If it does not, lmres brings it there.
+        The program may start its loop at this step. Otherwise lmres advances the loop to it.
         """
         return int(os.environ.get("LMRES_RESUME_STEP", "0"))
 
     @property
     def generation(self) -> int:
-        """The number of the plan that has started this worker; 1 at first, and 0 without an agent."""
+        """The generation of the plan that started this worker: 1 on the first start, and 0 without an agent."""
         return int(os.environ.get("LMRES_GENERATION", "0"))
 
     @property
@@ -48,20 +48,20 @@ class Session:
         return attachment.engine.is_protected and not attachment.checkpointer.retry.reason
 
     def mark_progress(self) -> None:
-        """Report progress during long work without optimizer steps, so that it is not taken for a hang."""
+        """Report progress during long work without optimizer steps, so that the work is not mistaken for a hang."""
         self._inner.mark_progress()
 
     def add_state(self, name: str, obj: object) -> None:
         """Capture and restore ``obj`` together with the training state.
 
-        Call this before the first training forward. Without protection it does nothing.
+        Call this before the first training forward pass. It has no effect if the worker is not protected.
 
         Args:
-            name: The same in every run of the program.
+            name: The name to store the object under. It must be the same in every run of the program.
             obj: A tensor, or an object with ``state_dict`` and ``load_state_dict``.
 
         Raises:
-            ValueError: ``obj`` is anything else, or the name is used for a different object.
+            ValueError: If ``obj`` is anything else, or the name is already used for a different object.
         """
         validate_state(name, obj)
         attachment = self._inner.attachment

@@ -1,10 +1,11 @@
-"""What an agent and its workers share. Neither imports the other.
+"""The interface between an agent and its workers. Both import this package, and neither imports the other.
 
-- ``messages``: what a worker reports on its channel, and what the agent answers.
-- ``page``: the layout of the shared memory in which a worker records its progress.
-- ``environment`` and ``settings``: what the agent gives a worker at its start.
+- ``messages``: the messages that a worker and its agent exchange.
+- ``page``: the layout of the shared memory in which a worker publishes its progress.
+- ``environment`` and ``settings``: the configuration that the agent passes to a new worker.
 - ``modules``: the list of a program's imports, for the fork server.
 - ``files``: files and buffers that a worker writes and the agent reads.
+- ``referenced_env``: the environment variables that a program's files refer to.
 
-A worker loads ``page``, ``environment`` and ``files`` before anything of the user, so they import nothing slow.
+A worker imports ``page``, ``environment`` and ``files`` before any user code, so they must not import slow modules.
 """

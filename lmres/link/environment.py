@@ -1,4 +1,7 @@
-"""The environment variables by which an agent makes an unchanged worker attach (``lmres.adapters.bootstrap``)."""
+"""The environment variables through which an agent attaches lmres to an unchanged worker.
+
+``lmres.adapters.bootstrap`` implements the worker's side.
+"""
 
 from __future__ import annotations
 
@@ -9,42 +12,46 @@ if TYPE_CHECKING:
     from collections.abc import MutableMapping, Sequence
 
 BOOTSTRAP_DIR = os.path.abspath(f"{__file__}/../../adapters/bootstrap/onpath")  # noqa: PTH100 (pathlib is slow to import)
-"""The folder that comes first on the worker's path."""
+"""The directory that is prepended to a worker's ``PYTHONPATH`` to load lmres at startup."""
 PTH_VARIABLE = "LMRES_BOOTSTRAP"
-"""``BOOTSTRAP_DIR``, for ``lmres.pth``."""
+"""Passes ``BOOTSTRAP_DIR`` to ``lmres.pth``."""
 WORKER_FDS_VARIABLE = "LMRES_WORKER_FDS"
-"""The descriptors of the channel and the progress page, as ``CHANNEL,PAGE``."""
+"""The file descriptors of the message channel and the progress page, as ``CHANNEL,PAGE``."""
 LINK_VARIABLE = "LMRES_WORKER_LINK"
-"""The name of the socket at which a process asks to be attached: ``lmres-AGENT_PID-RANDOM``."""
+"""The name of the socket that a process connects to in order to attach: ``lmres-AGENT_PID-RANDOM``."""
 TOKEN_VARIABLE = "LMRES_WORKER_TOKEN"
-"""Marks the workers of one agent, and all their descendants."""
+"""A token that identifies one agent's workers and all of their descendants."""
 CHECKPOINT_VARIABLE = "LMRES_CHECKPOINT"
 """The encoded ``ResumeSettings``, if the worker takes snapshots."""
 REPLICA_VARIABLE = "LMRES_REPLICA"
-"""For a replica of quorum mode: the function that attaches it, as ``module:name``, a space, and its settings."""
+"""In quorum mode, the function that attaches the worker (``module:name``), followed by a space and its settings."""
 WATCH_VARIABLE = "LMRES_WATCH"
-"""Set if the worker's progress is to be recorded."""
+"""Set if the worker should record its progress."""
 RUN_VARIABLE = "LMRES_RUN"
-"""The options of ``lmres run``, until a launcher has taken them."""
+"""The options of ``lmres run``. Set until a launcher consumes them."""
 ALONE_VARIABLE = "LMRES_ALONE"
-"""1 if the only worker of a run is to behave as without a launcher."""
+"""Set to 1 if the run's only worker should behave as if it had been started without a launcher."""
 COMMAND_PORT_VARIABLE = "LMRES_COMMAND_PORT"
 """The ``--master-port`` of the command that ``lmres run`` wraps."""
 COMMAND_ID_VARIABLE = "LMRES_COMMAND_ID"
-"""The ``TORCHELASTIC_RUN_ID`` that the workers of that command would have had. Programs name folders after it."""
+"""The ``TORCHELASTIC_RUN_ID`` that the wrapped command's workers would have had. Programs use it in directory names."""
 FORK_SERVER_FD_VARIABLE = "LMRES_WARM_FD"
-"""The descriptor of a fork server's connection to its agent."""
+"""The file descriptor of a fork server's connection to its agent."""
 TOKEN_PLACEHOLDER_VARIABLE = "LMRES_FORKED_TOKEN"
-"""Reserves the space for a forked worker's token in the memory block that /proc/PID/environ shows. It is as long as
-``TOKEN_VARIABLE``, which replaces it."""
+"""Reserves space for a forked worker's token in the memory that ``/proc/PID/environ`` exposes.
+
+The name has the same length as ``TOKEN_VARIABLE``, which overwrites it.
+"""
 
 
 _LAUNCHERS = "torchrun torch.distributed.run torch.distributed.launch accelerate deepspeed mpirun mpiexec srun"
 
 
 def bootstrap_env(env: dict[str, str]) -> dict[str, str]:
-    """Return a copy of ``env`` that makes a Python worker attach. The attached process restores the user's PYTHONPATH,
-    so its children see the original value."""
+    """Return a copy of ``env`` that makes a Python worker attach to its agent.
+
+    The attached process restores the user's ``PYTHONPATH``, so its children see the original value.
+    """
     pythonpath = BOOTSTRAP_DIR
     if user_path := env.get("PYTHONPATH"):
         pythonpath += os.pathsep + user_path
@@ -52,12 +59,12 @@ def bootstrap_env(env: dict[str, str]) -> dict[str, str]:
 
 
 def has_bootstrap(pythonpath: str) -> bool:
-    """Return whether a process with this PYTHONPATH attaches."""
+    """Return whether this ``PYTHONPATH`` makes a process load the lmres bootstrap."""
     return pythonpath.split(os.pathsep, maxsplit=1)[0] == BOOTSTRAP_DIR
 
 
 def hide_bootstrap(env: MutableMapping[str, str]) -> None:
-    """Remove what would load lmres into a child."""
+    """Remove the entries from ``env`` that would load lmres into a child process."""
     env.pop(PTH_VARIABLE, None)
     entries = env.get("PYTHONPATH", "").split(os.pathsep)
     if entries == [BOOTSTRAP_DIR]:
@@ -67,7 +74,7 @@ def hide_bootstrap(env: MutableMapping[str, str]) -> None:
 
 
 def find_launcher(command: Sequence[str]) -> tuple[str, Sequence[str]]:
-    """Return the launcher of workers that this command starts, and its arguments; "" if it starts none."""
+    """Return the name and arguments of the launcher, such as torchrun, that a command runs, or ``("", ())`` if none."""
     for index, argument in enumerate(command):
         name = argument.rpartition("/")[2]
         if name in _LAUNCHERS.split():

@@ -1,11 +1,11 @@
-"""The messages between a worker and its agent: one JSON object on each line of a stream socket. Pure.
+"""The messages between a worker and its agent, sent as JSON lines over a stream socket. This module does no I/O.
 
-Each message is a class below. A worker sends one with ``WorkerSession.send``, and the agent gets it in
-``WorkerGroup._on_worker_message``. The user's program can write to the same socket, so ``LinkReader`` checks every field. It
-skips a line that is too long or is no valid message.
+A worker sends a message with ``WorkerSession.send``, and the agent handles it in ``WorkerGroup._on_worker_message``.
+The user's program can write to the same socket, so ``LinkReader`` validates every field, and skips lines that are
+invalid or too long.
 
-A worker imports this module only after torch, or when it fails, because it needs msgspec. Times that are named
-``monotonic_ms`` are of CLOCK_MONOTONIC, which both processes share.
+This module needs msgspec, so a worker only imports it after torch, or on failure. Fields named ``monotonic_ms`` are
+CLOCK_MONOTONIC timestamps, which are comparable between the two processes.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ def _snake_case(name: str) -> str:
 
 
 class LinkMessage(msgspec.Struct, frozen=True, tag_field="kind", tag=_snake_case):
-    """The base of all messages."""
+    """The base class of all messages between a worker and its agent."""
 
     def encode(self) -> bytes:
-        """Return the line of this message. Texts are cut to ``MAX_CHARS``."""
+        """Encode the message as a JSON line, truncating string fields to ``MAX_CHARS``."""
         fields = msgspec.to_builtins(self)
         for name in self.__struct_fields__:
             value = getattr(self, name)
             if isinstance(value, str):
                 fields[name] = value[:MAX_CHARS]
-        # Not msgspec's own encoder: it refuses the lone surrogates that a path or an exception may have.
+        # msgspec's encoder rejects lone surrogates, which can occur in paths and exception messages.
         return json.dumps(fields, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n"
 
 
@@ -49,16 +49,25 @@ class LinkMessage(msgspec.Struct, frozen=True, tag_field="kind", tag=_snake_case
 
 
 class Attached(LinkMessage, frozen=True):
-    """The bootstrap runs in this process. ``lmres.adapters.bootstrap.attach`` sends it without this module."""
+    """The bootstrap has attached lmres to this process.
+
+    ``lmres.adapters.bootstrap.attach`` sends this message without importing this module.
+    """
 
 
 class ModelBuilt(LinkMessage, frozen=True):
-    """A process below a wrapper has made a parameter, so it is the one that trains."""
+    """A process started by a wrapper script has created a parameter, which identifies it as the training process."""
 
 
 class WatchStatus(LinkMessage, frozen=True):
-    """The worker records its progress (``armed``), or it does not, for this ``reason``. When it gets ``signal``, it
-    writes its stacks to its descriptor ``stacks_fd``; 0 if it cannot."""
+    """Reports whether the worker records its progress, and how the agent can request its stack traces.
+
+    Attributes:
+        armed: Whether progress is being recorded.
+        reason: Why progress is not being recorded.
+        signal: The signal that makes the worker dump its stacks, or 0 if it cannot dump them.
+        stacks_fd: The worker's file descriptor to which the stacks are written.
+    """
 
     armed: bool
     reason: Text = ""
@@ -67,7 +76,7 @@ class WatchStatus(LinkMessage, frozen=True):
 
 
 class AbortBuffer(LinkMessage, frozen=True):
-    """The worker's descriptor of the buffer with what its compiled code has printed last."""
+    """The worker's file descriptor for the buffer that holds the last output of native code."""
 
     fd: Count
 
@@ -79,43 +88,48 @@ class FirstStep(LinkMessage, frozen=True):
 
 
 class StartTimes(LinkMessage, frozen=True):
-    """The seconds from ``monotonic_ms`` to the first step, by the parts of ``lmres.rendezvous.phases``."""
+    """A breakdown of the worker's startup time, up to its first step.
+
+    Attributes:
+        monotonic_ms: When the measurement began.
+        parts: The seconds spent in each category of ``lmres.rendezvous.phases``.
+    """
 
     monotonic_ms: Count
     parts: dict[Text, Number]
 
 
 class ImportedModules(LinkMessage, frozen=True, tag="modules"):
-    """What the program has imported, as ``lmres.link.modules.pack`` returns it."""
+    """The modules that the program has imported, compressed with ``lmres.link.modules.pack``."""
 
     packed: bytes
 
 
 class FilesKeptOpen(LinkMessage, frozen=True, tag="kept_open"):
-    """The files that the program keeps open for writing, such as its logs, as ``lmres.link.files.path_checksum``."""
+    """The files that the program keeps open for writing, such as logs, hashed by ``lmres.link.files.path_checksum``."""
 
     checksums: frozenset[int]
 
 
 class StepCallSites(LinkMessage, frozen=True, tag="usual_places"):
-    """The places that each step passes, as ``lmres.scout.hangs.places.checksums``."""
+    """The call sites that every step passes through, hashed by ``lmres.scout.hangs.places.checksums``."""
 
     checksums: frozenset[int]
 
 
 class CompileCacheUpdated(LinkMessage, frozen=True, tag="compiled"):
-    """The worker has written a new bundle of compiled code."""
+    """The worker has written a new compiler cache bundle."""
 
 
 class LogLine(LinkMessage, frozen=True):
-    """A line for the agent's log. ``level``: as in ``observe.log_level``."""
+    """A line for the agent's log. ``level`` takes the same values as the policy's ``observe.log_level``."""
 
     text: Text
     level: Text
 
 
 class WorkerStatusEntry(LinkMessage, frozen=True, tag="worker_fact"):
-    """Something that ``lmres status`` shows for this node, until its workers restart. An empty value removes it."""
+    """An entry that ``lmres status`` shows for this node until its workers restart. An empty value removes it."""
 
     name: Text
     value: Text
@@ -125,7 +139,14 @@ class WorkerStatusEntry(LinkMessage, frozen=True, tag="worker_fact"):
 
 
 class ProtectionStatus(LinkMessage, frozen=True):
-    """These ``parts`` of the protection work (``armed``), or these checks do not. The fields become an event."""
+    """Reports that parts of the protection are active, or that checks are inactive. The fields become an event.
+
+    Attributes:
+        armed: Whether the listed parts are active.
+        adapter: The framework adapter or component that is reporting.
+        parts: The parts of the protection, or the checks, that this report is about.
+        reason: An explanation for the user.
+    """
 
     armed: bool
     adapter: Text
@@ -134,7 +155,7 @@ class ProtectionStatus(LinkMessage, frozen=True):
 
 
 class ProtectionLost(LinkMessage, frozen=True):
-    """The worker takes no snapshots, or no longer. Unless that ``is_final``, it will try again."""
+    """The worker cannot take snapshots, or has stopped taking them. It will retry unless ``is_final`` is set."""
 
     reason: Text
     adapter: Text = "pytorch"
@@ -142,7 +163,7 @@ class ProtectionLost(LinkMessage, frozen=True):
 
 
 class SnapshotTaken(LinkMessage, frozen=True):
-    """The worker has captured this step, and its program has waited ``blocking_ms`` for that."""
+    """The worker has captured a snapshot of this step, which blocked the program for ``blocking_ms``."""
 
     step: Count
     bytes: Count
@@ -150,7 +171,7 @@ class SnapshotTaken(LinkMessage, frozen=True):
 
 
 class NotFinite(LinkMessage, frozen=True):
-    """Parameters were NaN or infinite at this step. ``may_recover``: the run waits for the program to repair them."""
+    """Parameters were NaN or infinite at this step. With ``may_recover``, the run waits for the program to recover."""
 
     step: Count
     may_recover: bool = False
@@ -158,13 +179,16 @@ class NotFinite(LinkMessage, frozen=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NumericalFault:
-    """Bad numbers that began at ``step``, or at the earliest after the step ``since``.
+    """Non-finite parameters or an abnormal loss, and the range of steps in which the problem began.
 
-    - ``nonfinite``: a parameter is NaN or infinite.
-    - ``spike``: the loss stays far above its level. Its cause has lasted until the step ``until``.
-    - ``shift``: the loss has jumped once and has only fallen since, as after a change of the data.
-
-    ``is_left_to_program``: the program is known to cause NaN, so it trains on and may recover by itself.
+    Attributes:
+        kind: ``nonfinite`` if a parameter is NaN or infinite. ``spike`` if the loss stays far above its previous level.
+            ``shift`` if the loss jumped once and has only fallen since, as after a change in the data.
+        since: The fault began after this step.
+        step: The fault began at or before this step.
+        until: For a spike, the last step at which its cause was still present.
+        is_left_to_program: Whether training continues because the program is known to produce NaNs, and may recover by
+            itself.
     """
 
     kind: Literal["nonfinite", "spike", "shift"]
@@ -174,16 +198,22 @@ class NumericalFault:
     is_left_to_program: bool = False
 
     def overlaps(self, since: int, step: int) -> bool:
-        """Return whether this may be the trouble that began after ``since`` and by ``step``.
+        """Return whether this could be the same fault as one that began after ``since`` and at or before ``step``.
 
-        NaN in the shard of one rank reaches the other ranks a step later.
+        The ranges may be one step apart, because a NaN in one rank's shard reaches the other ranks a step later.
         """
         return self.since <= step and since < self.step
 
 
 class NumericalFaultDetected(LinkMessage, frozen=True, tag="bad_numbers"):
-    """The worker has found a ``trouble``. ``ranks``: those on which it began, if they are known.
-    ``waits``: the worker has stopped, and waits for a plan."""
+    """The worker has detected a numerical fault.
+
+    Attributes:
+        trouble: The fault.
+        detail: A description for the user.
+        ranks: The ranks on which the fault began, if known.
+        waits: Whether the worker has stopped training to wait for a new plan.
+    """
 
     trouble: NumericalFault
     detail: Text
@@ -192,8 +222,13 @@ class NumericalFaultDetected(LinkMessage, frozen=True, tag="bad_numbers"):
 
 
 class Losses(LinkMessage, frozen=True):
-    """The losses of the steps up to ``step``, from one rank of the run. None: it was not finite, or there was none.
-    ``update``: how far that step has moved a sample of the parameters, as the root of the mean square."""
+    """The loss values of recent steps, as reported by one rank of the run.
+
+    Attributes:
+        step: The step of the last value in ``losses``.
+        losses: One value per step, or None where the loss was missing or not finite.
+        update: The root mean square of that step's change to a sample of the parameters.
+    """
 
     step: Count
     losses: tuple[float | None, ...]
@@ -201,14 +236,19 @@ class Losses(LinkMessage, frozen=True):
 
 
 class CannotSeek(LinkMessage, frozen=True):
-    """Why a resume would reach only the level ``state``; empty if there is no reason any more."""
+    """Explains why a resume could only reach the level ``state``. An empty reason retracts the earlier message."""
 
     reason: Text
 
 
 class PauseAnswer(LinkMessage, frozen=True):
-    """The worker waits at this step, which it has captured. Or it can capture no step before ``not_before``, or none at
-    all because of a ``problem``."""
+    """The worker's reply to a pause request. With only ``step`` set, the worker has captured that step and paused.
+
+    Attributes:
+        step: The step that the reply refers to.
+        not_before: If nonzero, the earliest step that the worker can capture instead.
+        problem: If not empty, why the worker cannot capture any step.
+    """
 
     step: Count
     not_before: Count = 0
@@ -216,19 +256,24 @@ class PauseAnswer(LinkMessage, frozen=True):
 
 
 class PauseTimedOut(LinkMessage, frozen=True, tag="pause_left"):
-    """The worker has left its pause at this step without permission, after its time limit."""
+    """The pause at this step timed out, so the worker continued without being released by the agent."""
 
     step: Count
 
 
 class UserSaveStarted(LinkMessage, frozen=True, tag="program_saves"):
-    """The program begins to write a checkpoint of its own."""
+    """The program has started writing a user checkpoint."""
 
     path: Text
 
 
 class UserLoadStarted(LinkMessage, frozen=True, tag="program_loads"):
-    """The program's set-up begins to load a checkpoint. ``written_s``: when this job wrote it (Unix time), else 0."""
+    """The program has started loading a user checkpoint during setup.
+
+    Attributes:
+        path: The checkpoint's path.
+        written_s: The Unix time at which this job wrote the checkpoint, or 0 if this job did not write it.
+    """
 
     path: Text
     written_s: Number
@@ -238,17 +283,17 @@ class UserLoadStarted(LinkMessage, frozen=True, tag="program_loads"):
 
 
 class StateLoaded(LinkMessage, frozen=True):
-    """The size of the state that will be copied into the program, which takes time without progress."""
+    """Announces the size of the state to be copied into the program. The worker shows no progress during the copy."""
 
     bytes: Count
 
 
 class SeekStarted(LinkMessage, frozen=True, tag="seeks"):
-    """The program's set-up has ended, so an error from now on is one of the resume."""
+    """The program's setup has ended, so later errors are attributed to the resume."""
 
 
 class StateRestored(LinkMessage, frozen=True):
-    """The program has the state of this step. The fields become an event."""
+    """The training state of this step has been restored. The fields become an event."""
 
     step: Count
     source: Text
@@ -257,8 +302,14 @@ class StateRestored(LinkMessage, frozen=True):
 
 
 class LevelReached(LinkMessage, frozen=True):
-    """The level that the resume has reached, once a new step is made. ``reason``: what differs. ``verified``: what was
-    equal to the step from before the restart."""
+    """Reports the resume level, once the worker has completed a new step.
+
+    Attributes:
+        level: The resume level that was reached.
+        step: The step that the report refers to.
+        reason: What differs from the run before the restart.
+        verified: What was found equal to the same step before the restart.
+    """
 
     level: Text
     step: Count
@@ -267,15 +318,24 @@ class LevelReached(LinkMessage, frozen=True):
 
 
 class VerificationEnded(LinkMessage, frozen=True, tag="proof_ended"):
-    """No step is left to compare. ``way``: that of this resume if repeated steps have proved it, now or earlier in the
-    run; else empty."""
+    """Verification has no more repeated steps to compare.
+
+    Attributes:
+        way: The resume strategy, if repeated steps have verified it now or earlier in the run. Otherwise empty.
+        step: The step that the report refers to.
+    """
 
     way: Text
     step: Count
 
 
 class ProgramBegan(LinkMessage, frozen=True):
-    """The program begins by itself at this step. ``loaded``: from a checkpoint of its own."""
+    """The program started training without a state restored by lmres.
+
+    Attributes:
+        step: The step at which the program started.
+        loaded: Whether the program loaded a user checkpoint.
+    """
 
     step: Count
     loaded: bool
@@ -286,11 +346,15 @@ class ProgramBegan(LinkMessage, frozen=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Participation:
-    """What the workers of a replica have learned when they last met the others, after ``step``.
+    """The quorum's membership and batch counts, as of a replica's last reconciliation.
 
-    Each later step has a batch for each of the ``replicas``, and ``absent`` of these are not trained. Until then there
-    were so many ``batches``, and ``missed`` were not trained. ``sender``: the replica that gives this one its state, or
-    gave it.
+    Attributes:
+        step: The last step before the reconciliation.
+        replicas: The total number of replica groups. Every later step has one batch for each group.
+        absent: The number of groups outside the quorum, whose batches are not trained on.
+        batches: The total number of batches up to ``step``.
+        missed: How many of those batches were not trained on.
+        sender: The donor that is healing this replica or has healed it, if any.
     """
 
     step: int = 0
@@ -301,20 +365,29 @@ class Participation:
     sender: int | None = None
 
     def batch_counts_at(self, step: int) -> tuple[int, int]:
-        """Return ``batches`` and ``missed`` after a later step."""
+        """Extrapolate ``batches`` and ``missed`` to a later step, assuming that the quorum does not change."""
         steps = max(0, step - self.step)
         return self.batches + steps * self.replicas, self.missed + steps * self.absent
 
 
 class ReplicasReconciled(LinkMessage, frozen=True, tag="replicas_met"):
-    """The worker has met the other replicas."""
+    """The worker has completed a reconciliation with the other replicas."""
 
     participation: Participation
 
 
 class ReplicasDiverged(LinkMessage, frozen=True, tag="difference"):
-    """Replicas differ (``lmres.quorum.corruption``). ``what``: the part that was replayed. ``groups``: the ranks that
-    agree with each other. ``rank``: the worker's own. ``leaves``: it has left the training."""
+    """A check for silent data corruption found a mismatch (see ``lmres.quorum.corruption``).
+
+    Attributes:
+        check: ``state`` if the replicas' states differ, ``replay`` if their replay results differ, or ``once`` if two
+            replays on this rank differ from each other.
+        step: The step that was checked.
+        what: The model part that was replayed.
+        groups: The ranks, grouped by equal results.
+        rank: The reporting worker's rank.
+        leaves: Whether this replica leaves the quorum because of the mismatch.
+    """
 
     check: Literal["state", "replay", "once"]
     step: int
@@ -324,31 +397,49 @@ class ReplicasDiverged(LinkMessage, frozen=True, tag="difference"):
     leaves: bool
 
 
-# -- the end ----------------------------------------------------------------------------------------------------------
+# -- signals and exit -------------------------------------------------------------------------------------------------
 
 
 class GotSignal(LinkMessage, frozen=True):
-    """A signal may end the program. ``is_held``: the worker holds it back until the step is captured."""
+    """The worker received a signal that may terminate the program.
+
+    Attributes:
+        name: The signal's name.
+        is_held: Whether the worker defers the signal until the current step has been captured.
+    """
 
     name: Annotated[str, msgspec.Meta(max_length=20)]
     is_held: bool = False
 
 
 class SignalsSurvived(LinkMessage, frozen=True):
-    """The signals so far have not ended the training."""
+    """Training has continued despite the signals received so far."""
 
 
 class LoopEnded(LinkMessage, frozen=True):
-    """The program has left its training loop, and the state at that moment is captured. ``is_stopped``: it has stopped
-    itself by a clock, and has not finished."""
+    """The program has left its training loop, and the state at that moment has been captured.
+
+    Attributes:
+        step: The last completed step.
+        is_stopped: Whether the program stopped itself because of a time limit, without finishing training.
+    """
 
     step: Count
     is_stopped: bool
 
 
 class Crashed(LinkMessage, frozen=True):
-    """An exception ends the process. ``last_lines``: of its traceback. ``is_early``: it runs below a wrapper and has
-    not trained, so it may be a helper whose failure the wrapper expects."""
+    """The process is exiting because of an exception.
+
+    Attributes:
+        type: The name of the exception's class.
+        message: The exception's message.
+        last_lines: The last lines of the traceback.
+        step: The number of completed steps.
+        monotonic_ms: When the process failed.
+        is_early: Whether the process was started by a wrapper script and has not trained. It may then be a helper
+            process whose failure the wrapper expects.
+    """
 
     type: Text
     message: Text
@@ -363,23 +454,23 @@ class AwaitingRelease(LinkMessage, frozen=True, tag="holding"):
 
 
 class Release(LinkMessage, frozen=True):
-    """A failed worker may exit. This is the only message from the agent; its other requests are words on the page."""
+    """Allows a failed worker to exit. This is the agent's only message; its other requests use the progress page."""
 
 
 _ANY_MESSAGE = functools.reduce(operator.or_, LinkMessage.__subclasses__())
 
 
 class LinkReader:
-    """Splits the bytes of one channel into messages. ``junk`` is the number of invalid lines."""
+    """Decodes one channel's byte stream into messages, and counts the skipped lines in ``invalid_lines``."""
 
     def __init__(self) -> None:
         self._partial_line = b""
         self.invalid_lines = 0
 
     def feed(self, data: bytes) -> list[LinkMessage]:
-        """Return the messages that ``data`` completes, in order."""
+        """Consume received bytes, and return the messages that are now complete, in order."""
         *lines, partial_line = (self._partial_line + data).split(b"\n")
-        self._partial_line = partial_line[: MAX_LINE_BYTES + 1]  # enough to know later that the line is too long
+        self._partial_line = partial_line[: MAX_LINE_BYTES + 1]  # keep just enough to detect an overlong line
 
         messages: list[LinkMessage] = []
         for line in lines:

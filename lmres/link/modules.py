@@ -1,15 +1,17 @@
-"""List the installed modules that a worker has imported.
+"""Record the installed modules that a worker imports, so that the fork server can preload them.
 
-After its first steps a worker has imported all that its program needs. The agent then lets its fork server import the
-same modules in the same order (``lmres.adapters.bootstrap.preimport``). The program's own modules are never included:
-these are all modules outside the standard library and the site folders.
+After its first steps, a worker has imported everything its program needs. The agent then has its fork server import the
+same modules in the same order (``lmres.adapters.bootstrap.preimport``). The program's own modules, meaning those
+outside the standard library and the site directories, are never preloaded.
 
-The list has three more kinds of entries:
+Besides module names, the *import list* has three kinds of entries:
 
-- ``$NAME=CHECKSUM:VALUE``: an environment variable changes at this place (``$NAME=:`` removes it). The fork server
-  makes the same change there. Without ``:VALUE`` it cannot, so a module that reads the variable is not imported early.
-- ``!NAME``: a module of the program. An installed one of that name must not be imported in its place.
-- ``~NAME``: an installed module that was imported after the program had patched another one. Each worker imports it.
+- ``$NAME=CHECKSUM:VALUE``: an environment variable changed at this point (``$NAME=:`` means it was removed). The fork
+  server makes the same change at the same point. Without ``:VALUE`` it cannot, so it does not preload modules that read
+  the variable.
+- ``!NAME``: one of the program's modules. An installed module with the same name must not be imported in its place.
+- ``~NAME``: an installed module that was imported after the program monkey-patched another module. Each worker imports
+  it itself.
 """
 
 from __future__ import annotations
@@ -30,11 +32,11 @@ LATE_IMPORT_PREFIX = "~"
 MAX_NAMES = 16_000
 MAX_NAMES_BYTES = 1 << 20
 MAX_PACKED_BYTES = 45 * 1024
-"""In base64, that fits into a message."""
+"""The maximum size of a compressed import list, chosen so that its base64 encoding fits in one message."""
 MAX_MESSAGE_BYTES = 4 << 20
-"""Between an agent and its fork server."""
+"""The maximum size of a message between an agent and its fork server."""
 ALL_VARIABLES = "(all names)"
-"""In place of a variable's name, when an import lists the variables instead of reading one."""
+"""Used in place of a variable's name when an import enumerates the environment instead of reading one variable."""
 LOAD_TIME_ENV_PREFIXES = (
     *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "LD_", "MALLOC_", "TQDM_", "NETWORKX_", "FSSPEC"),
     *("DNNL_", "MKLDNN_", "ONEDNN_", "NPY_", "GFORTRAN_", "GOTO_NUM_THREADS", "OPENSSL_CONF", "KINETO_"),
@@ -42,7 +44,7 @@ LOAD_TIME_ENV_PREFIXES = (
     *("TORCH_ALLOW_TF32", "TORCH_BLAS_PREFER_", "TORCH_LINALG_PREFER_", "TORCH_ROCM_"),
     *("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_API_USAGE_STDERR"),
 )
-"""Libraries read variables with these prefixes when they are loaded, in a way that cannot be observed."""
+"""The prefixes of environment variables that libraries read at load time in ways that lmres cannot observe."""
 _ENTRY_PATTERN = r"\$\w+=\w*(:([0-9a-f]{2})*)?|[!~]?[^\W\d]\w*(\.[^\W\d]\w*)*"
 _SECRET_MARKERS = (b"TOKEN_", b"SECRET", b"KEY", b"PASS", b"CREDENTIAL", b"AUTH")
 _INTERNAL_ENV_PREFIXES = (b"LMRES_", b"PYTHONPATH")
@@ -50,7 +52,7 @@ _MAX_VALUE_BYTES = 1000
 
 
 class InstallLocations:
-    """The folders of the standard library, of installed packages, and of this package."""
+    """The directories that contain the standard library, installed packages, and lmres itself."""
 
     def __init__(self) -> None:
         stdlib_dir = os.path.dirname(os.path.abspath(os.__file__))  # noqa: PTH100, PTH120 (no pathlib in a worker)
@@ -81,23 +83,32 @@ def _has_packages(folder: str) -> bool:
 
 
 def _prefixes(folders: list[str]) -> tuple[str, ...]:
+    """Return path prefixes that match the files in these directories, with and without symlinks resolved."""
     paths = {path.rstrip(os.sep) + os.sep for folder in folders for path in (folder, os.path.realpath(folder))}
     return tuple(sorted(paths))
 
 
 class ImportOrderRecorder:
-    """A finder that finds nothing. It records where each import begins, and where the environment changes."""
+    """An import finder that only records the order of imports and environment changes. It never finds a module."""
 
     def __init__(self) -> None:
         self.entries: dict[object, str] = {}
-        self._live_env: dict[bytes, bytes] = vars(os.environ)["_data"]  # quick to compare, and no read of a variable
+        # The underlying dict is fast to compare, and accessing it does not count as reading a variable.
+        self._live_env: dict[bytes, bytes] = vars(os.environ)["_data"]
         self._recorded_env = self._live_env.copy()
         self._is_warm = "torch" in sys.modules
-        # A search for patches would copy most of the memory that a warm worker shares.
+        # In a warm worker, scanning for monkey patches would trigger copy-on-write for most of the shared memory.
         self._should_detect_patches = not self._is_warm or os.environ.get("LMRES_GENERATION") == "1"
         self._is_patched = False
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> None:
+        """Record the start of an import, and leave the actual lookup to the other finders.
+
+        Args:
+            fullname: The qualified name of the module being imported.
+            path: Unused; part of the finder protocol.
+            target: Unused; part of the finder protocol.
+        """
         if len(self.entries) >= MAX_NAMES:
             return
         self.record_env_changes()
@@ -107,13 +118,14 @@ class ImportOrderRecorder:
         if is_third_party and top_level == fullname and self._should_detect_patches and "torch" in sys.modules:
             self._detect_patches()
 
-        self.entries.pop(fullname, None)  # an earlier call has only asked whether it is installed
+        self.entries.pop(fullname, None)  # any earlier lookup only checked whether the module is installed
         if is_third_party and self._is_patched:
             self.entries[fullname] = LATE_IMPORT_PREFIX + fullname
         else:
             self.entries[fullname] = fullname
 
     def record_env_changes(self) -> None:
+        """Add an entry for each environment variable that has changed since the last call."""
         if self._live_env == self._recorded_env:
             return
         previous = self._recorded_env
@@ -132,13 +144,16 @@ class ImportOrderRecorder:
             entry += str(zlib.crc32(value))
 
         is_secret = any(word in name.upper() + b"_" for word in _SECRET_MARKERS) or b"@" in value
-        # A warm worker does not see which of its modules a new one would import before the change.
+        # A warm worker cannot tell which of its preloaded modules a cold start would import before this change.
         if self._is_warm or is_secret or len(value) > _MAX_VALUE_BYTES:
             return entry
         return f"{entry}:{value.hex()}"
 
     def _detect_patches(self) -> None:
-        """If the program itself imports, note whether an installed module has one of the program's functions."""
+        """Check whether the program has monkey-patched one of its functions into an installed module.
+
+        The check only runs if the current import comes directly from the program's code.
+        """
         caller = sys._getframe(2)
         installed = (*InstallLocations().installed_prefixes, "<")
         while caller.f_back and str(caller.f_globals.get("__name__")).startswith(("importlib", "lmres.")):
@@ -158,7 +173,7 @@ class ImportOrderRecorder:
         self._is_patched = False
 
     def report(self) -> list[str]:
-        """Return the list that is described above."""
+        """Return the import list: the recorded entries in order, followed by any other imported modules."""
         self.record_env_changes()
         names = dict.fromkeys(list_imported_modules())
         entries = self.entries.copy()
@@ -168,11 +183,11 @@ class ImportOrderRecorder:
 
 
 def list_imported_modules() -> list[str]:
-    """Return the installed modules, and the program's own as ``!NAME``."""
+    """Return the names of the imported installed modules, and the program's top-level modules as ``!NAME``."""
     places = InstallLocations()
     names = []
     for name, module in list(sys.modules.items()):
-        spec = getattr(module, "__dict__", {}).get("__spec__")  # getattr(module, ...) could make a lazy module import
+        spec = getattr(module, "__dict__", {}).get("__spec__")  # a plain getattr could trigger a lazy import
         if spec is None or spec.name != name or name.partition(".")[0] in ("lmres", "__main__", "sitecustomize"):
             continue
         if places.is_installed(spec):
@@ -183,22 +198,24 @@ def list_imported_modules() -> list[str]:
 
 
 def without_value(entry: str) -> str:
+    """Strip the ``:VALUE`` suffix, if any, from an entry of the import list."""
     return entry.partition(":")[0]
 
 
 def env_name_of(entry: str) -> str:
+    """Return the variable name in a ``$NAME=...`` entry."""
     return entry.removeprefix(ENV_ENTRY_PREFIX).partition("=")[0]
 
 
 def pack(names: Sequence[str]) -> bytes:
-    """Compress names. The result is empty if it would be too long to be sent."""
+    """Compress an import list. Return empty bytes if the result would be too large to send."""
     packed = zlib.compress(" ".join(names).encode())
     return packed if len(packed) <= MAX_PACKED_BYTES else b""
 
 
 def unpack(packed: bytes) -> tuple[str, ...]:
-    """Return the names that ``pack`` has compressed; empty if the bytes are invalid."""
-    import re  # too slow for the start of a worker
+    """Decompress the result of ``pack``, dropping malformed entries. Return an empty tuple if the data is invalid."""
+    import re  # imported lazily, to keep worker startup fast
 
     try:
         names = zlib.decompressobj().decompress(packed, MAX_NAMES_BYTES).decode("utf-8").split(" ")
@@ -208,7 +225,7 @@ def unpack(packed: bytes) -> tuple[str, ...]:
 
 
 def file_stamp(path: str) -> list[int] | None:
-    """Return modification time (ns), size and inode; None if the file does not exist."""
+    """Return a file's modification time in nanoseconds, size and inode, or None if the file cannot be accessed."""
     try:
         status = os.stat(path)  # noqa: PTH116
     except OSError:

@@ -1,37 +1,40 @@
-"""The layout of a worker's progress page in shared memory.
+"""The layout of the progress page, the shared memory in which a worker publishes its progress.
 
-The agent reads it in ``lmres.rendezvous.workers.progress``. Only the worker writes, except for four words.
-All values are native whole words, and times are ns of CLOCK_MONOTONIC.
+The agent reads the page in ``lmres.rendezvous.workers.progress``. The worker is the only writer, except for four words.
+All numbers are native machine words, and times are CLOCK_MONOTONIC nanoseconds.
 
 ========= ==========================================================================================================
-at        content
+offset    content
 ========= ==========================================================================================================
 0         magic, version, pid of the writer
-24        completed steps, time of the last one; then the time of the first one
-48        number of recorded events, time of the last one
-64        the main thread's phase (its index in ``lmres.scout.hangs.report.PHASES``) and when it began
-80        time spent waiting for other ranks, for input, for files
-104       1 while phases and collectives are recorded
-112       number of process groups in the table below
-120       written by the agent: the step after which the worker must pause, 0 for none
-128       1 from the first forward on: the program's set-up is over
+24        completed steps, time of the last step, time of the first step
+48        number of recorded events, time of the last event
+64        the main thread's phase (an index into ``lmres.scout.hangs.report.PHASES``) and its start time
+80        time spent waiting for other ranks, for input, and for file I/O
+104       1 while phases and collectives are being recorded
+112       number of process groups in the table at offset 512
+120       written by the agent: the step after which the worker must pause, or 0
+128       1 once setup is over, from the first forward pass on
 136       unused
-144       calls that are saving a checkpoint, in any thread; then the time when the last one ended
-160       once the main module has ended: the completed steps at that time, plus 1
-168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
-176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
-208       written by the agent: a number that rises when held signals are due; then 1 once the worker is stopped
-224       a step, then the lowest and the highest partner of the step before, as distances from this rank
+144       number of checkpoint saves in progress in any thread, time at which the last save ended
+160       once the main module has returned: the number of steps completed by then, plus 1
+168       number of spans queued on the device (``lmres.adapters.watch.timeline``), or 0 without a device
+176       number of span events that the device has completed, time of the last completion, time of the last
+          poll, duration of the device's recent stall
+208       written by the agent: a number that increases when deferred signals should be delivered, then 1 once
+          the agent stops the worker
+224       a step, then the lowest and highest pipeline neighbor in the previous step, relative to this rank
           (``lmres.adapters.watch.collectives.PipelineNeighborTracker``); 0 without a pipeline
-248       written by the agent: the steps that the worker makes between saving the step at 120 and its pause
-256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
-          of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
-512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
-          operations that the device has started, plus 1 (0 if the group has none on a device)
+248       written by the agent: the extra steps to run between capturing the step at offset 120 and pausing
+256       device timing (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device),
+          waiting time, kernel time, then stream time, host time and blocked host time, each for 5 phases
+512       16 process groups, each with: the operations written to its ring buffer, entered and completed; its
+          name and ranks; a ring buffer of 32 operations; the operations that the device has started, plus 1
+          (0 if the group has no device operations)
 ========= ==========================================================================================================
 
-An operation in a ring has its index in the ring at its beginning and, written last, at its end. If the two differ, the
-reader ignores it. The worker imports this before anything of the user, so it must not import slow modules.
+Each ring buffer entry has its index at both ends, and the trailing copy is written last. The reader ignores an entry
+whose two indices differ. The worker imports this module before any user code, so it must not import slow modules.
 """
 
 import struct
@@ -41,13 +44,13 @@ PAGE_VERSION = 2
 PAGE_BYTES = 65536
 
 HEADER = struct.Struct("8sQQ")  # magic, version, pid of the writer
-COUNTERS = struct.Struct("@QQ")  # step, monotonic ns of the last one
+COUNTERS = struct.Struct("@QQ")  # completed steps, time of the last step
 COUNTERS_OFFSET = 24
 FIRST_STEP_TIME = struct.Struct("@Q")
 FIRST_STEP_TIME_OFFSET = 40
-EVENT = struct.Struct("@QQ")  # count, ns
+EVENT = struct.Struct("@QQ")  # event count, time of the last event
 EVENT_OFFSET = 48
-EVENT_PHASE = struct.Struct("@QQQQ")  # the same, then the phase's code and since when
+EVENT_PHASE = struct.Struct("@QQQQ")  # the fields of EVENT, then the current phase and its start time
 WAIT_TIMES = struct.Struct("@QQQ")  # collective, loader, io
 WAIT_TIMES_OFFSET = 80
 RECORDING = struct.Struct("@Q")
@@ -63,21 +66,21 @@ ACTIVE_SAVES_OFFSET = 144
 LAST_SAVE_TIME_OFFSET = 152
 MAIN_RETURNED_OFFSET = 160
 QUEUED_SPANS_OFFSET = 168
-DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
+DEVICE = struct.Struct("@QQQQ")  # completed events, time of the last completion, time of the last poll, stall duration
 DEVICE_OFFSET = 176
 SIGNAL_DELIVERY_OFFSET = 208
 STOPPED_OFFSET = 216
 PARTNERS = struct.Struct("@Qqq")
 PARTNERS_OFFSET = 224
 PARTNERS_WITHIN_STEPS = 2
-"""Ranks that exchange tensors less often are no stages of a pipeline."""
+"""Ranks count as neighboring pipeline stages only if they exchange tensors at least once in this many steps."""
 DEVICE_TIMES = struct.Struct("@18Q")
 DEVICE_TIMES_OFFSET = 256
 
 MAX_GROUPS = 16
 GROUP_TABLE_OFFSET = 512
 GROUP_BYTES = 4064
-GROUP = struct.Struct("@QQQ")  # written to the ring, entered, left
+GROUP = struct.Struct("@QQQ")  # operation counts: written to the ring buffer, entered, completed
 NAME_BYTES = 64
 RANKS_BYTES = 512
 GROUP_TEXTS = struct.Struct(f"@{NAME_BYTES}s{RANKS_BYTES}s")
@@ -87,5 +90,5 @@ RING_CAPACITY = 32
 OP_BYTES = 32
 SHAPE_BYTES = 40
 OP = struct.Struct(f"@QQQ{OP_BYTES}s{SHAPE_BYTES}sQ")
-"""Place in the ring from 1, number in the group (0: none), step, op, shape, place again."""
+"""A ring buffer entry: 1-based index, sequence number in the group (0 if none), step, operation, shape, index again."""
 STARTED_OPS_OFFSET = RING_OFFSET + RING_CAPACITY * OP.size

@@ -1,4 +1,4 @@
-"""Find the environment variables that can configure a training: those that its source or configuration files name."""
+"""Find the environment variables that may configure a program, by scanning its source and configuration files."""
 
 import contextlib
 import hashlib
@@ -11,14 +11,14 @@ CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini"
 MAX_FILE_BYTES = 1 << 20
 
 _NAME_PATTERN = re.compile(r"""(?:["']|\$\{?|env:)([A-Za-z]\w*)\b""")
-"""A quoted word, a variable of a shell script, or an interpolation of OmegaConf."""
+"""Matches a quoted word, a shell variable, or an OmegaConf ``env:`` interpolation."""
 _IGNORED_VARIABLES = re.compile(
     r"(LMRES|LM_RESILIENCY|TORCHELASTIC|PET|MASTER|NCCL|TORCH_NCCL|GLOO|CUDA|OMP|OMPI|PMIX?|XDG|KUBERNETES|SSH)_\w*"
     r"|SLURMD?_(?!ARRAY_TASK_ID|PROCID|NODEID)\w*"
     r"|((LOCAL|GROUP|ROLE|NODE)_)?(RANK|WORLD_SIZE)|HOSTNAME|HOME|USER|PWD|TMPDIR|TERM|PYTHON\w*|(LD_LIBRARY_)?PATH"
     r"|(\w*_)?(TOKEN|SECRET|KEY|PASSWORD|CREDENTIALS?|PORT|JOB_?ID)(_\w*)?"
 )
-"""Variables that differ between two launches of one training, and secrets."""
+"""Matches secrets, and variables that differ between two launches of the same training run."""
 
 
 def referenced_env_variables(files: Iterable[str], environment: Mapping[str, str]) -> dict[str, str]:
@@ -37,7 +37,7 @@ def referenced_env_variables(files: Iterable[str], environment: Mapping[str, str
 
 
 def value_digests(variables: Mapping[str, str]) -> dict[str, str]:
-    """Replace each value by a short digest, which is what gets stored."""
+    """Return a short digest of each variable's value, to be stored instead of the value."""
     return {name: hashlib.sha256(os.fsencode(value)).hexdigest()[:8] for name, value in variables.items()}
 
 

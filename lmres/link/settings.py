@@ -1,4 +1,4 @@
-"""The settings that the agent passes to a worker, in one environment variable that only this process sees."""
+"""The snapshot and resume settings that the agent passes to a worker, in an environment variable only it can see."""
 
 from __future__ import annotations
 
@@ -12,88 +12,97 @@ from lmres.link.environment import CHECKPOINT_VARIABLE
 ResumeMode = Literal["auto", "env", "none"]
 
 USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
-"""If a failed verification says this, the next setups of all ranks run without that checkpoint."""
+"""A reason for a failed verification. After it, all ranks run their next setup with the user checkpoint hidden."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeSettings:
-    """How one worker takes snapshots, and from which step it resumes."""
+    """The settings that control how a worker takes snapshots, and from which step and how it resumes."""
 
     vault: str
     """The path of the vault's socket."""
     run_id: str
-    """The name under which the vault keeps the states."""
+    """The id under which the vault stores the run's snapshots."""
     generation: int
-    """The origin of the snapshots that this worker takes."""
+    """The worker's generation, which becomes the origin of its snapshots."""
     resume: ResumeMode
     """The policy's ``workers.resume``."""
     resume_step: int
-    """The step to restore; 0 for a start from the beginning."""
+    """The step to restore, or 0 to start from the beginning."""
     interval_steps: int
-    """The steps between two snapshots; 0: they follow from the cost and the risk."""
+    """The snapshot interval, or 0 to derive the interval from the cost of a snapshot and the risk of a failure."""
     overhead_budget: float
-    """The share of the step time that protection may cost."""
+    """The fraction of the step time that protection may cost."""
     topology: str
-    """The nodes and their ranks. A state is used as it is only if it has the same."""
+    """The layout of nodes and ranks. A snapshot can be restored as is only if it has the same topology."""
     max_interval_s: float | None = None
+    """The maximum training time between two snapshots. See ``gemini.protocol.interval.IntervalConfig``."""
     files_s: float | None = None
+    """The time between two checkpoints."""
     files_steps: int | None = None
+    """The number of steps between two checkpoints."""
     run_s: float = 0.0
+    """The duration of the run before this worker started."""
     run_failures: int = 0
+    """The number of failures during ``run_s``."""
     is_of_replica: bool = False
-    """These six are explained in ``gemini.protocol.interval.IntervalConfig``."""
+    """Whether the worker belongs to a replica group in quorum mode."""
     replay_every: int = 0
-    """The steps between two replays of a part of the model; 0 for none."""
+    """The number of steps between two replays of a model part, or 0 to disable replay."""
     keep_every: int = 0
-    """The multiples of this step are captured whatever the interval; 0 for none."""
+    """Multiples of this step number are captured regardless of the snapshot interval. 0 disables that."""
     steps_made: int = 0
-    """The completed steps of the run that are not restored, because the program starts by itself."""
+    """The number of steps that the run had completed, if the program restarts without lmres restoring them."""
     hands_off: bool = False
-    """Protection ends once the program is back at its step."""
+    """Whether to end protection once the program has resumed."""
     adapter: str | None = None
-    """The user's own adapter, as ``package.module:Class``."""
+    """The user's framework adapter, as ``package.module:Class``."""
     exact_only: bool = False
-    """Fail rather than continue at the level ``state``."""
+    """Whether to fail instead of continuing at the resume level ``state``."""
     direct: bool = False
-    """Restore the state at the first training forward, wherever the loop is, because seeking has failed."""
+    """Whether to restore the state at the first training forward pass, wherever the loop is, because seeking failed."""
     distrusts_log: bool = False
-    """The steps after ``resume_step`` may have been computed wrongly before the restart, so they prove nothing."""
+    """Whether the steps logged after ``resume_step`` may be corrupted, and so cannot be used for verification."""
     is_new_job: bool = False
-    """This job has found the state in files, and has not made a step yet."""
+    """Whether this job found the state in a checkpoint and has not completed a step yet."""
     is_finished: bool = False
-    """An earlier job has ended well with this state."""
+    """Whether an earlier job finished successfully with this state."""
     check_identity: bool = False
-    """Nobody has named the run, so a new job must verify that the state under its id belongs to its training."""
+    """Whether a new job must check that the stored state belongs to its training, because the user gave no run id."""
     job_began_s: float = 0.0
     """When this job began, in Unix seconds."""
     failures: int = 0
-    """How often the resume has failed in a row. After a failure it finds a loop whatever calls lead to it."""
+    """The number of consecutive failed resumes. After a failure, seeking matches a loop regardless of its callers."""
     is_managed: bool = False
-    """The program's ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed."""
+    """Whether the program's ``lmres.quorum.Manager`` captures and restores the state, so no engine is installed."""
     hides_own_checkpoints: bool = False
-    """See ``USER_CHECKPOINT_MOVED_DATA``."""
+    """Whether to hide user checkpoints from the program's setup. See ``USER_CHECKPOINT_MOVED_DATA``."""
     has_set_up_failed: bool = False
-    """The program has raised in the set-up of the last attempt."""
+    """Whether the program raised an exception during setup in the previous attempt."""
     is_rehearsal: bool = False
-    """The earlier process has gone on beyond ``resume_step`` only to leave steps that can be compared."""
+    """Whether this is a rehearsal, in which the previous worker ran past ``resume_step`` only to allow verification."""
     on_nonfinite: str = "report"
+    """The policy's ``recovery.on_nonfinite``."""
     on_spike: str = "report"
+    """The policy's ``recovery.on_spike``."""
     nonfinite_timeout_s: float = 900.0
-    """These three are those of the policy's ``recovery``."""
+    """The policy's ``recovery.nonfinite_timeout_s``."""
     program_causes_nonfinite: bool = False
-    """An earlier repeat has shown that the data or the program causes NaN."""
+    """Whether an earlier rerun showed that the data or the program itself produces NaNs."""
     careful_since: int = 0
+    """The last numerical fault that caused a rollback began after this step."""
     careful_until: int = 0
-    """The last bad numbers for which the run has gone back began after the first of these steps, and by the second."""
+    """The last numerical fault that caused a rollback began at or before this step."""
     skipped: Sequence[Sequence[int]] = ()
-    """The first and the last step of each stretch whose updates are left out."""
+    """The ranges of steps whose optimizer updates are skipped, each as its first and last step."""
     compares_replicas: bool = True
     """Whether the states of replicas are compared to find silent corruption."""
     differed_at_step: int | None = None
-    """The step at which the replicas differed before this restart. It gets a snapshot, to be compared again."""
+    """The step at which the replicas diverged before this restart. It is captured so that it can be compared again."""
 
     @property
     def reruns_numerical_fault(self) -> bool:
+        """Whether the worker will repeat steps in which a numerical fault may have begun."""
         return self.resume_step < self.careful_until
 
     def encode(self) -> str:
@@ -101,7 +110,7 @@ class ResumeSettings:
 
     @classmethod
     def decode(cls, text: str) -> ResumeSettings:
-        """Return the settings in ``text``. Raises ValueError when it is not what ``encode`` writes."""
+        """Parse the output of ``encode``. Raises ValueError if the text is invalid."""
         try:
             return cls(**json.loads(text))
         except TypeError as error:

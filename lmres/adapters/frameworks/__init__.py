@@ -1,4 +1,4 @@
-"""What lmres knows about training frameworks: one file for each, behind one interface (``spi.framework``).
+"""The built-in framework adapters, one module per framework. Each subclasses ``spi.framework.Framework``.
 
-To support another framework here, add a file with a subclass, and its name to ``builtin.FRAMEWORKS``.
+To support another framework, add a module with a subclass, and add an instance of it to ``builtin.FRAMEWORKS``.
 """

@@ -1,7 +1,8 @@
-"""Accelerate: it wraps the program's objects, and the program keeps its own loop. That needs no adapter.
+"""Support for Hugging Face Accelerate.
 
-But ``save_state`` with automatic names refuses to write a checkpoint that exists. So a checkpoint from a step that is
-repeated is removed before it is written again, and during a resume none is written.
+Accelerate wraps the program's objects and leaves the training loop to the program, which needs no special handling.
+However, with automatic checkpoint naming, ``save_state`` refuses to overwrite an existing checkpoint. The adapter
+therefore deletes a checkpoint from a lost step before it is rewritten, and skips saving while the worker seeks.
 """
 
 import shutil
@@ -21,6 +22,8 @@ from lmres.adapters.spi.framework import Framework, Running, objects_on_stack
 
 
 class Accelerate(Framework):
+    """The framework adapter for Accelerate."""
+
     name = "accelerate"
     packages: ClassVar = {"accelerate": "accelerate"}
     versions = ("1.0", "1.16")
@@ -31,7 +34,7 @@ class Accelerate(Framework):
         return bool(getattr(state, "_shared_state", None))
 
     def after_move(self, running: Running) -> None:
-        """The last batch of an epoch ends an accumulation."""
+        """End gradient accumulation if the data loader was moved to the last batch of an epoch."""
         objects = list(objects_on_stack(running))
         accelerators = (obj for obj in objects if type(obj).__name__ == "Accelerator")
         for accelerator in accelerators:
@@ -49,6 +52,7 @@ class Accelerate(Framework):
 
 
 def _patch_save_state(engine: Engine, compatibility: AdapterCompatibility, module: ModuleType) -> None:
+    """Patch ``Accelerator.save_state`` to do nothing while seeking, and to replace checkpoints from lost steps."""
     original = require_parameters(module.Accelerator.save_state, "output_dir")
 
     @patches.replacing(table.ACCELERATE, module.Accelerator, "save_state")

@@ -1,11 +1,10 @@
-"""The adapters of this process: those that lmres has, and the class that ``adapter`` in the policy names.
+"""Register the built-in framework adapters, and the custom adapter that the policy's ``adapter`` names.
 
-The user's own adapter is imported as soon as torch is, which may be in the middle of the program's imports. A warm
-worker has torch before the program begins. Then the program's folder is not yet in ``sys.path``, so it is added for
-this import.
+A custom adapter is imported as soon as torch is, which may be in the middle of the program's imports. In a warm worker,
+torch is loaded before the program starts, so the program's directory is temporarily added to ``sys.path``.
 
-Without the adapter, lmres cannot know whether a state is complete. So if the adapter fails, no state is captured or
-restored: the program trains on, and after a failure it starts by itself.
+Without the custom adapter, lmres cannot know whether a snapshot is complete. If the adapter fails to load, no state is
+captured or restored. The program keeps training, and after a failure it restarts as it would without lmres.
 """
 
 import contextlib
@@ -30,12 +29,12 @@ FRAMEWORKS = (Lightning(), Accelerate(), DeepSpeed(), Megatron(), TorchTitan(), 
 
 
 def register() -> None:
-    """Fill the registry. Whatever sets up capture or replay in a process calls this first."""
+    """Add the built-in adapters to the registry. Call this before setting up capture or replay in a process."""
     registry.add(*FRAMEWORKS)
 
 
 def add_user_adapter(name: str, engine: Engine, forwards: Forwards) -> None:
-    """Put the adapter ``package.module:Class`` before the built-in ones. If that fails, protection ends."""
+    """Install the adapter ``package.module:Class`` ahead of the built-in adapters. A failure ends protection."""
     try:
         with _program_dir_on_path():
             adapter_class = pkgutil.resolve_name(name)
@@ -50,7 +49,7 @@ def add_user_adapter(name: str, engine: Engine, forwards: Forwards) -> None:
 
 @contextlib.contextmanager
 def _program_dir_on_path() -> Iterator[None]:
-    """Add the folder that Python will add to ``sys.path`` for the program, unless it has done so or will not."""
+    """Temporarily add the program's directory to ``sys.path``, if Python is going to add it but has not yet."""
     program = sys.argv[0]
     if program == "-m":
         folder = os.getcwd()  # noqa: PTH109

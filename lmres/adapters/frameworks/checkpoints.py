@@ -1,9 +1,12 @@
-"""Functions that adapters of earlier releases call. A loop is sought, so it need not begin at a checkpoint."""
+"""No-op functions that keep adapters written for earlier releases working.
+
+A resume seeks to the captured position in the training loop, so the framework need not start from a checkpoint.
+"""
 
 
 def saved(engine: object, path: object) -> None:
-    """Do nothing."""
+    """Ignore an adapter's notification that the framework saved a checkpoint."""
 
 
 def to_begin_with(engine: object) -> None:
-    """Return None: the framework begins as the program says."""
+    """Return the checkpoint that the framework should start from. Always None, which leaves that to the program."""

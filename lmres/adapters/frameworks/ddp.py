@@ -1,16 +1,16 @@
-"""Torch's ``DistributedDataParallel``: every rank has all parameters, and gradients are averaged in buckets.
-
-A communication hook may keep a state (PowerSGD). That state is captured with the program's variables.
+"""Support for ``DistributedDataParallel``: capture and restore the layout of its gradient buckets.
 
 DDP rebuilds its buckets once, in the order in which the first gradients became ready. With three or more ranks, a
-gradient's place in its bucket decides the order of its sum, and so its last bits. So the order is part of the state.
+gradient's position in its bucket determines the order of summation, and so the rounding. The layout is therefore part
+of the training state. The state of a communication hook, such as PowerSGD, is captured with the program's variables.
 
-The reducer has no call that sets its buckets. But when it rebuilds them, it takes whatever the first rank broadcasts.
-So it gets a group of ours for a moment, which answers in this process (``Reducer::sync_bucket_indices`` in torch).
+The reducer has no API for setting its buckets, but during a rebuild it adopts whatever the first rank broadcasts
+(``Reducer::sync_bucket_indices`` in torch). To restore a layout, this module temporarily gives the reducer a fake
+process group that answers those broadcasts locally.
 
-An *order* is a list of buckets, each a list of the reducer's indices of parameters. With ``static_graph`` an empty row
-and two more follow, with what the reducer has learned in its first backward: how often each gradient is accumulated on
-this rank, and how many ranks use each parameter.
+A *bucket order* is a list of buckets, each of which is a list of the reducer's parameter indices. With
+``static_graph``, an empty row follows, and then two rows that the reducer recorded in its first backward pass: how
+often each gradient is accumulated on this rank, and how many ranks use each parameter.
 """
 
 from __future__ import annotations
@@ -33,10 +33,12 @@ from lmres.adapters.spi.framework import Framework
 from lmres.system.torch_support import MAX_TORCH_VERSION, MIN_TORCH_VERSION
 
 _order_cache = weakref.WeakKeyDictionary[DistributedDataParallel, list[list[int]]]()
-"""The orders of modules that have rebuilt their buckets. They do not change again."""
+"""The bucket order of each module that has rebuilt its buckets. DDP does not change the order again."""
 
 
 class Ddp(Framework):
+    """The framework adapter for ``DistributedDataParallel``."""
+
     name = "ddp"
     packages: ClassVar = {"torch": "torch"}
     versions = (MIN_TORCH_VERSION, MAX_TORCH_VERSION)
@@ -61,6 +63,7 @@ class Ddp(Framework):
         return ""
 
     def internals(self, module: Module) -> object:
+        """Return ``[order, is_agreed]``: the bucket order, and False if it is still only this rank's proposal."""
         order = bucket_order(module)
         if order is not None:
             return [order, True]
@@ -77,7 +80,7 @@ class Ddp(Framework):
 
 
 def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
-    """Return the order of the buckets; None if DDP has not rebuilt them yet, or never will. Do not change it."""
+    """Return the module's bucket order, or None if DDP has not rebuilt its buckets. Do not modify the result."""
     if not getattr(ddp, "_has_rebuilt_buckets", False):
         _order_cache.pop(ddp, None)
         return None
@@ -96,9 +99,10 @@ def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
 
 
 def pending_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
-    """Return the order that this rank will propose in its next forward; None if that forward rebuilds nothing.
+    """Return the bucket order that this rank will propose in its next forward pass, or None if no rebuild is pending.
 
-    Only the proposal of the group's first rank counts, so restore it with ``is_agreed=False``. Makes no collective.
+    Only the proposal of the group's first rank takes effect, so restore the result with ``is_agreed=False``. This
+    function runs no collective.
     """
     if getattr(ddp, "_has_rebuilt_buckets", True) or not _can_rebuild_buckets(ddp):
         return None
@@ -110,7 +114,7 @@ def pending_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None
             raise _AbortRebuild
 
     with _intercept_collectives(ddp, record_broadcast), _ForceCpuMode():
-        for _ in range(2):  # with DDP_SET_LAST_BUCKET_CAP, each call reverses what the reducer has noted
+        for _ in range(2):  # with DDP_SET_LAST_BUCKET_CAP, each call reverses the reducer's recorded order
             with contextlib.suppress(_AbortRebuild):
                 ddp.reducer._rebuild_buckets()
     if not broadcasts:
@@ -123,10 +127,18 @@ def pending_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None
 
 
 def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *, is_agreed: bool = True) -> None:
-    """Put a new DDP module where it is after rebuilding its buckets in this order. Call it outside of any step.
+    """Put a new DDP module into the state that it would have after rebuilding its buckets in the given order.
 
-    It makes no collective, unless ``is_agreed`` is false: then all ranks take the buckets of the group's first rank.
-    Raises ValueError if the order is that of another module. Gradients keep their values, so restore them first.
+    Call this between steps. Gradients keep their values, so restore them first.
+
+    Args:
+        ddp: The module to modify.
+        order: The result of ``bucket_order`` or ``pending_bucket_order``.
+        is_agreed: Whether all ranks have the same order, so that no collective is needed. If False, the group's first
+            rank broadcasts its buckets.
+
+    Raises:
+        ValueError: If the order does not fit the module.
     """
     buckets = list(itertools.takewhile(bool, order))
     graph_rows = order[len(buckets) + 1 :]
@@ -149,7 +161,7 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
         return
 
     if not ddp.static_graph:
-        ddp.reducer._reset_state()  # the set-up may have made a forward without its backward
+        ddp.reducer._reset_state()  # setup may have run a forward pass without a backward pass
     elif graph_rows and not ddp._static_graph_delay_allreduce_enqueued:
         with _without_comm_hook(ddp):
             _restore_static_graph(ddp, *graph_rows)
@@ -166,10 +178,10 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
 
 
 def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
-    """Make restored gradients views of the buckets again, if DDP has ``gradient_as_bucket_view``.
+    """Turn restored gradients back into views of the buckets, if DDP uses ``gradient_as_bucket_view``.
 
-    The reducer divides such a view by the number of ranks, but multiplies any other gradient by the inverse. The bits
-    differ, and a program with ``zero_grad(set_to_none=False)`` keeps its views.
+    The reducer divides a view by the world size, but multiplies any other gradient by the reciprocal, which rounds
+    differently. This matters with ``zero_grad(set_to_none=False)``, where the views persist across steps.
     """
     if not ddp.gradient_as_bucket_view or not hasattr(ddp, "reducer"):
         return
@@ -196,7 +208,10 @@ def _split_into_buckets(indices: list[int], sizes: list[int]) -> list[list[int]]
 
 
 def _with_static_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[list[int]]:
-    """Add what the reducer of a static graph has learned. Only its log says how often each gradient was ready."""
+    """Append the static graph rows to a bucket order, if the module uses ``static_graph``.
+
+    The number of times each gradient became ready is only available from DDP's logging data.
+    """
     if not ddp.static_graph:
         return buckets
     ready_order = ddp._get_ddp_logging_data().get("prev_iteration_grad_ready_order_indices")
@@ -210,7 +225,7 @@ def _with_static_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -
 
 
 def _restore_static_graph(ddp: DistributedDataParallel, ready_counts: list[int], used_map: list[int]) -> None:
-    """Take the reducer through its first backward, which has a collective of its own and allows no ``no_sync``."""
+    """Simulate a static graph's first backward pass, which has an extra collective and does not allow ``no_sync``."""
     saved_gradients = [(parameter, parameter.grad) for parameter in ddp._module_parameters]
     for parameter, _ in saved_gradients:
         parameter.grad = None
@@ -219,7 +234,7 @@ def _restore_static_graph(ddp: DistributedDataParallel, ready_counts: list[int],
         parameter.grad = torch.zeros_like(parameter, layout=torch.sparse_coo)
 
     def fill_used_map(tensor: torch.Tensor) -> None:
-        if tensor.dtype == torch.int32:  # the map of used parameters; the others are buckets
+        if tensor.dtype == torch.int32:  # the map of used parameters; all other tensors are gradient buckets
             tensor.copy_(torch.tensor(used_map, device="cpu"))
 
     try:
@@ -238,7 +253,10 @@ def _restore_static_graph(ddp: DistributedDataParallel, ready_counts: list[int],
 
 @contextlib.contextmanager
 def _without_comm_hook(ddp: DistributedDataParallel) -> Iterator[None]:
-    """Give the module a new reducer that gets the hook only afterwards. A hook may count, or step an optimizer."""
+    """Replace the module's reducer with a new one, and register the communication hooks only after the block.
+
+    A hook may have side effects, such as counting iterations or stepping an optimizer.
+    """
     parameters, are_sparse = ddp._build_params_for_reducer()
     if not ddp._comm_hooks or len(parameters) != len(ddp.reducer.get_backward_stats()):
         yield
@@ -260,11 +278,17 @@ def _without_comm_hook(ddp: DistributedDataParallel) -> Iterator[None]:
 
 
 class _AbortRebuild(Exception):
-    """Stops the reducer before it changes its buckets."""
+    """Raised from an intercepted broadcast to stop the reducer before it changes its buckets."""
 
 
 class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
-    """Answers a reducer's collectives in this process. ``answer`` may read and change each tensor."""
+    """A fake process group that completes a reducer's collectives without communicating.
+
+    Args:
+        rank: This process's rank in the real group.
+        size: The size of the real group.
+        on_collective: Called with the tensor of each broadcast or all-reduce. It may modify the tensor.
+    """
 
     def __init__(self, rank: int, size: int, on_collective: Callable[[torch.Tensor], object]) -> None:
         super().__init__(rank, size)
@@ -283,6 +307,7 @@ class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
 def _intercept_collectives(
     ddp: DistributedDataParallel, on_collective: Callable[[torch.Tensor], object]
 ) -> Iterator[None]:
+    """Temporarily pass the tensors of the reducer's collectives to ``on_collective`` instead of communicating."""
     group = _LocalGroup(ddp.process_group.rank(), ddp.process_group.size(), on_collective)
     ddp.reducer._update_process_group(group)
     try:
@@ -292,22 +317,38 @@ def _intercept_collectives(
 
 
 class _AliasBucketsMode(TorchDispatchMode):  # type: ignore[misc]
-    """The reducer shows its buckets only as new zeros. In this mode it shows the buckets themselves."""
+    """Makes the reducer return its actual buckets, which it otherwise only exposes as ``zeros_like`` copies."""
 
     def __torch_dispatch__(
         self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
     ) -> object:
+        """Make ``zeros_like`` return its input, and run all other operators unchanged.
+
+        Args:
+            function: The operator being dispatched.
+            types: The tensor subclasses among the arguments. Unused.
+            args: The operator's positional arguments.
+            kwargs: The operator's keyword arguments.
+        """
         if function is torch.ops.aten.zeros_like.default:
             return args[0]
         return function(*args, **(kwargs or {}))
 
 
 class _ForceCpuMode(TorchDispatchMode):  # type: ignore[misc]
-    """The reducer sends its order through the device, and would wait for that. In this mode it stays on the host."""
+    """Keeps the reducer's bucket indices on the CPU. Copying them through the device would block the host."""
 
     def __torch_dispatch__(
         self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
     ) -> object:
+        """Run an operator with its ``device`` argument, if any, replaced by the CPU.
+
+        Args:
+            function: The operator being dispatched.
+            types: The tensor subclasses among the arguments. Unused.
+            args: The operator's positional arguments.
+            kwargs: The operator's keyword arguments.
+        """
         kwargs = dict(kwargs or {})
         if "device" in kwargs:
             kwargs["device"] = "cpu"
@@ -315,7 +356,7 @@ class _ForceCpuMode(TorchDispatchMode):  # type: ignore[misc]
 
 
 def _buckets(ddp: DistributedDataParallel) -> list[dist.GradBucket]:
-    """Return the buckets; none while one for a sparse gradient is new, since the reducer cannot show that one."""
+    """Return the reducer's buckets, or an empty list while it has a new sparse bucket, which it cannot expose."""
     with contextlib.suppress(RuntimeError), _AliasBucketsMode():
         return list(ddp.reducer._get_zeros_like_grad_buckets())
     return []

@@ -1,13 +1,13 @@
-"""DeepSpeed: its engine runs the backward and the optimizer step.
+"""Support for DeepSpeed, whose engine runs the backward pass and the optimizer step.
 
-One call of ``step`` at the end of an accumulation counts as one optimizer step, however many parts DeepSpeed makes of
-it.
+A call to ``DeepSpeedEngine.step`` at a gradient accumulation boundary counts as one step, even if DeepSpeed splits it
+into several optimizer calls.
 
-With bf16 and fp16 the optimizer has its own parameters in float32. They are captured too.
+With bf16 and fp16, the optimizer holds float32 master parameters, which are also captured.
 
-With stage 3 a parameter may be empty or complete between two steps, and changes its memory at any time. So the part
-that this rank holds (``ds_tensor``) is captured. The optimizer has its own parameters only while it steps; they are
-added while a snapshot is taken.
+With ZeRO stage 3, a parameter may be partitioned or gathered between steps, and its storage can change at any time. The
+adapter therefore captures this rank's partition (``ds_tensor``). The optimizer's parameter groups are only populated
+during a step, so the adapter populates them while a snapshot is taken.
 """
 
 from __future__ import annotations
@@ -39,10 +39,12 @@ _PROCESS_LOCAL_MODULES = (
     "comm",
 )
 _ZERO_STATE_ATTRIBUTES = ("loss_scaler", "overflow", "_global_grad_norm", "optimizer")
-"""What the optimizers of ZeRO keep between two steps, beside their parameters."""
+"""The attributes in which ZeRO optimizers keep state between steps, apart from their parameters."""
 
 
 class DeepSpeed(Framework):
+    """The framework adapter for DeepSpeed."""
+
     name = "deepspeed"
     packages: ClassVar = {"deepspeed": "deepspeed"}
     versions = ("0.18", "0.20")
@@ -55,7 +57,7 @@ class DeepSpeed(Framework):
         powers = _AdamBetaPowers(engine.optimizers, self.fit)
 
         def patch_optimizer_setup(module: ModuleType) -> None:
-            shield(engine, module.DeepSpeedEngine, "_configure_optimizer")  # it may step
+            shield(engine, module.DeepSpeedEngine, "_configure_optimizer")  # may step the optimizer
 
         def patch_step(module: ModuleType) -> None:
             _patch_engine_step(engine, self.fit, module.DeepSpeedEngine)
@@ -82,8 +84,10 @@ class DeepSpeed(Framework):
                 yield parameter, parameter.ds_tensor
 
     def release(self, module: Module) -> None:
-        """Empty the complete parameters; the next forward gathers them again. Forget the order of the last forwards,
-        by which it would gather ahead: other ranks have not made them."""
+        """Partition all gathered parameters, so that the next forward pass gathers them again.
+
+        Also invalidate the prefetch trace, because other ranks have not run the forward passes that it recorded.
+        """
         with self.fit.tried():
             if hasattr(module.optimizer, "_partition_all_parameters"):
                 coordinator = module.optimizer.parameter_offload.get_param_coordinator()
@@ -98,7 +102,7 @@ class DeepSpeed(Framework):
             engine.global_steps = step
             engine.micro_steps += skipped_steps * engine.gradient_accumulation_steps()
             engine.global_samples += skipped_steps * engine.train_batch_size()
-            if skipped_steps and hasattr(engine.lr_scheduler, "last_batch_iteration"):  # one of DeepSpeed's own
+            if skipped_steps and hasattr(engine.lr_scheduler, "last_batch_iteration"):  # a DeepSpeed scheduler
                 engine.lr_scheduler.step(engine.lr_scheduler.last_batch_iteration + skipped_steps)
 
         if any(engine.fp16_enabled() for engine in engines):
@@ -117,6 +121,7 @@ class DeepSpeed(Framework):
 
     @contextlib.contextmanager
     def shown(self, module: Module) -> Iterator[None]:
+        """Temporarily populate a ZeRO-3 optimizer's parameter groups with its float32 master parameters."""
         optimizer = module.optimizer
         is_hidden = False
         if hasattr(optimizer, "_set_fp32_optimizer_param_groups"):
@@ -134,13 +139,13 @@ class DeepSpeed(Framework):
 
 
 def _unsupported_reason(engine: Any) -> str:
-    """Return why the state of DeepSpeed's engine cannot be captured; empty if it can."""
+    """Return why a DeepSpeed engine's state cannot be captured, or an empty string if it can."""
     if any(getattr(engine.optimizer, name, False) for name in ("swap_optimizer", "params_in_nvme_and_cpu")):
         return "DeepSpeed keeps part of the training state on disk (NVMe offload), where it cannot be captured"
 
     config = engine._config.zero_config
     async_features = {
-        "ZenFlow": getattr(config, "zenflow", None),  # these depend on the version
+        "ZenFlow": getattr(config, "zenflow", None),  # not every version has these options
         "Reflow": getattr(config, "reflow", None),
         "SuperOffload": getattr(getattr(config, "offload_optimizer", None), "super_offload", None),
     }
@@ -151,6 +156,7 @@ def _unsupported_reason(engine: Any) -> str:
 
 
 def _patch_engine_step(engine: Engine, compatibility: AdapterCompatibility, engine_class: Any) -> None:
+    """Patch ``DeepSpeedEngine.step`` to report exactly one step at each gradient accumulation boundary."""
     original_step = require_parameters(engine_class.step, "lr_kwargs")
 
     @patches.replacing(table.DEEPSPEED, engine_class, "step")
@@ -184,16 +190,20 @@ def _patch_engine_step(engine: Engine, compatibility: AdapterCompatibility, engi
 
 
 class _AdamBetaPowers:
-    """The powers of Adam's betas, which DeepSpeed's optimizer for the CPU keeps in C++. It multiplies them up, step by
-    step, so their last bits depend on the step where it began. The same steps are repeated to restore them."""
+    """Captures and restores the powers of Adam's betas, which ``DeepSpeedCPUAdam`` keeps in C++.
+
+    The optimizer updates the powers by one multiplication per step, so their rounding depends on the step at which it
+    started. They are restored by rerunning the same sequence of steps on dummy tensors.
+    """
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer], compatibility: AdapterCompatibility) -> None:
         self._optimizers = optimizers
         self._compatibility = compatibility
         self._step_ranges: dict[int, tuple[int, int]] = {}
-        """For each optimizer the first and the last of the steps that it has made in a row."""
+        """The first and last step of each optimizer's current run of consecutive steps, by optimizer id."""
 
     def patch_optimizer(self, adam_class: Any, on_created: Callable[[], None]) -> None:
+        """Patch the optimizer class to track its step numbers, and to call ``on_created`` for each new instance."""
         original_init = adam_class.__init__
         original_step = adam_class.step
 
@@ -223,8 +233,8 @@ class _AdamBetaPowers:
                 continue
             with self._compatibility.tried():
                 first, last = self._step_ranges.get(adam.opt_id, (1, 0))
-                for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew
+                for step in (last + 2, *range(first, last + 1)):  # a gap in the step numbers resets the powers
                     for group in adam.param_groups:
                         settings = [group[name] for name in ("eps", "weight_decay", "bias_correction")]
-                        zeros = [torch.zeros(1) for _ in range(4)]  # so the step changes only the powers
+                        zeros = [torch.zeros(1) for _ in range(4)]  # dummy tensors, so only the powers change
                         adam.ds_opt_adam.adam_update(adam.opt_id, step, group["lr"], *group["betas"], *settings, *zeros)

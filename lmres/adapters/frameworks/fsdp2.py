@@ -1,8 +1,7 @@
-"""Torch's ``fully_shard`` (FSDP2, and HSDP with replicas): each rank holds some rows of every parameter.
+"""Support for ``fully_shard`` (FSDP2 and HSDP), where each rank holds a shard of every parameter.
 
-The rows are the state. For computing, the framework gathers the whole parameters and registers them in the modules.
-
-*Replay* gathers nothing: it generates parameters of the forms that the gathered ones have.
+The shards are the training state. For computation, FSDP all-gathers the full parameters and registers them on the
+modules. Replay does not gather anything. Instead, it generates parameters with the gathered shapes and dtypes.
 """
 
 from collections.abc import Iterator
@@ -15,10 +14,12 @@ from lmres.adapters.spi.forms import TensorSpec, is_flattened
 from lmres.adapters.spi.framework import Framework
 
 _FSDP_MIXIN_NAME = "FSDPModule"
-"""The class that ``fully_shard`` puts in front of a module's own class."""
+"""The mixin that ``fully_shard`` inserts before a module's original class in the MRO."""
 
 
 class Fsdp2(Framework):
+    """The framework adapter for FSDP2."""
+
     name = "fsdp2"
 
     def manages(self, module: Module) -> bool:
@@ -38,8 +39,11 @@ class Fsdp2(Framework):
                 yield gathered, parameter.sharded_param
 
     def release(self, module: Module) -> None:
-        """Also forget the forwards since the last backward, which may have failed half way. The next backward would
-        gather their parameters ahead, and other ranks have not made them."""
+        """Reshard the module's parameters, and discard FSDP's record of the forward passes since the last backward.
+
+        Those forward passes may have failed partway, and other ranks have not run them. The next backward pass would
+        otherwise prefetch their parameters.
+        """
         if not hasattr(module, "_get_fsdp_state"):
             return
 
@@ -48,7 +52,7 @@ class Fsdp2(Framework):
         state._modules_to_run_forward.clear()
         idle = type(state._training_state).IDLE
         state._training_state = idle
-        getattr(state._comm_ctx, "post_forward_order", []).clear()  # made by the first forward
+        getattr(state._comm_ctx, "post_forward_order", []).clear()  # only exists after the first forward pass
         for group in _param_groups(state):
             group._training_state = idle
             group.wait_for_unshard()
@@ -68,8 +72,11 @@ class Fsdp2(Framework):
         return module
 
     def gathered_forms(self, module: Module) -> Iterator[tuple[Module, str, TensorSpec]]:
-        """Under tensor parallelism this is the rank's piece. The framework sets its own note of the compute type only
-        in the first forward."""
+        """Yield the owner, name and unsharded spec of each parameter that FSDP gathers for the module.
+
+        With tensor parallelism, the spec describes this rank's slice. The dtype comes from the mixed precision policy,
+        because FSDP only records the compute dtype in the first forward pass.
+        """
         for parameter in _fsdp_params(module):
             shard = parameter.sharded_param
             info = parameter._module_info
@@ -83,13 +90,14 @@ class Fsdp2(Framework):
 
 
 def _fsdp_params(module: Module) -> list[Any]:
-    """Return the framework's records of the parameters that were sharded with this module."""
+    """Return the ``FSDPParam`` objects of the parameters that were sharded with this module."""
     if not hasattr(module, "_get_fsdp_state"):
         return []
     return [parameter for group in _param_groups(module._get_fsdp_state()) for parameter in group.fsdp_params]
 
 
 def _param_groups(state: Any) -> list[Any]:
+    """Return the parameter groups of an FSDP state, whether this torch version stores one group or a list."""
     groups: list[Any] | None = getattr(state, "_fsdp_param_groups", None)
     if groups is not None:
         return groups

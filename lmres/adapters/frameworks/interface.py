@@ -1,4 +1,4 @@
-"""The path from which a user's own adapter imports its base class."""
+"""The public import path of ``Framework``, the base class for custom adapters."""
 
 from lmres.adapters.spi.framework import Framework
 

@@ -1,17 +1,18 @@
-"""Lightning: its loops are sought like a program's own.
+"""Support for PyTorch Lightning and Fabric. A resume seeks through their loops like through the program's own.
 
-Lightning looks for free names: a new folder for the logs of each process, and a new name for a checkpoint whose file
-exists. A program that returns to its step gets the same names as before, so its files continue where they were.
+Lightning picks unused names: a new log directory for each process, and a new checkpoint name if the file exists. The
+adapter gives a resumed program the same names as before, so that it continues writing the same files.
 
-Before each batch rank 0 tells all others whether it was asked to end. Every rank can say that.
+Before each batch, rank 0 broadcasts whether it received SIGTERM. Any rank can supply that value, so the broadcast is
+marked with ``any_source``.
 
-The table of its ``CSVLogger`` continues after a restart, and has each row once:
+The ``CSVLogger`` file continues across restarts, without duplicate rows:
 
-1. A new process would remove the table. A process that returns to its step keeps it, and so does one that has been led
-   into this folder and then continues from a checkpoint of its own.
-2. The resume writes nothing, because these rows are already there.
-3. The number of written rows is captured with the state. Later rows are from lost steps. The first write after a
-   restart replaces them, from the row on that it repeats. In doubt a row stays.
+1. A new process would normally delete the file. A resuming process keeps it, and so does a process that was given the
+   old log directory and then continues from a user checkpoint.
+2. Nothing is written during the resume, because those rows already exist.
+3. The number of rows written is captured with the state, so any later rows come from lost steps. The first write after
+   a restart truncates the file at the row that it repeats. If no row matches, all rows are kept.
 """
 
 import contextlib
@@ -40,6 +41,8 @@ _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "l
 
 
 class Lightning(Framework):
+    """The framework adapter for PyTorch Lightning and Lightning Fabric."""
+
     name = "lightning"
     packages: ClassVar = {"lightning": "lightning", "pytorch_lightning": "pytorch-lightning"}
     versions = ("2.1", "2.6")
@@ -53,6 +56,7 @@ class Lightning(Framework):
         return root._forward_module.module
 
     def has_finished(self, thing: Any) -> bool:
+        """Return whether the object is an ``EarlyStopping`` callback that has stopped the training."""
         for trainer_package, _ in _PACKAGES:
             module = sys.modules.get(f"{trainer_package}.callbacks.early_stopping")
             if module and issubclass(type(thing), module.EarlyStopping) and thing.stopped_epoch:
@@ -76,7 +80,7 @@ class Lightning(Framework):
             epoch, step_in_epoch = divmod(step, math.ceil(epoch_length / batches_per_step))
         batch_index = step_in_epoch * batches_per_step
         total_batches = batch_index
-        if epoch:  # otherwise the length may be infinite
+        if epoch:  # in epoch 0, the epoch length may be infinite
             total_batches += epoch * epoch_length
         skipped_steps = step - loop._batches_that_stepped
 
@@ -125,7 +129,8 @@ class Lightning(Framework):
 
         for trainer, fabric in _PACKAGES:
             names.EXCLUDED_MODULES.add(f"{trainer}.callbacks.progress")
-            names.EXCLUDED_MODULES.add(f"{fabric}.utilities.throughput")  # it raises if a new job's seconds are fewer
+            # A restored ``Throughput`` would raise when a new job reports less elapsed time.
+            names.EXCLUDED_MODULES.add(f"{fabric}.utilities.throughput")
             on_import(f"{fabric}.utilities.throughput", lambda module: _patch_throughput(engine, module.Throughput))
             on_import(trainer, treat_as_installed)
             on_import(fabric, treat_as_installed)
@@ -153,10 +158,12 @@ def _force_optimizer_step(loop: Any, closure: Any, batch_index: int) -> None:
 
 
 def _advance_tracker(tracker: object, count: int) -> None:
+    """Add ``count`` to every counter of a Lightning progress tracker."""
     vars(tracker).update({name: value + count for name, value in vars(tracker).items()})
 
 
 def _patch_sigterm_broadcast(loop_class: Any) -> None:
+    """Mark Lightning's per-batch SIGTERM broadcast with ``any_source``, so that it survives the loss of rank 0."""
     if hasattr(loop_class, "_broadcast_sigterm_tensor"):  # since 2.6
         patches.set_attribute(
             table.LIGHTNING, loop_class, "_broadcast_sigterm_tensor", any_source()(loop_class._broadcast_sigterm_tensor)
@@ -164,7 +171,7 @@ def _patch_sigterm_broadcast(loop_class: Any) -> None:
 
 
 def _patch_throughput(engine: Memory, throughput_class: Any) -> None:
-    """A round of the resume must leave no counts in a ``Throughput``, which raises unless the next ones are higher."""
+    """Patch ``Throughput.update`` to discard the counts from warm-up iterations, since it raises unless counts grow."""
     original_update = throughput_class.update
     stale = weakref.WeakSet[object]()
 
@@ -179,7 +186,7 @@ def _patch_throughput(engine: Memory, throughput_class: Any) -> None:
 
 
 def _patch_forward_redirection(engine: Engine, forwards: Forwards, strategy: ModuleType) -> None:
-    """Under DDP, ``training_step`` runs inside the wrapper's forward. A resume must see it as the program's code."""
+    """Run ``training_step`` as program code while seeking, even though Lightning calls it inside DDP's ``forward``."""
     original = strategy._ForwardRedirection.__call__
 
     @patches.replacing(table.LIGHTNING, strategy._ForwardRedirection, "__call__")
@@ -194,6 +201,7 @@ def _patch_forward_redirection(engine: Engine, forwards: Forwards, strategy: Mod
 
 
 def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterator[int]) -> None:
+    """Patch a logger class to reuse its version number, and so its log directory, after a restart."""
     original = logger_class._get_next_version
 
     @patches.replacing(table.LIGHTNING, logger_class, "_get_next_version")
@@ -205,7 +213,7 @@ def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterato
 
 
 def _patch_file_exists(engine: Engine, compatibility: AdapterCompatibility, module: ModuleType) -> None:
-    """Let a checkpoint from a step that is repeated not count as existing, so that it is written again."""
+    """Patch ``ModelCheckpoint.file_exists`` to ignore checkpoints from lost steps, so that they are overwritten."""
     original = require_parameters(module.ModelCheckpoint.file_exists, "filepath")
 
     @patches.replacing(table.LIGHTNING, module.ModelCheckpoint, "file_exists")
@@ -214,7 +222,7 @@ def _patch_file_exists(engine: Engine, compatibility: AdapterCompatibility, modu
         if engine.is_lost(filepath):
             with compatibility.tried():
                 real_filesystem = self._fs
-                self._fs = SimpleNamespace(exists=lambda path: False)  # rank 0 decides for all
+                self._fs = SimpleNamespace(exists=lambda path: False)  # rank 0's result applies to all ranks
         try:
             return bool(original(self, filepath, *args, **kwargs))
         finally:
@@ -223,11 +231,11 @@ def _patch_file_exists(engine: Engine, compatibility: AdapterCompatibility, modu
 
 
 def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, writer_class: Any) -> None:
-    """Patch ``kind``, the class that writes the table."""
+    """Patch the ``CSVLogger`` writer class to continue its file after a restart, without duplicate rows."""
     original_init = writer_class.__init__
     original_save = writer_class.save
     original_check = getattr(writer_class, "_check_log_dir_exists", None)
-    synced_writers = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
+    synced_writers = weakref.WeakSet[object]()  # any other writer must first adopt an earlier process's file
 
     def is_resuming() -> bool:
         return engine.resume_step > 0 and engine.phase != "live"
@@ -256,7 +264,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
             new_rows = len(self.metrics)
             if new_rows and self not in synced_writers:
                 synced_writers.add(self)
-                with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
+                with contextlib.suppress(OSError, ValueError, csv.Error):  # the file may be on another host
                     _resume_csv_file(engine, self)
 
         result = original_save(self, *args, **kwargs)
@@ -280,17 +288,17 @@ def _row_count_key(writer: Any) -> str:
 
 
 def _resume_csv_file(engine: Memory, writer: Any) -> None:
-    """Give the writer the columns of its table, and remove the rows that it will write again."""
+    """Load the existing CSV file's columns into the writer, and remove the rows that will be written again."""
     filesystem = writer._fs
     path = writer.metrics_file_path
     key = _row_count_key(writer)
     with filesystem.open(path, "r", newline="") as file:
         columns, *rows = csv.reader(file)
-    writer.metrics_keys = columns  # perhaps with columns of lost steps
+    writer.metrics_keys = columns  # may include columns that were added in lost steps
 
     captured_rows = engine.learned.get(key, len(rows))
     rows_to_keep = len(rows)
-    # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
+    # A joining replica repeats no steps, and neither does a program that loaded a newer user checkpoint.
     if not engine.is_followed and NO_REPEATED_STEPS_KEY not in engine.learned:
         first_metrics = writer.metrics[0]
         for index in range(captured_rows, len(rows)):
@@ -299,13 +307,13 @@ def _resume_csv_file(engine: Memory, writer: Any) -> None:
                 break
 
     if rows_to_keep < len(rows):
-        with filesystem.open(f"{path}.new", "w", newline="") as file:  # a failure now must not damage the table
+        with filesystem.open(f"{path}.new", "w", newline="") as file:  # a crash here must not corrupt the original
             csv.writer(file).writerows([columns, *rows[:rows_to_keep]])
         filesystem.mv(f"{path}.new", path)
     engine.learned[key] = max(captured_rows, rows_to_keep)
 
 
 def _matches_row(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:
-    """Return whether the row has the same names, and the same step. Other values may be times."""
+    """Return whether a CSV row has the same metric names and step. Other values are ignored, as they may be timings."""
     filled = {column: text for column, text in zip(columns, row, strict=False) if text}
     return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])

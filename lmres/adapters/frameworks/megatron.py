@@ -1,13 +1,13 @@
-"""Megatron Core: its schedules run the forwards and backwards, and its own DDP and optimizers do the rest of a step.
+"""Support for Megatron Core, which has its own forward-backward schedules, DDP wrapper and optimizers.
 
-* Gradients are summed up in buffers beside the parameters, not in ``grad``. The program sets them to zero before each
-  step, so they are not part of the state.
-* Dropout in parallel layers has its own random generators.
-* With float16, a step whose gradients overflow ends before torch's own step. It counts too.
-* Forwards sum up the losses that balance the experts, until the program logs them.
-* Replay computes the products, look-ups and normalizations of this rank's layers, with generated weights. Megatron's
-  own forwards are not called: they communicate, draw from its generators, and write to its global buffers and its sums
-  of gradients.
+* Gradients accumulate in separate buffers instead of ``grad``. The program zeroes the buffers before each step, so they
+  are not part of the state.
+* Dropout in parallel layers uses separate RNGs, which the adapter captures.
+* With float16, a step whose gradients overflow returns before calling the torch optimizer. It still counts as a step.
+* Forward passes accumulate the MoE load-balancing losses until the program logs them, so the adapter captures the sums.
+* Replay computes the matrix multiplications, embedding lookups and normalizations of this rank's layers with generated
+  weights. It does not call Megatron's ``forward`` methods, because they communicate, advance Megatron's RNGs, and write
+  to its global buffers and accumulated gradients.
 """
 
 import functools
@@ -29,12 +29,14 @@ from lmres.adapters.variables.scopes import treat_as_installed
 
 _MOE_PACKAGE = "megatron.core.transformer.moe"
 _MATMUL_LAYER_NAMES = ("Linear", "Router")
-"""Parts of the names of layers that multiply by a matrix. Megatron and Transformer Engine have no common base class."""
+"""Class name fragments that identify matmul layers. Megatron and Transformer Engine have no common base class."""
 _TORCH_LAYERS = (torch.nn.Embedding, torch.nn.LayerNorm, torch.nn.RMSNorm)
 _PROCESS_LOCAL_MODULES = ("distributed", "timers", "dist_checkpointing", "process_groups_config")
 
 
 class Megatron(Framework):
+    """The framework adapter for Megatron Core."""
+
     name = "megatron"
     packages: ClassVar = {"megatron.core": "megatron-core"}
     versions = ("0.16", "0.21")
@@ -58,7 +60,10 @@ class Megatron(Framework):
         names.EXCLUDED_MODULES.update(f"megatron.core.{name}" for name in _PROCESS_LOCAL_MODULES)
 
     def release(self, module: Module) -> None:
-        """Let the next forward gather the parameters on all ranks, also on those that have made one for its shapes."""
+        """Reset the parameter all-gather, so that every rank starts it again in the next forward pass.
+
+        This includes ranks that have already run a forward pass to determine shapes.
+        """
         with self.fit.tried():
             for group in [*module.bucket_groups, *module.expert_parallel_bucket_groups]:
                 if group.param_gather_handle is not None:
@@ -67,7 +72,10 @@ class Megatron(Framework):
                 group.param_gather_dispatched = False
 
     def move_to(self, step: int, running: Running) -> Counters:
-        """Megatron-LM steps its schedule by the samples of a batch, other programs by one."""
+        """Estimate and set the position of the learning rate scheduler after ``step`` steps.
+
+        Megatron-LM advances the scheduler by the global batch size in each step. Other programs advance it by one.
+        """
         module = sys.modules.get("megatron.core.num_microbatches_calculator")
         calculator = getattr(module, "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None)
         increment = calculator.get_current_global_batch_size() if calculator is not None else 1
@@ -111,6 +119,7 @@ class Megatron(Framework):
         return None
 
     def _register_extra_state(self, engine: Engine, module: ModuleType) -> None:
+        """Add Megatron's RNG states and MoE losses to the training state once the RNG tracker is initialized."""
         original = module.initialize_rng_tracker
 
         @patches.replacing(table.MEGATRON, module, "initialize_rng_tracker")
@@ -121,10 +130,10 @@ class Megatron(Framework):
 
 
 class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
-    """The product that a parallel linear layer computes on this rank."""
+    """A replay substitute for a parallel linear layer, which computes only this rank's matrix multiplication."""
 
     def __init__(self, weight: torch.Tensor) -> None:
-        torch.nn.Module.__init__(self)  # Linear would draw a weight
+        torch.nn.Module.__init__(self)  # Linear.__init__ would draw random numbers for a new weight
         self.weight = torch.nn.Parameter(weight.detach(), requires_grad=weight.requires_grad)
 
     def forward(self, input_: torch.Tensor) -> torch.Tensor:
@@ -139,6 +148,8 @@ def _patch_optimizer_steps(engine: Engine, compatibility: AdapterCompatibility, 
 def _wrap_step(
     engine: Engine, compatibility: AdapterCompatibility, original: Callable[..., object]
 ) -> Callable[..., object]:
+    """Wrap a Megatron optimizer's ``step`` so that it counts even if an overflow skips the torch optimizer."""
+
     def step(self: object, *args: object, **kwargs: object) -> object:
         attempts_before = engine.attempts
         result = original(self, *args, **kwargs)
@@ -155,7 +166,10 @@ def _wrap_step(
 
 
 def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
-    """Newer versions have several classes, and a function with the name of the old one."""
+    """Patch Megatron's FSDP classes to end protection when instantiated, because their state cannot be captured.
+
+    Newer versions have several such classes, and use the old class name for a function.
+    """
     candidates = (value for name, value in vars(module).items() if name.startswith("FullyShardedDataParallel"))
     classes = [value for value in candidates if isinstance(value, type)]
     if not classes:
@@ -173,7 +187,7 @@ def _wrap_fsdp_init(engine: Engine, original_init: Callable[..., object]) -> Cal
 
 
 class _RngTrackerState:
-    """Megatron's random generators: a tensor with the state of each, or the generator itself for CUDA graphs."""
+    """Captures and restores Megatron's RNG tracker, which holds state tensors, or generators with CUDA graphs."""
 
     def __init__(self, module: ModuleType, compatibility: AdapterCompatibility) -> None:
         self._module = module
@@ -198,8 +212,11 @@ class _RngTrackerState:
 
 
 class _ExpertLosses:
-    """The sums of the losses that balance the experts, by name. Older versions keep them in a dictionary. Newer ones
-    have a tracker, and the old function returns a copy."""
+    """Captures and restores the accumulated MoE load-balancing losses, by name.
+
+    Older Megatron versions keep them in a dict. Newer versions use a tracker object, and the old accessor only returns
+    a copy.
+    """
 
     def __init__(self, compatibility: AdapterCompatibility) -> None:
         self._compatibility = compatibility

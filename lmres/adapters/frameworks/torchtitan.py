@@ -1,7 +1,9 @@
-"""TorchTitan: before it loads a checkpoint it makes an optimizer step that changes nothing, and that must not count.
+"""Support for TorchTitan.
 
-In 0.3 its data loader is that of torchdata. If the dataset has no state, that loader resumes by skipping batches, and
-counts them twice. The next resume would then skip too many, so the count is corrected.
+Before loading a checkpoint, TorchTitan runs a no-op optimizer step, which must not count as a training step.
+
+TorchTitan 0.3 uses torchdata's ``StatefulDataLoader``. If the dataset has no state, that loader resumes by skipping
+batches, and counts them twice. The next resume would then skip too many, so the adapter corrects the count.
 """
 
 from collections.abc import Callable
@@ -15,6 +17,8 @@ from lmres.adapters.spi.framework import Counters, Framework, Running, shield
 
 
 class TorchTitan(Framework):
+    """The framework adapter for TorchTitan."""
+
     name = "torchtitan"
     packages: ClassVar = {"torchtitan": "torchtitan"}
     versions = ("0.3", "0.4")
@@ -54,6 +58,8 @@ def _patch_stateful_iterators(module: ModuleType) -> None:
 
 
 def _wrap_iterator_init(original_init: Callable[..., object]) -> Callable[..., object]:
+    """Wrap the constructor of a ``StatefulDataLoader`` iterator to reset its batch count to the saved value."""
+
     def __init__(self: Any, loader: object, next_iter_state: object = None, *args: object, **kwargs: object) -> None:
         original_init(self, loader, next_iter_state, *args, **kwargs)
         match next_iter_state:

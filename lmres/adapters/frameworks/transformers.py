@@ -1,4 +1,7 @@
-"""Transformers: the loop of its ``Trainer`` is sought like a program's own. That needs no patch."""
+"""Support for Hugging Face Transformers.
+
+A resume seeks through the ``Trainer`` loop like through the program's own, so no patches are needed.
+"""
 
 import json
 import sys
@@ -14,18 +17,21 @@ from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.variables.scopes import module_of, program_stack, scope_of
 
 _config_cache: weakref.WeakKeyDictionary[Module, tuple[object, dict[str, str]]] = weakref.WeakKeyDictionary()
-"""The files of each model. Serializing takes milliseconds, so it is done again only if the shapes change."""
+"""Each model's configuration files. Serializing takes milliseconds, so it is only redone if shapes or dtypes change."""
 
 
 class Transformers(Framework):
+    """The framework adapter for the Transformers ``Trainer`` and models."""
+
     name = "transformers"
-    packages: ClassVar = {"transformers.trainer": "transformers"}  # its models alone are plain PyTorch
+    packages: ClassVar = {"transformers.trainer": "transformers"}  # without the Trainer, the models are plain PyTorch
     versions = ("4.57", "5.27")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         engine.hooks.restored.append(_clear_stop_flag)
 
     def has_finished(self, thing: Any) -> bool:
+        """Return whether the object shows that the ``Trainer`` stopped early or reached ``max_steps``."""
         callbacks = sys.modules.get("transformers.trainer_callback")
         if callbacks is None:
             return False
@@ -69,7 +75,7 @@ class Transformers(Framework):
         return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=batch_index, lost=lost)
 
     def model_files(self, root: Module) -> Iterator[tuple[Module, dict[str, str]]]:
-        """Yield the outermost models of Transformers, each with what ``from_pretrained`` needs beside the weights."""
+        """Yield each outermost ``PreTrainedModel``, with the configuration files that ``from_pretrained`` needs."""
         base_class = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
         if base_class is None:
             return
@@ -92,7 +98,7 @@ def _has_stopped_early(callback: Any) -> bool:
 
 
 def _clear_stop_flag() -> None:
-    """Let a Trainer that had reached its ``max_steps`` go on if it has more now. One that has stopped early stays."""
+    """Let a restored ``Trainer`` continue if its ``max_steps`` was raised, unless early stopping ended the training."""
     frames = (frame for frame in program_stack(sys._getframe()) if module_of(frame) == "transformers.trainer")
     scopes = (scope_of(frame).variables() for frame in frames)
     trainers = [scope["self"] for scope in scopes if "self" in scope]
@@ -108,7 +114,10 @@ def _clear_stop_flag() -> None:
 
 
 def _config_files(model: Module) -> dict[str, str]:
-    """``save_pretrained`` writes class and type into the model's configuration. Here only the text gets them."""
+    """Return the text of the model's configuration files, by file name.
+
+    Like ``save_pretrained``, this fills in the architecture and dtype, but it does not modify ``model.config``.
+    """
     config = json.loads(model.config.to_json_string())
     shards = {}
     for module in model.modules():

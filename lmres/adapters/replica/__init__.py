@@ -1,1 +1,1 @@
-"""The worker's engine as quorum mode uses it: take the program's state for another replica, and write another one's."""
+"""Quorum mode's access to the program: capture a donor's training state, and restore it in a joining replica."""

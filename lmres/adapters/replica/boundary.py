@@ -1,4 +1,4 @@
-"""The program's state between two steps, as it goes from one replica to another."""
+"""The training state at a step boundary, as a donor captures it and as a joining replica receives it."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, replace
@@ -18,12 +18,12 @@ from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG
 from lmres.gemini.client.mapped import RestoredSnapshot
 
 MAX_VARIABLE_BYTES = 1 << 20
-"""A larger tensor in the program's variables is sent only with the complete state."""
+"""Tensors in the program's variables that exceed this size are only sent with the complete state."""
 
 
 @dataclass(frozen=True, slots=True)
 class LiveSnapshot:
-    """A snapshot whose tensors are the program's own memory. It is valid until the program goes on."""
+    """A snapshot that references the program's tensors without copying them. Valid until the program continues."""
 
     _state: CollectedState
 
@@ -32,7 +32,7 @@ class LiveSnapshot:
         return plan_layout(self._state).total_bytes
 
     def deferrable_tensors(self) -> frozenset[str]:
-        """Return the names of the tensors that a newcomer does not need to follow the program's variables."""
+        """Return the names of the tensors that a joining replica does not need while it only restores variables."""
         item_names = dict(self._state.meta["extra_tensors"])
         required = {item_names[name] for name in (GRAPH, BASELINE_GRAPH, INITIAL_RNG)}
         variables = set(item_names.values())
@@ -43,8 +43,10 @@ class LiveSnapshot:
         )
 
     def byte_chunks(self, omitted: Collection[str]) -> list[list[torch.Tensor]]:
-        """Return the bytes of the own part and of the shared part. They describe the tensors ``left_out``, but do not
-        have their values."""
+        """Return the rank-local part and the shared part, each as a list of byte tensors.
+
+        The metadata still describes the tensors named in ``omitted``, but their values are left out.
+        """
         shared = tuple(item for item in self._state.shared if item.name not in omitted)
         rank_local = tuple(item for item in self._state.own if item.name not in omitted)
         state = replace(self._state, shared=shared, own=rank_local)
@@ -53,7 +55,12 @@ class LiveSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class StepBoundary:
-    """The program between two steps: at the head of its loop, or else at a forward with these ``arguments``."""
+    """The point between two steps at which the program currently is.
+
+    Attributes:
+        frame: The program's stack frame at the boundary.
+        arguments: The forward arguments if the boundary is at a forward pass, or None if it is at the loop head.
+    """
 
     _attachment: Attachment
     frame: FrameType
@@ -61,32 +68,35 @@ class StepBoundary:
 
     @property
     def is_reachable(self) -> bool:
-        """Whether a new process can be brought to this place."""
+        """Whether a new process can resume at this boundary."""
         engine = self._attachment.engine
         return bool(engine.attempts and (self.arguments is None or engine.loops.problem))
 
     def call_path(self) -> CallPath:
-        """Return the loops that lead here. The result is hashable, and JSON can hold it."""
+        """Return the call path to this boundary, in a hashable and JSON-serializable form."""
         if self.arguments is not None:
             return CallPath((), ())
         path, _ = self._attachment.engine.loops.get_call_path(self.frame)
         return CallPath(tuple(path.running), tuple(path.ended))
 
     def snapshot(self) -> LiveSnapshot:
+        """Collect the training state at this boundary without copying its tensors."""
         return LiveSnapshot(self._attachment.checkpointer.collect_state((self.frame, self.arguments)))
 
 
 class DonorState(NamedTuple):
-    """A replica's answer to a newcomer.
+    """The state that a joining replica has received from its donor.
 
     Attributes:
-        step: That of the sender.
-        parts: The bytes of the own part and of the shared part of its snapshot.
-        lacking: The names of the tensors that it describes but does not have.
-        is_complete: The newcomer takes part with it. Otherwise it has only the program's variables.
+        step: The step at which the donor captured the state.
+        parts: The rank-local part and the shared part of the snapshot, as byte tensors.
+        lacking: The names of the tensors that the snapshot describes but does not contain.
+        is_complete: Whether the replica can start training from this state. If not, it only has the program's
+            variables.
         state_bytes: The size of the complete state.
-        orders: Those of DDP's buckets. None with a stored state.
-        groups: Where each process group of the sender was created, and whether the newcomer must have one from there.
+        orders: The donor's DDP bucket orders, or None if the state comes from a stored snapshot.
+        groups: For each of the donor's process groups, the call site that created it, and whether the joining replica
+            must have a group from that call site.
     """
 
     step: int
@@ -98,6 +108,7 @@ class DonorState(NamedTuple):
     groups: tuple[tuple[str, bool], ...] = ()
 
     def as_restored(self) -> RestoredSnapshot:
+        """Wrap the received bytes as a ``RestoredSnapshot``, as if they had come from the vault."""
         rank_local, shared = map(writable_view, self.parts)
         size = len(rank_local) + len(shared)
         return RestoredSnapshot(

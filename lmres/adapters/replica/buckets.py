@@ -1,6 +1,6 @@
-"""Give the DDP modules of a new replica the buckets of the others, without a step and without a collective.
+"""Give a joining replica's DDP modules the donor's bucket layout, without running a step or a collective.
 
-The modules are known by the numbers of their groups, since ``replicate()`` hides its one from the program.
+Modules are identified by their process group ids, because ``replicate()`` hides its DDP module from the program.
 """
 
 import sys
@@ -13,13 +13,13 @@ from torch.nn.parallel import DistributedDataParallel
 from lmres.adapters.frameworks import ddp as reducers
 
 DdpModules: TypeAlias = Mapping[int, DistributedDataParallel]
-"""Those that join replicas, by the number of their group."""
+"""The DDP modules that reduce gradients across replicas, by process group id."""
 BucketOrders: TypeAlias = dict[int, list[list[int]] | None]
-"""The order of each module's buckets. An empty one: its next forward orders them. None: it has none."""
+"""Each module's bucket order: an empty list if its next forward pass rebuilds the buckets, or None if it has none."""
 
 
 def bucket_orders(modules: DdpModules) -> BucketOrders:
-    """Return the orders that a newcomer must follow."""
+    """Return the bucket orders to send to a joining replica."""
     orders_by_group: BucketOrders = {}
     for group, ddp in modules.items():
         order = reducers.bucket_order(ddp)
@@ -30,7 +30,12 @@ def bucket_orders(modules: DdpModules) -> BucketOrders:
 
 
 def are_ordered(modules: DdpModules, *, allow_pending: bool) -> bool:
-    """Return whether a newcomer could follow all modules. ``or_will_be``: it may order the buckets with the others."""
+    """Return whether a joining replica could adopt the current bucket layout of every module.
+
+    Args:
+        modules: The donor's DDP modules.
+        allow_pending: Whether a module may still have to rebuild its buckets, together with the joining replica.
+    """
     for ddp in modules.values():
         if ddp._has_rebuilt_buckets:
             continue
@@ -43,7 +48,7 @@ def are_ordered(modules: DdpModules, *, allow_pending: bool) -> bool:
 
 
 def init_composable_ddp(roots: Iterable[torch.nn.Module]) -> None:
-    """Create the modules that ``replicate()`` would create in the first forward, with collectives."""
+    """Create the DDP modules that ``replicate()`` would create, with collectives, in the first forward pass."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     if composable is None:
         return
@@ -56,11 +61,11 @@ def init_composable_ddp(roots: Iterable[torch.nn.Module]) -> None:
 
 
 def apply_bucket_orders(modules: DdpModules, donor_orders: BucketOrders) -> None:
-    """Follow the ``orders`` of another replica. It may have more modules, from earlier rounds of its loops."""
+    """Apply the donor's bucket orders. The donor may have extra modules from earlier iterations of its loops."""
     for group, ddp in modules.items():
         order = donor_orders.get(group)
         if order:
             reducers.restore_bucket_order(ddp, order)
             reducers.move_gradients_into_buckets(ddp)
-        elif order is not None:  # any order will do, since all take that of the first rank
+        elif order is not None:  # a rebuild is pending; any proposal will do, since all ranks adopt the first rank's
             ddp.reducer._push_all_rebuilt_params()

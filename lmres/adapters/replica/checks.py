@@ -1,4 +1,4 @@
-"""What replicas compare: digests of their tensors, and replays of the model's parts."""
+"""Compute the values that replicas compare to detect silent data corruption: state digests and replay results."""
 
 import time
 from collections.abc import Iterable
@@ -16,8 +16,13 @@ from lmres.adapters.replay.player import Replayer
 
 
 def digest_state(models: Iterable[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer]) -> tuple[str, str]:
-    """Return the layout of the state that replicas share, and its digest. Only the digests of equal layouts can be
-    compared. The host waits for its device, which reads the state once."""
+    """Hash the state that should be identical on all replicas.
+
+    This synchronizes with the device, which reads the state once.
+
+    Returns:
+        A signature of the state's layout, and the digest. Digests are only comparable if their signatures are equal.
+    """
     state = collect(TrainingState(roots=tuple(models), optimizers=tuple(optimizers)))
     with plain_tensor_ops():
         digest = str(AsyncDigest([item.tensor for item in state.shared]))
@@ -25,7 +30,7 @@ def digest_state(models: Iterable[torch.nn.Module], optimizers: Iterable[torch.o
 
 
 class TimedReplayer(Replayer):
-    """A player that measures how long its replays take."""
+    """A ``Replayer`` that measures the host and device time spent on replays."""
 
     _elapsed_s = 0.0
 
@@ -35,10 +40,10 @@ class TimedReplayer(Replayer):
         self._elapsed_s += time.perf_counter() - start_s + self.take_device_s()
 
     def take_elapsed_s(self) -> float:
-        """Return the time of the replays since the last call."""
+        """Return the seconds spent on replays since the last call."""
         spent_s, self._elapsed_s = self._elapsed_s, 0.0
         return spent_s
 
     def set_interval(self, steps: int) -> None:
-        """Change the interval. All ranks must do that at the same step."""
+        """Set the number of steps between replays. All ranks must call this at the same step."""
         self.interval_steps = steps

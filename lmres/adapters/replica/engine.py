@@ -1,4 +1,4 @@
-"""The engine of an unchanged program in quorum mode. ``lmres.quorum`` reaches the program only through this class."""
+"""The interface through which ``lmres.quorum`` observes and controls an unchanged program."""
 
 import traceback
 from collections.abc import Callable
@@ -37,25 +37,27 @@ _NO_VAULT_SETTINGS = ResumeSettings(
     overhead_budget=0.01,
     topology="",
 )
-"""For a program whose snapshots are not kept."""
+"""The settings for a worker that stores no snapshots in a vault."""
 
 
 class ReplicaEngine:
-    """Follows the program of one rank. Create it before any code of the program runs.
+    """Tracks the program on one rank in quorum mode, and captures and restores its state.
+
+    ``lmres.quorum`` accesses the program only through this class. Create the engine before any program code runs.
 
     Args:
-        encoded: Its ``ResumeSettings``, None if no snapshots are kept.
-        rank: Its place within its replica.
-        adapter: The user's own one for a framework.
+        encoded_settings: The encoded ``ResumeSettings``, or None if no snapshots are stored.
+        rank: The worker's rank within its replica group.
+        adapter: The user's framework adapter, as ``package.module:Class``, if any.
         session: The connection to the agent.
-        counter: Publishes the completed steps.
-        before_bad_end: Called before a numerical fault ends this worker.
+        counter: Publishes the number of completed steps.
+        before_fault_exit: Called before the worker exits because of a numerical fault.
 
     Attributes:
-        ours: Code within this context does not count as the program's.
+        internal_code: A context manager that marks code as internal, so that it does not count as the program's.
         roots: The outermost modules that the program has called.
-        optimizers: Those that have stepped.
-        stored: The newest snapshot in the vault, which is used if no replica trains.
+        optimizers: The optimizers that have stepped.
+        stored_snapshot: The newest snapshot in the vault, from which the run resumes if no replica is training.
     """
 
     def __init__(
@@ -79,15 +81,16 @@ class ReplicaEngine:
             if encoded_settings is not None:
                 decoded = ResumeSettings.decode(encoded_settings)
                 vault, self.stored_snapshot = open_vault(decoded, rank, self.reporter)
-                settings = replace(decoded, exact_only=False, steps_made=0)  # none trains an absent replica's batches
-        except StateError as error:  # the next plan uses an older state
+                # An exact resume cannot be required, because the batches of an absent replica are never trained on.
+                settings = replace(decoded, exact_only=False, steps_made=0)
+        except StateError as error:  # the next plan falls back to an older snapshot
             fail_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:
             self.reporter.report_protection_off(str(error))
 
         counter.use_external_count(0)
         self._settings = replace(settings, adapter=adapter)
-        # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
+        # Healing always transfers the state at the loop head, even if the program can start its loop at a given step.
         settings = replace(self._settings, resume="auto")
         self._attachment = build(
             settings,
@@ -112,6 +115,7 @@ class ReplicaEngine:
         fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
 
     def _on_step(self, step: int) -> None:
+        """Publish a completed step. After the first step of a fresh start, also report where the program began."""
         engine = self._engine
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             has_loaded = self._attachment.user_checkpoints.variables_before_load is not None
@@ -125,7 +129,7 @@ class ReplicaEngine:
 
     @property
     def steps(self) -> int:
-        """The number of optimizer steps, 0 until the program trains."""
+        """The number of completed steps, or 0 until the program is training."""
         if self._engine.phase == "live":
             return self._engine.steps
         return 0
@@ -142,18 +146,18 @@ class ReplicaEngine:
 
     @property
     def may_differ(self) -> bool:
-        """Whether the program itself lets its replicas differ, so that their states must not be compared."""
+        """Whether the program itself allows its replicas to diverge, so that their states must not be compared."""
         divergence = self._attachment.checkpointer.divergence
         divergence.check_frameworks()
         return bool(divergence.reason)
 
     @property
     def changes(self) -> ProgramChanges:
-        """What the program has done so far that may let its replicas differ."""
+        """The changes made by the program so far that could cause its replicas to diverge."""
         return self._attachment.checkpointer.divergence.changes.totals()
 
     def call_site(self) -> str:
-        """Return the calls from the program's own code to here, without those of lmres."""
+        """Format the current call stack, starting at the outermost user frame and omitting lmres frames."""
         stack = [
             (frame, line) for frame, line in traceback.walk_stack(None) if not module_of(frame).startswith("lmres.")
         ]
@@ -169,12 +173,18 @@ class ReplicaEngine:
         on_boundary: Callable[[int, StepBoundary], None],
         before_update: Callable[[torch.optim.Optimizer | None], None],
     ) -> None:
-        """Call the first after each step, and the second before the parameters change, also without protection."""
+        """Register quorum mode's callbacks. They are called even if the worker is not protected.
+
+        Args:
+            on_boundary: Called after each step, with the step number and the step boundary.
+            before_update: Called before the parameters change, with the optimizer if it is known.
+        """
         self._boundary_callback = on_boundary
         self._update_callback = before_update
         self._engine.set_replica(self)
 
     def on_boundary(self, step: int, frame: FrameType, arguments: ForwardArguments | None) -> None:
+        """Save the rank-local variables if that is due, then run the boundary callback. Called by the engine."""
         if self._variables is not None and self.is_protected:
             self._variables.on_boundary(step, frame)
         self._boundary_callback(step, StepBoundary(self._attachment, frame, arguments))
@@ -193,39 +203,46 @@ class ReplicaEngine:
         rank: int,
         ranks_per_replica: int,
     ) -> None:
-        """Keep the variables that only this rank changes. ``RankLocalVariables`` explains the arguments."""
+        """Start saving the variables that only this rank changes. See ``RankLocalVariables``.
+
+        Args:
+            store: The run's store, which holds the variables.
+            run_in_thread: Runs a function in a background thread with the given name.
+            rank: The worker's global rank, as the program sees it.
+            ranks_per_replica: The number of ranks in each replica group.
+        """
         self._variables = RankLocalVariables(self._attachment, store, run_in_thread, rank, ranks_per_replica)
 
     def check_numerics(self) -> None:
-        """End this worker if bad numbers have damaged its parameters."""
+        """Terminate this worker if a numerical fault has corrupted its parameters."""
         self._attachment.checkpointer.check_numerics()
 
     def disable_protection(self, reason: str) -> None:
-        """Take no more snapshots, and report why."""
+        """Stop taking snapshots, and report the reason to the agent."""
         if self.is_protected:
             self._engine.give_up(reason)
 
     @property
     def saved_step(self) -> int:
-        """The step of the newest snapshot in the vault, -1 without one."""
+        """The step of the newest snapshot in the vault, or -1 if there is none."""
         if self.is_protected:
             return self._attachment.checkpointer.saved_step
         return -1
 
     @property
     def snapshot_interval(self) -> int | None:
-        """The number of steps between two snapshots, None if none are taken."""
+        """The number of steps between two snapshots, or None if the worker is not protected."""
         if not self.is_protected:
             return None
         return self._attachment.checkpointer.interval
 
     def invalidate_snapshots(self, after: int) -> None:
-        """Let no later process restore a snapshot of a step after this one."""
+        """Prevent future workers from restoring the snapshots of steps later than ``after``."""
         if self.is_protected:
             self._attachment.checkpointer.before_step(range(after + 1, self._engine.steps + 1))
 
     def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> TimedReplayer:
-        """Replay a part of the model after each so many steps. ``tell`` gets the fields of a ``ReplayResult``."""
+        """Replay a model part every ``interval_steps`` steps, passing the ``ReplayResult`` fields to ``on_result``."""
         player = TimedReplayer(
             interval_steps, calibrates=False, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
         )
@@ -233,7 +250,12 @@ class ReplicaEngine:
         return player
 
     def resume_together(self, donors: Donors, received: DonorState | None) -> None:
-        """Continue from the state that another replica has stored, or else from the one here, if there is one."""
+        """Prepare to resume from a stored snapshot, when all replicas start together.
+
+        Args:
+            donors: The other replicas.
+            received: Another replica's stored snapshot. If None, this worker's stored snapshot is used, if it has one.
+        """
         stored = self.stored_snapshot
         attachment = self._attachment
         state = received.as_restored() if received is not None else stored
@@ -259,7 +281,7 @@ class ReplicaEngine:
         self.stored_snapshot = None
 
     def catch_up(self, donors: Donors, received: DonorState | None = None) -> None:
-        """Bring the program to the step of replicas that have begun without it, or to that of ``received``."""
+        """Prepare to heal the program from the running replicas, or from ``received`` if that is given."""
         stored = self.stored_snapshot
         self.stored_snapshot = None
         self._attachment.resumer = JoiningReplica(
@@ -268,6 +290,6 @@ class ReplicaEngine:
         self._engine.set_resumer(self._attachment.resumer)
 
     def require_equal_batch_counts(self, problem: str) -> None:
-        """Fail with this text if the program is catching up, and has another number of batches than its donor."""
+        """Make a heal in progress fail with the message ``problem`` if the donor has a different number of batches."""
         if isinstance(self._attachment.resumer, JoiningReplica):
             self._attachment.resumer.require_equal_batch_counts(problem)

@@ -1,9 +1,9 @@
-"""Bring the program of a new replica to the step of the others.
+"""Heal a joining replica: bring its program to the current step of the running replicas, without computing a step.
 
-It runs its set-up alone, and seeks along the route of the others, as after a restart (``adapters/resume``). At its
-first loop it asks them for their variables, so that the outer loops begin in the right round. At the last head it
-restores the state of its own slot, if the vault has one. Then it writes each answer of the others by the rules
-of ``restore_rules.py``. No step is computed.
+The program runs its setup alone, and then seeks along the running replicas' call path, as after a restart
+(``lmres.adapters.resume``). At its first loop, it fetches the donor's variables, so that the outer loops start in the
+right iteration. At the restore point, it first restores the *local snapshot*, if the vault has one for its slot. It
+then applies successive donor states, following ``restore_rules``, until it has received a complete state.
 """
 
 import ast
@@ -49,43 +49,62 @@ log = logging.getLogger("lmres")
 
 
 class Donors(Protocol):
-    """The replicas from which a new one gets its state. All ranks of a replica must make the same calls. The methods
-    raise ``propagated_errors`` to end the program, because the others have finished or lost their state."""
+    """The interface through which a joining replica gets its state from the other replicas.
+
+    All ranks of the joining replica must make the same calls.
+
+    Attributes:
+        propagated_errors: The exceptions that the methods raise to end the program, because the other replicas have
+            finished or lost their state.
+    """
 
     propagated_errors: tuple[type[BaseException], ...]
 
     def call_path(self) -> object:
-        """Return the route on which they train, as JSON has it. None if they have made no step yet."""
+        """Return the running replicas' call path as JSON data, or None if they have not completed a step yet."""
 
     def restart_worker(self, call_path: object) -> NoReturn:
-        """End this process, so that the next one seeks along this route."""
+        """Exit this process, so that its replacement seeks along the given call path."""
 
     def fetch_first_state(self) -> DonorState | None:
-        """Join them, and return their first answer. None if none trains, and the snapshot here is the newest."""
+        """Join the other replicas and return the donor's first state.
+
+        Return None if no replica is training and the local snapshot is the newest.
+        """
 
     def end_setup(self) -> None:
-        """Note that the program has reached its last head, so its collectives are not those of the set-up any more."""
+        """Record that the program has reached the restore point, so later collectives are not part of its setup."""
 
     def fetch_next_state(self, restore_s: float | None) -> DonorState:
-        """Return their next answer. ``took_s``: how long the last one took to write, None if it was not written."""
+        """Fetch a newer state from the donor.
+
+        Args:
+            restore_s: How long it took to restore the previous state, or None if that state was not restored.
+        """
 
     def ddp_modules(self) -> buckets.DdpModules:
-        """Return the DDP modules of this program that join replicas."""
+        """Return this program's DDP modules that reduce gradients across replicas."""
 
     def adopt_groups(self) -> None:
-        """Give the process groups their numbers, and the DDP modules their buckets. Raises ResumeError."""
+        """Adopt the donor's process group ids and DDP bucket orders. Raises ResumeError if that fails."""
 
     def start_participating(self) -> None:
-        """Use their groups from now on, because their state is in place."""
+        """Start using the quorum's process groups, now that the state has been restored."""
 
 
 class JoiningReplica:
-    """Leads the program of a new replica. Create it before any code of the program runs.
+    """Steers a joining replica's program to the restore point, and restores the donor's state there.
+
+    Create this object before any program code runs.
 
     Args:
-        stored: The snapshot of this slot.
-        received: That of another replica, if all begin together from it.
-        fail: Ends the process with an error.
+        attachment: The lmres components that are attached to the program.
+        donors: The replicas to heal from.
+        reporter: Reports progress to the agent.
+        stored: This slot's snapshot from the vault, if any.
+        received: Another replica's stored snapshot, if all replicas resume from it together.
+        on_failure: Terminates the process with the given error.
+        variables: Restores the variables that only this rank changes, or None if they are not tracked.
     """
 
     def __init__(
@@ -115,7 +134,7 @@ class JoiningReplica:
                 self._local_snapshot = local_snapshot
         self._has_joined = self._resumes_together
 
-        # The others publish their route after their first step, which may need this replica.
+        # The other replicas publish their call path after their first step, which may require this replica to join.
         published_path = None if self._has_joined else donors.call_path()
         if published_path is not None:
             self._call_path = CallPath.from_stored(published_path)
@@ -141,7 +160,7 @@ class JoiningReplica:
         if self._local_snapshot is not None:
             notes = self._local_snapshot.metadata
             now_s = mtime_barrier()
-            engine.restore_metadata(notes.learned, [*notes.lost_times, (now_s, now_s)])  # none is lost
+            engine.restore_metadata(notes.learned, [*notes.lost_times, (now_s, now_s)])  # no steps were lost
             attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
 
         self._seeker: Seeker | None = None
@@ -150,21 +169,24 @@ class JoiningReplica:
             self._seeker.start()
 
     def _join(self) -> None:
+        """Join the other replicas and fetch the first donor state, unless that has already happened."""
         if not self._has_joined:
             self._donor_state = self._donors.fetch_first_state()
             self._has_joined = True
 
     def require_equal_batch_counts(self, problem: str) -> None:
-        """Fail with this text if the program has another number of batches than its donor."""
+        """Make the heal fail with the message ``problem`` if the donor has a different number of batches."""
         self._uneven_batches_message = problem
 
     def stop(self) -> None:
+        """Stop seeking and leave the sandbox."""
         if self._seeker is not None:
             self._seeker.stop()
         self._sandbox.end(restore_files=False)
 
     @contextlib.contextmanager
     def _handle_errors(self) -> Iterator[None]:
+        """Run a block as internal code, and turn unexpected exceptions into a failed heal."""
         try:
             with self._attachment.engine.ours:
                 self._reporter.mark_progress()
@@ -188,18 +210,21 @@ class JoiningReplica:
     # -- called by the seeker ------------------------------------------------------------------------------------------
 
     def on_first_loop(self, frame: FrameType) -> None:
+        """End the setup and enter the sandbox."""
         with self._handle_errors():
             self._attachment.engine.loops.setup.on_first_loop(frame)
             self._end_setup(frame)
             self._sandbox.begin()
 
     def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
+        """Restore the variables for a loop that the seeker skipped."""
         self._sandbox.record_skip()
         with self._handle_errors():
             assert self._outer_loop_writer is not None
             self._outer_loop_writer.write_skipped_loop(frame, loop, index, is_deep=False)
 
     def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+        """Restore the variables of an outer loop, or the whole state if this is the innermost loop."""
         if loop.target is not None:
             self._unchanged.loop_variables.update(
                 node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)
@@ -208,7 +233,8 @@ class JoiningReplica:
             assert self._outer_loop_writer is not None
             if is_last:
                 self._on_restore_point(frame, None, loop)
-            else:  # objects would get the donor's rank and data, and could not be told from this rank's afterwards
+            else:
+                # A deep write would give objects the donor's rank and data, which would later pass for this rank's.
                 self._outer_loop_writer.write_early(frame, is_deep=False)
 
     def on_loop_exited(self, site: LoopSite) -> None:
@@ -217,12 +243,13 @@ class JoiningReplica:
     # -- called by the engine ------------------------------------------------------------------------------------------
 
     def on_explicit_start(self) -> None:
-        """Do nothing: the others are at a later step."""
+        """Ignore the program's own start step, because the running replicas are already at a later step."""
 
     def before_module(self, module: object) -> None:
-        """Do nothing: the model comes last."""
+        """Do nothing, because the model is restored last."""
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        """Restore the state at this training forward pass, if there is no call path to seek along."""
         if self._seeker is None and (is_in_loop or self._attachment.engine.objects.optimizers):
             with self._handle_errors():
                 self._end_setup(frame)
@@ -235,9 +262,10 @@ class JoiningReplica:
         message = "the joining replica exited before reaching the training loop that the other replicas are in"
         self._on_failure(ResumeError(message))
 
-    # -- writing the states --------------------------------------------------------------------------------------------
+    # -- restoring the state -------------------------------------------------------------------------------------------
 
     def _end_setup(self, frame: FrameType) -> None:
+        """Take the baseline, fetch the first donor state, and decide whether the local snapshot is usable."""
         engine = self._attachment.engine
         contents = self._attachment.contents
         local = self._local_snapshot
@@ -264,11 +292,14 @@ class JoiningReplica:
 
     @property
     def _omitted_tensors(self) -> Collection[str]:
-        """The tensors that the last answer lacks, because it has only the variables."""
+        """The names of the tensors that the latest donor state omits, because it only carries variables."""
         return () if self._donor_state is None else self._donor_state.lacking
 
     def _read_state(self) -> SnapshotReader:
-        """Return the state of the last answer, or the stored one. End this process if it is in another loop."""
+        """Return a reader for the latest donor state, or for the local snapshot if there is no donor.
+
+        Restarts the worker if that state was captured in a different loop from the one being sought.
+        """
         if self._donor_state is not None:
             captured = SnapshotReader(self._donor_state.as_restored(), self._donor_state.lacking)
         else:
@@ -291,6 +322,7 @@ class JoiningReplica:
         )
 
     def _on_restore_point(self, frame: FrameType, arguments: ForwardArguments | None, loop: SourceLoop | None) -> None:
+        """Restore the local snapshot, apply donor states until one is complete, and then start training."""
         contents = self._attachment.contents
         boundary = StepBoundary(self._attachment, frame, arguments)
         if self._seeker is not None:
@@ -306,14 +338,14 @@ class JoiningReplica:
         )
         local_step = self._restore_local_snapshot(batches, boundary, loop)
         self._local_restore = None
-        if self._donor_state is None:  # no replica trains, and the state of this slot is the newest
+        if self._donor_state is None:  # no replica is training, and the local snapshot is the newest
             assert self._local_snapshot is not None and self._stored is not None
             self._start_participating(
                 self._local_snapshot, self._stored, time.perf_counter(), is_at_forward=arguments is not None
             )
             return
 
-        if local_step and not self._donor_state.is_complete:  # the restore has taken time
+        if local_step and not self._donor_state.is_complete:  # the donor has advanced during the local restore
             self._donor_state = self._donors.fetch_next_state(None)
         step = local_step
         while True:
@@ -356,6 +388,16 @@ class JoiningReplica:
         *,
         is_complete: bool,
     ) -> None:
+        """Write the local snapshot or one donor state into the program.
+
+        Args:
+            captured: The state to restore.
+            rules: Decide which values keep this rank's current value.
+            writer: Writes the variables of ``captured`` into the program.
+            boundary: The restore point.
+            loop: The innermost training loop, or None if the restore point is a forward pass.
+            is_complete: Whether the state also contains the models and optimizers, in addition to the variables.
+        """
         frame = boundary.frame
         arguments = boundary.arguments
         engine = self._attachment.engine
@@ -374,7 +416,7 @@ class JoiningReplica:
 
         live_objects = restore.find_targets(captured, written, objects, search_heap=True, is_matched=writer.is_matched)
         self._attachment.checkpointer.drop_references()
-        if self._donor_state is not None and not self._donor_state.is_complete:  # the others have trained
+        if self._donor_state is not None and not self._donor_state.is_complete:  # the donor has already trained
             buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
         if is_complete:
             skipped = differences if is_last else []
@@ -392,8 +434,9 @@ class JoiningReplica:
         writer.release()
 
     def _restore_internals(self, captured: SnapshotReader, live_objects: restore.RestoreTargets) -> None:
+        """Restore the frameworks' internal state, and adopt the donor's process group ids and bucket orders."""
         ddp_modules = self._donors.ddp_modules().values()
-        if not self._resumes_together:  # else they agree on the order of DDP's buckets, with a collective
+        if not self._resumes_together:  # replicas that resume together agree on the bucket order with a collective
             for root, states in zip(live_objects["roots"], captured.metadata.internals, strict=False):
                 if root is MISSING:
                     continue
@@ -408,12 +451,21 @@ class JoiningReplica:
     def _start_participating(
         self, captured: SnapshotReader, restored: RestoredSnapshot, start_s: float, *, is_at_forward: bool
     ) -> None:
+        """Finish the heal: switch to the quorum's process groups, report the restore, and start training.
+
+        Args:
+            captured: The last state that was restored.
+            restored: The snapshot behind ``captured``, whose source and size are reported.
+            start_s: The ``time.perf_counter()`` value from which the reported duration is measured.
+            is_at_forward: Whether the state was restored at a forward pass instead of the loop head.
+        """
         engine = self._attachment.engine
         contents = self._attachment.contents
         verifier = self._attachment.verifier
         changes = list(captured.metadata.changes or ())
 
-        def check_structure() -> None:  # the first step may still make a change; the donor may have other hooks
+        # Check only after the first step, which may still change the structure. The donor may have different hooks.
+        def check_structure() -> None:
             verifier.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
             verifier.before_step()
 

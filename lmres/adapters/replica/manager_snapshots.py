@@ -1,7 +1,8 @@
-"""Keep the state of a ``Manager`` in its node's vault, for the case that all replicas are lost.
+"""Snapshot the state of a ``lmres.quorum.Manager`` to the node's vault, in case all replicas are lost.
 
-The vault writes it to files, and gives it to the next worker, as that of any program. The program's ``state_dict`` does
-not tell when its tensors change. So all of it is the own part of a snapshot, and is copied at once.
+The vault persists these snapshots and hands them to the next worker, as for any other program. The program's
+``state_dict`` gives no indication of when its tensors change, so the whole state goes into the rank-local part and is
+copied synchronously.
 """
 
 from __future__ import annotations
@@ -48,14 +49,19 @@ class _LoadStats(NamedTuple):
 
 
 class ManagerSnapshots:
-    """Takes and restores the snapshots of a ``Manager``, whose program returns its ``state``. If the vault fails,
-    that is reported, and training continues. ``max_of_ranks`` returns the maximum over the ranks of this replica."""
+    """Takes and restores the snapshots of a ``Manager``. A vault failure is reported, and training continues.
+
+    Args:
+        session: The connection to the agent.
+        get_state: Returns the program's state dict.
+        all_reduce_max: Computes the maximum of a value over the ranks of this replica group.
+    """
 
     def __init__(
         self, session: WorkerSession, get_state: Callable[[], object], all_reduce_max: Callable[[int], list[int]]
     ) -> None:
         self._settings, self.counter = session.manager_handoff
-        session.set_manager_handoff(None)  # a later Manager has other steps
+        session.set_manager_handoff(None)  # only for the first Manager, because a later one counts different steps
         self._session = session
         self._get_state = get_state
         self._reporter = Reporter(session)
@@ -66,7 +72,7 @@ class ManagerSnapshots:
         self._retry = CaptureRetry(self._reporter)
         self._vault: WorkerVault = NoVault()
         self._meter: OverheadMeter | None = None
-        """Set while the state is captured."""
+        """Measures the cost of snapshots. None while snapshots are disabled."""
         self._reserved_bytes = 0
         self._step = 0
         self._last_measured_step = 0
@@ -75,8 +81,13 @@ class ManagerSnapshots:
         self._is_due = True
 
     def load(self, step: int, load_state: Callable[[object], None]) -> bool:
-        """Call ``put`` with the stored state, if that is newer than ``step``. Return whether it is. Ends this process
-        if the state is damaged: the next plan uses an older one."""
+        """Connect to the vault, and pass its snapshot to ``load_state`` if the snapshot is newer than ``step``.
+
+        If the snapshot is corrupted, the process exits, and the next plan falls back to an older snapshot.
+
+        Returns:
+            Whether a snapshot was loaded.
+        """
         self._step = step
         try:
             rank = int(self._session.environment["RANK"])
@@ -98,9 +109,14 @@ class ManagerSnapshots:
         return True
 
     def begin(self, step: int, *, was_healed: bool) -> None:
-        """Report the step at which this replica takes part. ``is_late``: its state is from one that trained."""
+        """Start taking snapshots, and report to the agent where training begins.
+
+        Args:
+            step: The step at which this replica joins the quorum.
+            was_healed: Whether the replica received its state from a running replica.
+        """
         self.counter.use_external_count(step)
-        has_initial_state = step == self._step and not was_healed  # the state is what the program has begun with
+        has_initial_state = step == self._step and not was_healed  # neither restored nor healed
         self._step = step
         self._last_measured_step = step
         if not isinstance(self._vault, NoVault):
@@ -136,7 +152,7 @@ class ManagerSnapshots:
             if self._pause.is_requested(step):
                 capture = functools.partial(self._capture, step, meter, get_state)
                 self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, waits_for_copies=True))
-        except VaultAway:  # the agent starts the next vault
+        except VaultAway:  # the agent will start a new vault
             self._copier.release_buffers_async()
             self._is_due = True
             self._last_sealed_step = 0
@@ -152,7 +168,7 @@ class ManagerSnapshots:
                 self._reporter.report_paused(step, problem=self._retry.reason)
 
     def _capture(self, step: int, meter: OverheadMeter, get_state: Callable[[], object]) -> bool:
-        """Copy the state into the vault, or ask for the memory. Return whether the vault has the state."""
+        """Copy the state into the vault, or reserve a buffer if none is large enough. Return whether it was copied."""
         start_s = time.perf_counter()
         vault = self._vault
         grant = vault.poll_grant(step)
@@ -171,7 +187,7 @@ class ManagerSnapshots:
             vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved_bytes)
             return False
 
-        assert grant is not None  # without one, no memory was requested yet
+        assert grant is not None  # without a grant, nothing was reserved yet, so the branch above has returned
         self._copier.set_buffers(vault.buffer_views)
         self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
         blocking_ms = (time.perf_counter() - start_s) * 1000
@@ -179,7 +195,7 @@ class ManagerSnapshots:
             step=step,
             shared_length=layout.shared_bytes,
             own_length=layout.own_bytes,
-            layout=f"manager {vault.rank}",  # no other rank may vouch for this state
+            layout=f"manager {vault.rank}",  # unique, so that no other rank's snapshot can certify this state
             topology=self._settings.topology,
             blocking_ms=blocking_ms,
         )
@@ -204,13 +220,19 @@ class ManagerSnapshots:
 
 
 def leave_state_to_manager(session: WorkerSession) -> None:
-    """End the protection by this worker's engine: it would bring the program back to a step that is over."""
+    """End the engine's protection of a program that uses a ``Manager``, since it would restore an outdated step."""
     if session.attachment is not None:
         session.attachment.engine.give_up("the program uses lmres.quorum, so it recovers from the other replicas")
 
 
 def _decode(loaded: LoadedSnapshot, live_state: object) -> object:
-    """Return the state in a snapshot. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
+    """Rebuild the ``Manager``'s state dict from a snapshot.
+
+    Each shard takes its device mesh and placements from a matching tensor in ``live_state``.
+
+    Raises:
+        StateError: If the snapshot was not taken by a ``Manager``, or a shard has no match.
+    """
     shards = [leaf for leaf in tree_leaves(live_state) if shard_spec_of(leaf) is not None]
     shards_by_spec = {repr(without_replica_axes(shard_spec_of(leaf))): leaf for leaf in shards}
 

@@ -1,13 +1,15 @@
-"""Keep in the store the small variables that only one rank changes, such as the best result of rank 0.
+"""Use the store to preserve small variables that only one rank changes, such as rank 0's best validation result.
 
-No other replica has them, and a captured state may be older than the file that they describe. So a rank writes the
-plain variables that it has changed: at the head of the loop after each of its own saves, and rank 0 now and then too.
+No donor has these values, and a snapshot may be older than the file that they describe. Each rank therefore writes its
+changed plain variables to the store at the loop head after it saves a user checkpoint. Rank 0 also does so
+periodically.
 
-The next process of that rank takes a value back if nothing shows that another replica changes it:
+The rank's next process restores a value only if there is no sign that another replica also changes the variable:
 
-- The donor has it as after the set-up, or as it has got it when it was healed itself, before the value was written.
-- The *witness* was never seen to change it. A counter of all ranks may be back at its first value by chance. The
-  witness is the first rank of replica 1, which writes its variables for that purpose; for other replicas it is rank 0.
+- The donor's value is unchanged since its setup, or since a heal of the donor that preceded the saved value.
+- The *witness* rank has never changed the variable. This is needed because a counter that all ranks update may happen
+  to be back at its initial value. The witness for replica 0 is the first rank of replica 1, which writes its variables
+  for this purpose. For all other replicas, the witness is rank 0.
 """
 
 import json
@@ -38,22 +40,24 @@ from lmres.system.torch_support import explain_error
 log = logging.getLogger("lmres")
 
 MIN_WRITE_INTERVAL_S = 10.0
+"""The minimum time between two periodic writes."""
 MAX_TIME_FRACTION = 0.001
-"""Without a save, the variables are written at most so often, and take at most this share of the time."""
+"""The maximum fraction of the training time that periodic writes may take."""
 INITIAL_SCANS = 3
-"""The witness also looks after so many first steps, to see the counters."""
+"""A witness scans its variables after each of this many initial steps, in order to observe counters changing."""
 WRITE_WAIT_S = 1.0
 MAX_CONTAINER_ITEMS = 4096
 MAX_TENSOR_ELEMENTS = 64
 MAX_RECORD_BYTES = 256 << 10
+"""The size limit for the record of a witness, including rank 0. The largest values are dropped to fit."""
 MAX_SMALL_RECORD_BYTES = 4 << 10
-"""The size of a record: of rank 0 and the witness, and of each other rank. The largest values are left out."""
+"""The size limit for the record of any other rank."""
 _HEALED_DIGESTS_KEY = "variables of the donor"
 _CONTAINER_LABELS = ("builtins:list", "builtins:dict", "builtins:set", "builtins:tuple", "collections:deque")
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """The frozen ``values`` after ``step``, by their paths."""
+    """One rank's serialized variables after ``step``, keyed by their owner's path and their name."""
 
     step: int = 0
     values: dict[str, bytes] = {}
@@ -65,17 +69,21 @@ class _Variable(NamedTuple):
 
 
 class VariableStore(Protocol):
-    """The run's store. Its calls raise RuntimeError if it fails."""
+    """The operations on the run's store that this module needs. They raise RuntimeError on failure."""
 
     def find(self, key: str) -> bytes | None: ...
     def set(self, key: str, value: bytes) -> None: ...
 
 
 class RankLocalVariables:
-    """Writes the variables of one rank to the store, and takes them back in its next process.
+    """Saves one rank's variables to the store, and restores them in the rank's next process.
 
-    ``in_thread`` runs a function in a thread with the given name. ``rank`` is the program's, and a replica has so many
-    ``ranks``.
+    Args:
+        attachment: The lmres components that are attached to the program.
+        store: The run's store.
+        run_in_thread: Runs a function in a background thread with the given name.
+        rank: The worker's global rank, as the program sees it.
+        ranks_per_replica: The number of ranks in each replica group.
     """
 
     def __init__(
@@ -110,7 +118,7 @@ class RankLocalVariables:
         self._has_saved = True
 
     def on_boundary(self, step: int, frame: FrameType) -> None:
-        """Write the variables if that is due. While the store does not answer, training goes on."""
+        """Write the variables to the store if a write is due. Waits at most ``WRITE_WAIT_S`` for the store."""
         uses_timer = self._writes_periodically or self._needs_retry
         is_due = self._has_saved or (uses_timer and time.monotonic() >= self._next_write_s)
         if not is_due or not self._write_done.is_set():
@@ -123,7 +131,7 @@ class RankLocalVariables:
         self._num_scans += 1
         try:
             data = self._engine.guarded(self._encode_record, step, frame)
-        except Exception as error:  # code of the program, such as the state of a stream
+        except Exception as error:  # may come from program code, such as reading the state of a data stream
             reraise_if_from_signal(error)
             self._has_failed = True
             log.warning(
@@ -141,6 +149,7 @@ class RankLocalVariables:
         self._write_done.wait(WRITE_WAIT_S)
 
     def _encode_record(self, step: int, frame: FrameType) -> bytes:
+        """Encode the variables that this rank has changed, dropping the largest to stay within the size limit."""
         values = self._serialize_changed(self._walk(frame))
         _, healed_digests = self._engine.learned.get(_HEALED_DIGESTS_KEY, (0, {}))
         self._changed_keys.update(
@@ -170,7 +179,7 @@ class RankLocalVariables:
         return self._contents.walk(scopes(frame) | self._contents.registered_roots())
 
     def _serialize_changed(self, walk: WalkResult) -> dict[str, bytes]:
-        """Return the small plain variables that differ from the set-up, or have done so, frozen."""
+        """Serialize the small plain variables that differ from the baseline, or have differed before."""
         serialized = {}
         for key, variable in _find_variables(walk.graph, self._contents.baseline.graph).items():
             has_changed = variable.is_changed or key in self._changed_keys
@@ -185,7 +194,7 @@ class RankLocalVariables:
     # -- in a new process ----------------------------------------------------------------------------------------------
 
     def read(self) -> None:
-        """Read what the earlier process of this rank has left. Raises RuntimeError if the store fails."""
+        """Read the records of this rank's previous process and its witness. Raises RuntimeError if the store fails."""
         self._saved_record = self._read(self._key)
         self._witness_record = self._read(self._witness_key)
         self._changed_keys = set(self._saved_record.values)
@@ -201,11 +210,16 @@ class RankLocalVariables:
             return _Record()
 
     def restore(self, frame: FrameType, donor: SnapshotReader, local_step: int) -> None:
-        """Restore the variables, once the donor's state is in place. ``own_step``: that of this rank's own snapshot,
-        if it was restored before, else 0."""
+        """Restore the saved variables that no other replica changes. Call this after restoring the donor's state.
+
+        Args:
+            frame: The program's stack frame at the restore point.
+            donor: The donor's state.
+            local_step: The step of the local snapshot if that was restored first, or else 0.
+        """
         saved = self._saved_record
         walk = self._walk(frame)
-        graph = nodes.decode(donor.read_blob(GRAPH), Graph)  # the write has changed ``donor.graph``
+        graph = nodes.decode(donor.read_blob(GRAPH), Graph)  # the restore has modified ``donor.graph``
         donor_changes = {
             key for key, variable in _find_variables(graph, donor.baseline_graph).items() if variable.is_changed
         }
@@ -238,7 +252,11 @@ class RankLocalVariables:
 
 
 def _find_variables(graph: Graph, baseline: Graph) -> dict[str, _Variable]:
-    """Return the named places in the program's own objects of the set-up. A dictionary that was empty is one value."""
+    """Return the variables, attributes and dict entries of the user objects that existed at the end of setup.
+
+    Each key is the JSON encoding of the owner's path and the name. A dict that was empty in the baseline counts as a
+    single value.
+    """
     variables = {}
     matches = compare.match_nodes(graph, baseline)
     for index, path in user_object_paths(graph).items():
@@ -260,16 +278,16 @@ def _find_variables(graph: Graph, baseline: Graph) -> dict[str, _Variable]:
             if is_node(value):
                 child_baseline_index = graph[value[0]].first
                 if child_baseline_index is not None and baseline[child_baseline_index].keys:
-                    continue  # each entry of this dictionary is a variable of its own
+                    continue  # each entry of this dict counts as a separate variable
             is_changed = not equals_baseline(graph, value, baseline, baseline_values.get(name, MISSING))
             variables[json.dumps([path, name])] = _Variable(value, is_changed)
     return variables
 
 
 def _is_small_plain_value(graph: Graph, value: Any) -> bool:
-    """Return whether this is a number, a text, a path or a small tensor, or a small container of such."""
+    """Return whether a graph value is a number, string, path or small tensor, or a small container of those."""
     pending = [value]
-    for entry in pending:  # the list grows
+    for entry in pending:  # children are appended during the iteration
         if not is_node(entry):
             continue
 
@@ -296,7 +314,18 @@ def _is_small_plain_value(graph: Graph, value: Any) -> bool:
 
 
 def _assign(owner: Any, name: str | list[Any], serialized: bytes) -> None:
-    """``place``: an attribute, or a list of one key. A container is filled, since the program may hold it twice."""
+    """Deserialize a saved value and assign it to a member of ``owner``.
+
+    An existing container is updated in place, because the program may hold other references to it.
+
+    Args:
+        owner: The scope, object or dict to assign to.
+        name: The name of a variable or attribute, or a one-element list that holds a dict key.
+        serialized: The saved value.
+
+    Raises:
+        ValueError: If the value cannot be deserialized.
+    """
     value = restore_objects(serialized, {"value": MISSING})["value"]
     if value is MISSING:
         raise ValueError(f"cannot deserialize the saved value of {name}")

@@ -1,11 +1,12 @@
-"""The rules by which a new replica takes the variables of another one, again and again until it takes part.
+"""The rules for applying a donor's variables to a joining replica, which repeats that until it has caught up.
 
-They add three to those of ``adapters/resume/cross_rank.py``:
+They extend the rules of ``lmres.adapters.resume.cross_rank`` in three ways:
 
-1. The batch that the loop has taken stays in its place through all writes. Its loader fills it again.
-2. A stream is read on from where it is.
-3. If the slot's own state was restored first, a value stays that the donor's loop has never changed. Rank 0 may
-   evaluate the model alone, and keep the best result. ``rank_local_variables.py`` has newer values, also on a new node.
+1. The batch that the loop has already fetched stays in place across all restores. Its data loader refills it.
+2. A data stream is read forward from its current position.
+3. If the local snapshot was restored first, a variable keeps its local value if the donor's loop never changed it. For
+   example, rank 0 may evaluate the model alone and track the best result. ``rank_local_variables`` provides newer
+   values for such variables, and also works on a new node.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -23,11 +24,11 @@ from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, TensorNo
 from lmres.adapters.variables.walk import WalkResult
 
 MAX_CATCH_UP_BATCHES = 32
-"""To fetch so many batches is faster than to start the workers of a loader again."""
+"""Fetching up to this many batches is faster than restarting a data loader's workers."""
 
 
 class FetchedBatches:
-    """What the loops of this process have taken, when it has just reached its last head."""
+    """The batches that this process's loops had already fetched when it reached the restore point."""
 
     def __init__(self, live_walk: WalkResult, passes: LoaderTracker) -> None:
         pairs = zip(live_walk.objects, live_walk.graph, strict=True)
@@ -38,7 +39,7 @@ class FetchedBatches:
             if loader_pass is not None:
                 self._batches[id(iterator)] = iterator, list(loader_pass.batches)
         self.pass_starts: dict[int, tuple[bytes, ...]] = {}
-        """For each iterator, how the donor had begun the pass to which it was moved."""
+        """The initial RNG and sampler states of the donor pass that each iterator was last moved to, by iterator id."""
 
     def __contains__(self, tensor: object) -> bool:
         return id(tensor) in self._tensors
@@ -49,7 +50,14 @@ class FetchedBatches:
 
 
 class _DonorIteratorRestorer(LoaderRestorer):
-    """Moves the loaders to the donor's place, which is so many ``steps`` ahead."""
+    """Advances this rank's DataLoader iterators to the donor's position.
+
+    Args:
+        passes: Tracks this process's loader passes.
+        graph: The donor's object graph.
+        fetched_batches: The batches that the program holds, which are refilled in place.
+        steps_ahead: The number of steps by which the donor's state is ahead of this process.
+    """
 
     def __init__(self, passes: LoaderTracker, graph: Graph, fetched_batches: FetchedBatches, steps_ahead: int) -> None:
         super().__init__(passes, graph, from_other_rank=True)
@@ -57,6 +65,14 @@ class _DonorIteratorRestorer(LoaderRestorer):
         self._steps_ahead = steps_ahead
 
     def move(self, iterator: Any, loader: Any, position: LoaderPosition, state: Any = None) -> None:
+        """Move an iterator to the donor's position, by reading forward if possible, or else by restarting its pass.
+
+        Args:
+            iterator: The iterator to move in place.
+            loader: The iterator's DataLoader.
+            position: The donor's position.
+            state: The saved state of the loader or its dataset, if any.
+        """
         live_pass = get_loader_pass(iterator)
         current_batches = self._fetched_batches.batches(iterator)
         pass_start = position.rng_at_creation, position.rng_at_first_index, position.sampler
@@ -66,7 +82,7 @@ class _DonorIteratorRestorer(LoaderRestorer):
         self._fetched_batches.pass_starts[id(iterator)] = pass_start
 
         min_ahead = max(0, self._steps_ahead)
-        if is_stream(iterator):  # one that has begun again has fewer batches than steps
+        if is_stream(iterator):  # a stream that restarted has advanced by fewer batches than steps
             can_read_forward = ahead >= min_ahead or (is_same_pass and ahead == 0)
         else:
             can_read_forward = (
@@ -82,8 +98,11 @@ class _DonorIteratorRestorer(LoaderRestorer):
 
 
 class UnchangedVariables:
-    """The places that no donor was seen to change. A counter may be back at its first value by chance, so one counts
-    only after two steps were seen, and the variable of a loop never does."""
+    """Tracks the variables that have had their baseline value in every donor state so far.
+
+    A counter may happen to be back at its initial value. Integers and booleans therefore only qualify once two
+    different steps have been observed, and loop variables never qualify.
+    """
 
     def __init__(self) -> None:
         self.loop_variables: set[str] = set()
@@ -91,7 +110,7 @@ class UnchangedVariables:
         self._observed_steps: set[int] = set()
 
     def observe(self, captured: SnapshotReader) -> dict[int, set[object]]:
-        """Look at one more state. Return the unchanged places of each of its nodes."""
+        """Process another donor state, and return the names of the still unchanged variables, by node index."""
         unchanged = self._find_unchanged(captured.graph, captured.baseline_graph)
         self._observed_steps.add(captured.step)
         if self._candidates is not None:
@@ -132,7 +151,14 @@ class UnchangedVariables:
 
 
 def equals_baseline(graph: Graph, value: Any, baseline: Graph, baseline_value: Any) -> bool:
-    """Return whether a part is that of the baseline, and holds no object that may have changed."""
+    """Return whether a value equals its baseline value, and references no object that may have changed.
+
+    Args:
+        graph: The object graph that contains ``value``.
+        value: A plain value, or a reference to a node of ``graph``.
+        baseline: The object graph at the end of setup.
+        baseline_value: The corresponding value in ``baseline``, or ``MISSING``.
+    """
     if not compare.is_unchanged(graph, value, baseline, baseline_value):
         return False
     if not is_node(value):
@@ -148,13 +174,15 @@ def equals_baseline(graph: Graph, value: Any, baseline: Graph, baseline_value: A
 
 
 class DonorRules(CrossRankRules):
-    """The rules for the state of another replica.
+    """Decides which of this rank's values to keep when restoring a donor's state.
 
     Args:
-        taken: None before the last head, where no loader is moved.
-        steps: By which the state is ahead of this process's variables.
-        unchanged: From ``UnchangedVariables.observe``.
-        lacking: The tensors that the donor has not sent.
+        captured: The donor's state.
+        contents: Provides access to this process's variables and data loaders.
+        fetched_batches: The batches that the program holds, or None before the restore point, where no loader is moved.
+        steps_ahead: The number of steps by which the donor's state is ahead of this process's variables.
+        unchanged: The variables that keep their local values, from ``UnchangedVariables.observe``.
+        omitted: The names of the tensors that the donor did not send.
     """
 
     uses_local_loop_length = False
@@ -178,6 +206,7 @@ class DonorRules(CrossRankRules):
         self._omitted = omitted
 
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
+        """Return the indices of the graph nodes that keep their local value, including tensors that were not sent."""
         omitted_names = {name for name, item in self._captured.item_names.items() if item in self._omitted}
         omitted_nodes = set()
         for index, node in enumerate(self._captured.graph):
@@ -196,7 +225,10 @@ class DonorRules(CrossRankRules):
 
 
 class LocalSnapshotRules(CrossRankRules):
-    """The rules for the slot's own state. The steps after it are not lost, so no log is cut."""
+    """Decides which live values to keep when a joining replica restores its local snapshot.
+
+    The steps after the snapshot are not lost, so log files are not truncated.
+    """
 
     uses_local_loop_length = False
 
@@ -205,6 +237,7 @@ class LocalSnapshotRules(CrossRankRules):
         self.fetched_batches: FetchedBatches | tuple[()] = ()
 
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
+        """Return the indices of the graph nodes to leave untouched: log files and already fetched batches."""
         graph = self._captured.graph
         indices = set()
         for index, live_index in matches.items():
