@@ -184,13 +184,13 @@ class ImportOrderRecorder:
 
 def list_imported_modules() -> list[str]:
     """Return the names of the imported installed modules, and the program's top-level modules as ``!NAME``."""
-    places = InstallLocations()
+    locations = InstallLocations()
     names = []
     for name, module in list(sys.modules.items()):
         spec = getattr(module, "__dict__", {}).get("__spec__")  # a plain getattr could trigger a lazy import
         if spec is None or spec.name != name or name.partition(".")[0] in ("lmres", "__main__", "sitecustomize"):
             continue
-        if places.is_installed(spec):
+        if locations.is_installed(spec):
             names.append(name)
         elif "." not in name:
             names.append(USER_MODULE_PREFIX + name)

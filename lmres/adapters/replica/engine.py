@@ -243,11 +243,11 @@ class ReplicaEngine:
 
     def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> TimedReplayer:
         """Replay a model part every ``interval_steps`` steps, passing the ``ReplayResult`` fields to ``on_result``."""
-        player = TimedReplayer(
+        replayer = TimedReplayer(
             interval_steps, calibrates=False, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
         )
-        self._attachment.checkpointer.replays.set_player(player)
-        return player
+        self._attachment.checkpointer.replays.set_player(replayer)
+        return replayer
 
     def resume_together(self, donors: Donors, received: DonorState | None) -> None:
         """Prepare to resume from a stored snapshot, when all replicas start together.

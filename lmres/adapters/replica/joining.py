@@ -158,9 +158,9 @@ class JoiningReplica:
         else:
             engine.set_resume_step(1)  # a placeholder until the donor's step is known
         if self._local_snapshot is not None:
-            notes = self._local_snapshot.metadata
+            metadata = self._local_snapshot.metadata
             now_s = mtime_barrier()
-            engine.restore_metadata(notes.learned, [*notes.lost_times, (now_s, now_s)])  # no steps were lost
+            engine.restore_metadata(metadata.learned, [*metadata.lost_times, (now_s, now_s)])  # no steps were lost
             attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
 
         self._seeker: Seeker | None = None

@@ -132,13 +132,13 @@ class ManagerSnapshots:
         if step <= self._step:
             return
         self._step = step
-        pace = self._schedule
+        tuner = self._schedule
         meter = self._meter
         get_state = functools.cache(self._get_state)
 
-        pace.set_group_interval(self._vault.agreed_steps.interval)
+        tuner.set_group_interval(self._vault.agreed_steps.interval)
         self._retry.resume_if_due()
-        is_due = meter is not None and not self._retry.is_suspended and (self._is_due or pace.is_due(step))
+        is_due = meter is not None and not self._retry.is_suspended and (self._is_due or tuner.is_due(step))
         if any(self._all_reduce_max(is_due)):  # the program's ``state_dict`` may run collectives
             get_state()
         if meter is None:
@@ -147,7 +147,7 @@ class ManagerSnapshots:
         try:
             if is_due:
                 self._capture(step, meter, get_state)
-            elif pace.shorten_if_late(steps=step - self._last_measured_step, since_s=meter.elapsed_s):
+            elif tuner.shorten_if_late(steps=step - self._last_measured_step, since_s=meter.elapsed_s):
                 self._send_interval()
             if self._pause.is_requested(step):
                 capture = functools.partial(self._capture, step, meter, get_state)

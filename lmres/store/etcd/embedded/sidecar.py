@@ -207,7 +207,7 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
 
 def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
     """Poll the member until it exits or should stop, and return the reason."""
-    login = EtcdAuth(EtcdAccess(), read_secret(settings.secret_file))
+    auth = EtcdAuth(EtcdAccess(), read_secret(settings.secret_file))
     connection = MemberConnection(settings.host, settings.port, EtcdAccess())
     never_closed = threading.Event()
     lifetime = settings.lifetime
@@ -226,7 +226,7 @@ def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, 
         deadline = Deadline(_REQUEST_TIMEOUT_MS)
         get_connection = partial(connection.ensure_open, deadline, never_closed)
         try:
-            reply = login.post(get_connection, "kv/range", newest_key_request(settings.prefix), deadline)
+            reply = auth.post(get_connection, "kv/range", newest_key_request(settings.prefix), deadline)
             newest_revision = max((kv.mod_revision for kv in decode(reply, RangeReply).kvs), default=0)
         except StoreError:
             connection.close()
