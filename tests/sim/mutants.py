@@ -422,7 +422,7 @@ FIRST_SEEDS = {
     "slots_by_name": 1,
     "slow_ones_have_failed": 79,
     "state_given_up_at_once": 9,
-    "state_not_set_aside": 13,
+    "state_not_set_aside": 147,
     "state_of_some_ranks": 1,
     "torn_lease_skipped": 60,
     "trust_is_not_asked": 8,
