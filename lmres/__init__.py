@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-# A stand-in for typing's: every worker imports this module, and typing would take most of the time.
+# Not imported from typing: every worker imports this module, and typing would dominate its import time.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import os
@@ -28,25 +28,25 @@ def enable(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     directory: str | os.PathLike[str],
 ) -> Session:
-    """Restore the newest state in ``directory``, a folder or a URL, and save the state there while the program trains.
+    """Enable automatic checkpointing, and restore the newest training state in ``directory``.
 
-    For programs that are started without an agent. Call it on all ranks, when model and optimizer exist, and begin the
-    loop at the session's ``resume_step``. With several optimizers, name them in the order in which they step: the last
-    one steps exactly once in each round of the loop. In a worker that an agent protects already, this returns the
-    running session.
+    Use this in programs that are started without an lmres agent. Call it on all ranks after creating the model and the
+    optimizer, and start the training loop at the session's ``resume_step``. If an agent already protects this worker,
+    the existing session is returned.
 
     Args:
-        model: The module that is trained, or several.
-        optimizer: Its optimizer, or several.
-        directory: Where the states are kept.
+        model: The module or modules being trained.
+        optimizer: The optimizer, or several in the order in which they step. The last optimizer must step exactly once
+            per iteration of the training loop.
+        directory: The path or URL of the checkpoint directory.
 
     Returns:
         The session of this process.
 
     Raises:
-        TypeError: An argument is of another type.
-        ValueError: An argument cannot be used.
-        ConfigError: The states in the directory do not fit the program.
+        TypeError: If an argument has the wrong type.
+        ValueError: If an argument has an invalid value.
+        ConfigError: If the checkpoints in the directory do not match the program.
     """
     from lmres.adapters.enabled.session import enable as start_session
 

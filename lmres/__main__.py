@@ -1,4 +1,4 @@
-"""``python -m lmres``: the ``lmres`` command, where its script is not on the PATH."""
+"""Runs the ``lmres`` command as ``python -m lmres``, for when its script is not on the PATH."""
 
 import sys
 

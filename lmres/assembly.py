@@ -1,7 +1,7 @@
-"""Put an agent together: read its options and its policy, and give the handler the parts from above.
+"""Builds the rendezvous handler that torchrun uses, from the agent's options and policy.
 
-Quorum mode, the metrics and the webhook are built on ``lmres.rendezvous``, which therefore can not import them. They
-are imported here, and only when an agent needs them.
+Quorum mode, the metrics exporter and the webhook depend on ``lmres.rendezvous``, so that package cannot import them.
+This module imports them on demand and passes them to the handler as ``Extensions``.
 """
 
 import logging
@@ -27,7 +27,11 @@ log = logging.getLogger("lmres")
 
 
 def make_handler(parameters: RendezvousParameters) -> LmresHandler:
-    """Create the handler from torch's parameters. Raises ConfigError for a wrong option or policy."""
+    """Create the rendezvous handler from torchrun's parameters.
+
+    Raises:
+        ConfigError: If an option or the policy is invalid.
+    """
     options = parse_options(
         endpoint=parameters.endpoint,
         run_id=parameters.run_id,
@@ -71,6 +75,14 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
 
 
 def _start_metrics(options: AgentOptions, policy: Policy, node_id: str, address: str) -> MetricsSink | None:
+    """Start the agent's metrics exporter, or return None if neither Prometheus nor OpenTelemetry is configured.
+
+    Args:
+        options: The agent's options, which provide the run id and the allowed port range.
+        policy: The policy, which provides the Prometheus port.
+        node_id: The id of this node.
+        address: The address of this host.
+    """
     port = policy.observe.prometheus_port
     if not port and not any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ):
         return None
@@ -80,6 +92,7 @@ def _start_metrics(options: AgentOptions, policy: Policy, node_id: str, address:
 
 
 def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
+    """Create the webhook notifier, or return None if no webhook is configured."""
     url = resolve_webhook(policy)
     if url is None:
         return None
@@ -91,11 +104,12 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
     return WebhookNotifier(url, rules, store, RunKeys(run=options.run_key).webhook_claims)
 
 
-_UNUSED_IN_QUORUM_MODE = ("workers.resume: mine 'exact'",)  # no replica trains the batches of one that is away
+# An exact resume is impossible in quorum mode, because no replica trains the batches of a missing replica.
+_UNUSED_IN_QUORUM_MODE = ("workers.resume: mine 'exact'",)
 
 
 def warn_of_unused_settings(policy: Policy) -> None:
-    """Log a warning about settings that have no effect in this version."""
+    """Warn about non-default settings that have no effect given the policy's ``mode`` and ``workers.warm``."""
     differences = diff_policies(policy_to_dict(policy), policy_to_dict(Policy()), ("mine", "default"))
     unused_prefixes = _UNUSED_IN_QUORUM_MODE if policy.mode == "quorum" else ("quorum.",)
     unused_fields = [line.split(":")[0] for line in differences if line.startswith(unused_prefixes)]

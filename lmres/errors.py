@@ -1,7 +1,8 @@
-"""All errors of this package. Each class stands for one thing that a caller can do about the error.
+"""The exceptions and exit codes of lmres.
 
-An error that ends an agent carries the exit code of the process, so a scheduler can act on the code alone. A message
-says what was found, what was expected and what to do.
+Each exception class corresponds to one way of handling the error. An exception that terminates an agent carries the
+process's exit code, so that a scheduler can react to the code alone. Messages state what was found, what was expected
+and what to do.
 """
 
 from enum import IntEnum
@@ -41,37 +42,42 @@ AGENT_EXITS = {
     ),
     ExitCode.NO_PROGRESS: ("no progress: the program itself keeps failing", "fix the program first; do not requeue"),
 }
-"""What each code of an agent means, and what to do. ``lmres explain`` and the manual show it."""
+"""The meaning and recommended action for each exit code of an agent, shown by ``lmres explain`` and the manual."""
 
 
 class LmresError(Exception):
-    """Base class of every error that this package raises on purpose."""
+    """Base class of the errors that lmres raises deliberately.
+
+    Attributes:
+        exit_code: The exit code of a process that this error terminates.
+    """
 
     exit_code: ExitCode = ExitCode.INFRASTRUCTURE_LOST
 
 
 class ConfigError(LmresError):
-    """An option, the policy or the environment is wrong. Correct it and start again."""
+    """An option, the policy or the environment is invalid. Correct it and restart."""
 
     exit_code = ExitCode.BAD_CONFIGURATION
 
 
 class InternalError(LmresError):
-    """A bug in this package has ended a worker. The program is not at fault: report the traceback."""
+    """A bug in lmres terminated a worker. The training program is not at fault; please report the traceback."""
 
 
 class ProgramError(RuntimeError):
-    """The program asks for something that cannot be done, or has reported an error itself. Correct the program.
+    """The training program requested an invalid operation, or reported an error itself. Fix the program.
 
-    It is no ``LmresError``, because no code of this package handles it."""
+    This class does not derive from ``LmresError``, because lmres never handles it.
+    """
 
 
 class RecordError(LmresError):
-    """A record from a store or a socket is incomplete or foreign. Report and ignore it; never act on it."""
+    """A record from a store or socket is incomplete or unrecognized. Report and ignore it; never act on it."""
 
 
 class NotTrusted(LmresError, ConnectionError):
-    """The other end of a connection does not prove that it knows the run's secret. Do not talk to it."""
+    """The peer failed to authenticate with the run's secret. Do not use the connection."""
 
 
 class StoreError(LmresError):
@@ -79,7 +85,7 @@ class StoreError(LmresError):
 
 
 class StoreUnavailable(StoreError):
-    """The store did not answer in time. A write may or may not have happened: read again before acting."""
+    """A store request timed out. A write may still have been applied, so read again before acting."""
 
 
 class StoreRefused(StoreUnavailable):
@@ -87,31 +93,31 @@ class StoreRefused(StoreUnavailable):
 
 
 class StoreDenied(StoreUnavailable):
-    """The store refuses this client, or this client does not trust it. Correct the password or the certificate."""
+    """Authentication between this client and the store failed. Correct the password or the certificate."""
 
 
 class StoreProtocolError(StoreError):
-    """The service at the endpoint is not a store of this package, or has another version. Check the endpoint."""
+    """The service at the endpoint is not an lmres store, or has a different version. Check the endpoint."""
 
 
 class StoreLost(StoreError):
-    """The store was unreachable for longer than allowed. This agent stops its workers and ends."""
+    """The store was unreachable for longer than allowed. The agent stops its workers and exits."""
 
 
 class VaultError(LmresError):
-    """The state in memory can not be kept, read or copied. Training continues; try the next source."""
+    """A snapshot cannot be stored, read or replicated. Training continues; try the next source."""
 
 
 class VaultAway(VaultError):
-    """The vault has died or does not answer. This capture is lost; a later one goes to the next vault."""
+    """The vault died or is unresponsive. The current snapshot is lost; later ones go to its replacement."""
 
 
 class TransferError(VaultError):
-    """A part of the state arrived incomplete from a peer. Discard it and ask another holder."""
+    """A snapshot part arrived incomplete from a peer. Discard it and fetch it from another peer."""
 
 
 class PartMissing(TransferError):
-    """The peer has no part with this digest, or no longer. Ask another holder."""
+    """The peer does not have, or no longer has, the part with this digest. Fetch it from another peer."""
 
 
 class DigestMismatch(TransferError):
@@ -123,32 +129,32 @@ class DurableError(VaultError):
 
 
 class CaptureError(LmresError):
-    """The training state can not be captured, or does not fit this program. Training continues unprotected."""
+    """The training state cannot be captured, or does not match the program. Training continues unprotected."""
 
 
 class UnsupportedState(CaptureError):
-    """The training state has a part of a kind that cannot be captured, so a retry would fail too."""
+    """The training state contains a kind of object that cannot be captured, so a retry would fail too."""
 
 
 class StateError(VaultError):
-    """This host can not restore a complete state of the step. Use an older step or another source."""
+    """This host cannot restore the complete state of the requested step. Use an older step or another source."""
 
 
 class ResumeError(LmresError):
-    """This worker can not bring the program back to its step. The state is intact: start the workers again."""
+    """This worker cannot resume the program at the snapshot's step. The snapshot is intact; restart the workers."""
 
 
 class StateMismatch(ResumeError):
-    """The state does not fit the program: other parameters, or more steps than it makes. Do not try again."""
+    """The saved state has different parameters than the program, or is past its last step. Do not retry."""
 
 
 class ReshardRefused(ResumeError):
-    """The state is of another number of ranks, and its layout can not be resharded. Use the old number of ranks."""
+    """The state was saved with a different world size and cannot be resharded. Use the original world size."""
 
 
 class Unproved(ResumeError):
-    """This way to the step would not continue the same training. The state is intact: try the next way."""
+    """The resume strategy would not continue the same training. The snapshot is intact; try the next strategy."""
 
 
 class NotExact(ResumeError):
-    """The state is restored, but the run would differ from a clean one, and the policy forbids that. End the run."""
+    """The resumed run would differ from an uninterrupted run, which the policy forbids. End the run."""

@@ -1,4 +1,4 @@
-r"""Start a run on this host, cause faults, and read what happened.
+r"""Fault injection: start a run on this host, inject faults, and inspect the recoveries.
 
     with Cluster(Path("/tmp/drill"), policy="schema_version: 1\n") as cluster:
         a, b, c = cluster.form("a", "b", "c")  # two are active, the third is a standby
@@ -7,6 +7,6 @@ r"""Start a run on this host, cause faults, and read what happened.
 
 ``lmres drill``, ``lmres bench``, the demonstration, the benchmarks and the end-to-end tests use the same ``Cluster``.
 
-A drill: ``campaign`` is read from a file and says when which fault is due, ``nodes`` causes and repairs it,
-``score`` compares it with the events of the agents. ``conduct`` brings these together.
+In a drill, ``campaign`` reads a campaign file and schedules its faults, ``nodes`` injects and repairs them, and
+``score`` compares them with the agents' events. ``runner`` drives these three modules.
 """

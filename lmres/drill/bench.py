@@ -1,7 +1,7 @@
-"""Kill a worker and then a node of a throw-away run, and time the recoveries.
+"""The benchmark behind ``lmres bench``: kills a worker and then a node of a temporary run, and times the recoveries.
 
-On one host the run has three agents, two active and one standby. On several hosts each has one agent, and this code
-runs on each of them. The last slot is the victim, on whatever host it is. The host of slot 0 ends the run.
+On a single host, the run has two active agents and one standby. On several hosts, each host runs this code and one
+agent. Faults always target the last slot, whichever host holds it. The host of slot 0 stops the run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,13 @@ WARM_TIMEOUT_S = 20.0
 
 
 class TimedRecovery(TypedDict):
-    """``step_s``: from the fault to the next step. ``agents``: the phases of each active agent on this host."""
+    """The timings of one recovery, as observed on this host.
+
+    Attributes:
+        planted_here: Whether this host injected the fault.
+        step_s: The seconds from the fault to the next step, or None unless this host observed both.
+        agents: The durations of the recovery phases, for each active agent on this host.
+    """
 
     planted_here: bool
     step_s: float | None
@@ -37,13 +43,18 @@ class TimedRecovery(TypedDict):
 
 @dataclass(slots=True)
 class RecoveryBenchmark:
-    """The run, as far as it is on this host. ``deadline_s``: when to give up, on the monotonic clock."""
+    """Injects the benchmark's faults and measures the recoveries of the agents on this host.
+
+    Attributes:
+        cluster: The agents on this host.
+        deadline_s: The deadline of the whole benchmark, on the monotonic clock.
+    """
 
     cluster: Cluster
     deadline_s: float
 
     def measure(self, fault: str, generation: int) -> TimedRecovery:
-        """Cause the fault in this generation, and return the times of the recovery, as far as this host sees them."""
+        """Inject one of ``FAULTS`` into the given generation, and return the timings of the recovery."""
         cluster = self.cluster
         self._wait_until_steady(generation)
         fault_s = self._inject(fault, generation)
@@ -67,7 +78,7 @@ class RecoveryBenchmark:
         return result
 
     def _wait_until_steady(self, generation: int) -> None:
-        """Wait until each local node trains or is parked, and give it time to start its warm workers."""
+        """Wait until each local node is training or on standby, and has had time to start its warm workers."""
         cluster = self.cluster
 
         def is_ready(node: Node) -> bool:
@@ -96,7 +107,7 @@ class RecoveryBenchmark:
         return fault_s
 
     def stop(self, generation: int) -> None:
-        """End the run if slot 0 is on this host. Else wait for the end."""
+        """Stop the run if slot 0 is on this host, and wait for the local agents to exit."""
         if 0 in self.cluster.active(generation):
             run = RunAddress(self.cluster.endpoint, self.cluster.run_id)
             with contextlib.suppress(LmresError), Observer(run) as observer:
@@ -105,7 +116,7 @@ class RecoveryBenchmark:
             wait_until("the agents to end", lambda: not self.cluster.living(), 20)
 
     def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float = 1e9) -> T:
-        """Wait, but not for agents that have all ended."""
+        """Wait for a condition. Raises ClusterError on timeout, or as soon as all local agents have exited."""
 
         def check() -> T | None:
             if not self.cluster.living():
@@ -116,7 +127,7 @@ class RecoveryBenchmark:
         return wait_until(what, check, max(0.1, min(timeout_s, remaining_s)))
 
     def _has_recovered(self, generation: int) -> bool:
-        """Return whether all agents here have seen the plan, and the active ones have recovered."""
+        """Return whether all local agents have seen the generation's plan, and the active agents have recovered."""
         for node in self.cluster.living():
             plans = node.events("plan_committed", to_generation=generation)
             if not plans:

@@ -1,4 +1,4 @@
-"""A campaign: which run is started, and which faults hit it when. Read from a small YAML file.
+"""The schema and the fault schedule of a campaign, a YAML file that describes a run and the faults to inject.
 
 schema_version: 1
 cluster: {active: 2, standbys: 1}
@@ -33,19 +33,19 @@ CAMPAIGN_DIR: Final = Path(__file__).parent / "campaigns"
 BUILTIN_CAMPAIGNS: Final = tuple(sorted(path.stem for path in CAMPAIGN_DIR.glob("*.yaml")))
 SmallCount = Annotated[int, Meta(ge=1, le=64)]
 REPAIR_DELAY_S = 2.0
-"""A node is repaired so long after a listed fault, if the run has recovered."""
+"""The delay between a listed fault and the repair of its node, provided that the run has recovered."""
 RANDOM_REPAIR_DELAY_S = (3.0, 8.0)
 DOUBLE_FAULT_PROBABILITY = 0.1
 OVERLAP_PROBABILITY = 0.2
 """Fraction of the random faults that do not wait until the run has recovered."""
 MIN_GAP_S = 10.0
-"""Shortest time between two replayed faults. On one host, a run needs it to recover."""
+"""The minimum time between two replayed faults. A run on a single host needs this long to recover."""
 CRASH_KINDS = frozenset(
     {"Unknown Error", "Power Supply", "Motherboard", "CPU", "System Crash", "Operating System", "Other Failures"}
 )
-"""Kinds of real faults that stop a server at once. Others are seen by a health check first."""
+"""Fault kinds in a trace that crash a server immediately, before a health check can detect them."""
 MAINTENANCE_KINDS = frozenset({"Change", "Test", "Training Task Troubleshooting"})
-"""Kinds for which an operator takes the server out."""
+"""Fault kinds in a trace for which an operator drains the server."""
 _DEFAULT_RANDOM_KINDS = tuple(name for name, kind in FAULT_KINDS.items() if kind.weight)
 
 
@@ -60,7 +60,7 @@ class ClusterSize(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultLine(Section):
-    """One fault, or several at once."""
+    """An entry of a campaign's ``faults`` list: one fault, or several simultaneous faults."""
 
     what: Line | tuple[Line, ...]
     step: Count | None = setting(None, "Earliest training step at which the fault is injected.")
@@ -78,7 +78,7 @@ class FaultLine(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RandomFaults(Section):
-    """Random faults. A tenth of them are two at once, and a fifth do not wait until the run has recovered."""
+    """Settings for random faults. A tenth are double faults, and a fifth do not wait for the previous recovery."""
 
     every_s: Annotated[float, Meta(ge=1, le=3600)] | None = setting(None, "Seconds between two faults, on average.")
     what: tuple[Line, ...] = setting(_DEFAULT_RANDOM_KINDS, "Kinds of faults to choose from.")
@@ -89,7 +89,7 @@ class RandomFaults(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Campaign(Section):
-    """A whole campaign. It has a list of faults, or random ones, or replays a trace."""
+    """The contents of a campaign file. Its faults are either listed, random, or replayed from a trace."""
 
     schema_version: Literal[1] = setting(1, "Version of this file format.")
     cluster: ClusterSize = ClusterSize()
@@ -103,7 +103,7 @@ class Campaign(Section):
 
     @property
     def kinds(self) -> frozenset[str]:
-        """Return the kinds of faults that the file names. A replay needs nothing of the run."""
+        """The fault kinds that the campaign names. Replayed faults are omitted, because any run supports them."""
         kinds = {kind for line in self.faults for kind in line.kinds}
         if self.random.every_s:
             kinds.update(self.random.what)
@@ -129,6 +129,7 @@ class Campaign(Section):
         return sorted(kind for kind in self.kinds if FAULT_KINDS[kind].failure_class in failure_classes)
 
     def _policy_problems(self) -> Iterator[tuple[str, str]]:
+        """Yield the field and the problem for each policy setting that is unsuitable for the campaign's faults."""
         hangs = self._kinds_reported_as("hang", "collective_desync")
         if hangs and self.policy.detection.hang_timeout_s == AUTO:
             problem = "found auto, which waits for a minute or more"
@@ -141,6 +142,7 @@ class Campaign(Section):
             yield "policy.recovery.on_nonfinite", f"{problem}; allowed with nan: auto, retry, skip"
 
     def _quorum_problems(self) -> Iterator[tuple[str, str]]:
+        """Yield the field and the problem for each setting that a drill in quorum mode does not support."""
         quorum = self.policy.quorum
         if quorum.world != "fixed":
             yield "policy.quorum.world", f"found {quorum.world}; allowed in a drill: fixed"
@@ -170,7 +172,11 @@ def _check_fault_kinds(field: str, kinds: tuple[str, ...]) -> Iterator[tuple[str
 
 
 def load_campaign(name: str) -> Campaign:
-    """Return the shipped campaign with this name, or the one in this file. Raises ConfigError."""
+    """Load a built-in campaign by name, or a campaign file by path.
+
+    Raises:
+        ConfigError: If the campaign does not exist or is invalid.
+    """
     path = (
         CAMPAIGN_DIR / f"{name}.yaml" if name in BUILTIN_CAMPAIGNS else local_path(name, what="campaign", to_read=True)
     )
@@ -183,18 +189,21 @@ def load_campaign(name: str) -> Campaign:
     return replace(campaign, policy=expand_variables(campaign.policy, source=f"campaign {path}"))
 
 
-# -- when which faults are due: as listed, at random, or as in a trace of real faults ---------------------------------
+# -- scheduling: listed, random or replayed faults --------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduledFaults:
-    """Faults that hit at once.
+    """Faults to inject simultaneously, and the conditions under which they are due.
 
-    - ``step``, ``at_s``, ``gap_s``: not before this step, so many seconds after the first step, and after the fault
-      before.
-    - ``after``: wait until all nodes are in use again (``complete``), only until training continues (``recovered``), or
-      for nothing.
-    - ``repair_delay_s``: the node is repaired after so many seconds.
+    Attributes:
+        kinds: The fault kinds, as keys of ``FAULT_KINDS``.
+        step: The earliest training step.
+        at_s: The earliest time, in seconds after the first step.
+        gap_s: The minimum delay after the previous fault, counted from the end of ``wait_for``.
+        wait_for: What must happen first: all nodes are back in use (``complete``), training has resumed
+            (``recovered``), or ``nothing``.
+        repair_delay_s: The delay between a fault and the repair of its node.
     """
 
     kinds: tuple[str, ...]
@@ -206,7 +215,7 @@ class ScheduledFaults:
 
 
 def schedule_faults(campaign: Campaign, trace: Sequence[TracedFault]) -> Iterator[ScheduledFaults]:
-    """Yield the faults of a campaign in order. Random ones have no end."""
+    """Return an iterator over a campaign's faults, in order. It is infinite for random faults."""
     if campaign.replay:
         return iter(schedule_from_trace(trace, campaign.minutes * 60, campaign.cluster.standbys))
     if campaign.random.every_s is not None:
@@ -215,6 +224,7 @@ def schedule_faults(campaign: Campaign, trace: Sequence[TracedFault]) -> Iterato
 
 
 def random_faults(settings: RandomFaults, every_s: float, rng: Random) -> Iterator[ScheduledFaults]:
+    """Yield random faults forever, with exponentially distributed gaps of about ``every_s`` seconds."""
     weights = [max(1, FAULT_KINDS[kind].weight) for kind in settings.what]
     while True:
         count = 2 if rng.random() < DOUBLE_FAULT_PROBABILITY else 1
@@ -227,10 +237,10 @@ def random_faults(settings: RandomFaults, every_s: float, rng: Random) -> Iterat
 
 
 def schedule_from_trace(trace: Sequence[TracedFault], duration_s: float, standbys: int) -> list[ScheduledFaults]:
-    """Return the faults of a trace, compressed to this time.
+    """Compress a trace into a fault schedule that lasts ``duration_s``.
 
-    There are fewer nodes here than servers in the trace. A fault is left out if every standby would already be in use,
-    or if it comes too soon after the one before.
+    A drill has fewer nodes than the traced cluster. A fault is therefore dropped if all standbys would already be in
+    use, or if it follows the previous fault by less than ``MIN_GAP_S``.
     """
     seconds_per_day = duration_s / length_days(trace)
     schedule: list[ScheduledFaults] = []
@@ -251,7 +261,7 @@ def schedule_from_trace(trace: Sequence[TracedFault], duration_s: float, standby
 
 
 def drill_fault_kind(kind: str) -> str:
-    """Return the fault that stands for a real one of this kind."""
+    """Map a fault kind from a trace to the drill fault that simulates it."""
     name = kind.title().rstrip(".")
     if name in MAINTENANCE_KINDS:
         return "drain"

@@ -1,9 +1,9 @@
-"""A run whose agents are all on this host, each with its own node id and state folder, as if it had a host for itself.
+"""Simulates a multi-node run on one host, by giving each agent its own node id and state folder.
 
     FOLDER/NAME/log.txt    the output of an agent and its workers
     FOLDER/NAME/state/     its state folder, with events.jsonl
 
-Every process of the run has a mark in its environment. ``close`` kills the processes with this mark, and no others.
+An environment variable marks every process of the run. ``Cluster.close`` kills only the marked processes.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ TORCHRUN = ("-m", "torch.distributed.run")
 C10D = {"--rdzv-backend": "c10d", "--rdzv-conf": ""}
 """Options that start plain torchrun instead of ``lmres``."""
 MARK = "LMRES_CLUSTER"
+"""The environment variable that identifies the processes of a cluster."""
 BOUND_S = 180.0
-"""How long to wait for an event, unless the caller says something else."""
+"""The default timeout of the wait functions."""
 POLL_S = 0.02
 _LOG_TAIL_CHARS = 4000
 
@@ -60,7 +61,16 @@ class AgentProcess(Protocol):
 
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = BOUND_S) -> T:
-    """Wait for the condition's first true value and return it. Raises ClusterError, which names ``what``."""
+    """Poll a condition until it returns a truthy value, and return that value.
+
+    Args:
+        what: A description of the condition, for the error message.
+        condition: The function to poll.
+        timeout_s: How long to wait.
+
+    Raises:
+        ClusterError: If the timeout expires.
+    """
     deadline_s = time.monotonic() + timeout_s
     while True:
         value = condition()
@@ -72,8 +82,10 @@ def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = 
 
 
 def exit_on_signals() -> None:
-    """Turn SIGTERM, SIGHUP and Ctrl-C into SystemExit, so that ``Cluster.close`` runs. For the main thread of a
-    command."""
+    """Convert SIGTERM, SIGHUP and SIGINT into SystemExit, so that ``Cluster.close`` runs.
+
+    Call this from the main thread of a command.
+    """
     signals = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 
     def raise_exit(number: int, _frame: object) -> None:
@@ -86,9 +98,9 @@ def exit_on_signals() -> None:
 
 
 class GrowingFile(Generic[T]):
-    """The complete lines of a file that grows. Each is read and parsed once.
+    """Follows a file that is being appended to, reading and parsing each complete line once.
 
-    Events continue in a new file when ``events.jsonl`` is too long. The old one then has the ending ``.1``.
+    It supports the rotation of ``events.jsonl``, in which the old file gets the suffix ``.1``.
     """
 
     def __init__(self, path: Path, parse: Callable[[str], T]) -> None:
@@ -98,11 +110,12 @@ class GrowingFile(Generic[T]):
         self._lines: list[T] = []
 
     def lines(self) -> list[T]:
+        """Return all parsed lines so far, except those consumed through ``new``."""
         self._lines += self.new()
         return self._lines
 
     def new(self) -> list[T]:
-        """Return the lines that came since the last call. They are not kept."""
+        """Return the lines that were appended since the last read, without retaining them."""
         lines: list[T] = []
         with contextlib.suppress(FileNotFoundError):
             if self._path.stat().st_size < self._offset:
@@ -112,7 +125,7 @@ class GrowingFile(Generic[T]):
         return lines
 
     def _read_remaining(self, path: Path) -> list[T]:
-        """Return the lines of the file after those that were read."""
+        """Parse the complete lines after the current offset, and advance the offset."""
         with path.open("rb") as file:
             file.seek(self._offset)
             data = file.read()
@@ -123,7 +136,7 @@ class GrowingFile(Generic[T]):
 
 @dataclass
 class Node:
-    """One agent with its workers."""
+    """A handle to one agent and its workers, for reading their output and killing them."""
 
     name: str
     folder: Path
@@ -153,18 +166,21 @@ class Node:
         return self.process.poll() is None
 
     def events(self, name: str | None = None, **match: object) -> list[EventFields]:
-        """Return the events of this agent with this name and these fields, in order."""
+        """Return this agent's events in order, filtered by name and by the field values in ``match``."""
         events = self._events.lines()
         if name is not None:
             events = [event for event in events if event["event"] == name]
         return [event for event in events if all(event.get(key) == value for key, value in match.items())]
 
     def wait_event(self, name: str, timeout_s: float = BOUND_S, **match: object) -> EventFields:
-        """Wait for the first such event. Raises ClusterError with the end of all logs if there is none in time, or if
-        the agent has ended."""
+        """Wait for the first event with the given name and field values, and return it.
+
+        Raises:
+            ClusterError: If the timeout expires or the agent exits first. The message includes the tail of every log.
+        """
 
         def first_match() -> EventFields | None:
-            exit_code = self.process.poll()  # before the events are read: it may end just after the event
+            exit_code = self.process.poll()  # poll first: the agent may exit right after it writes the event
             events = self.events(name, **match)
             if events:
                 return events[0]
@@ -175,11 +191,11 @@ class Node:
         try:
             return wait_until(f"event {name} {match or ''} of {self.name}", first_match, timeout_s)
         except ClusterError as error:
-            # What it waits for may have been prevented at another node.
+            # Include the logs of all nodes, because the cause may be on another node.
             raise ClusterError(f"{error}\n{ends_of_logs(self.folder.parent)}") from None
 
     def wait_step(self, step: int, timeout_s: float = BOUND_S) -> None:
-        """Wait until a worker of this node has printed a line that begins with this step."""
+        """Wait until a worker of this node prints a line that starts with ``step N`` for the given step."""
         prefix = f"step {step}"
         wait_until(
             f"{prefix} of {self.name}",
@@ -188,17 +204,18 @@ class Node:
         )
 
     def worker_pids(self, generation: int) -> list[int]:
+        """Wait until this node starts a generation, and return the process ids of its workers."""
         return list(self.wait_event("generation_started", generation=generation)["pids"])
 
     def wait_exit(self, timeout_s: float = BOUND_S) -> int:
-        """Wait for the end of the agent, and return its exit code."""
+        """Wait for the agent to exit, and return its exit code."""
         try:
             return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise ClusterError(f"{self.name} did not exit within {timeout_s} s\n{ends_of_logs(self.folder)}") from None
 
     def store_pid(self) -> int | None:
-        """Return the store's process if this agent has started one. Its log names it."""
+        """Return the store's process id from this agent's log, or None if the agent did not start the store."""
         for line in self.log_lines():
             if "hosts the store at" in line:
                 after_marker = line.rsplit("(pid ", 1)[1]
@@ -206,13 +223,16 @@ class Node:
         return None
 
     def kill(self) -> None:
-        """Kill the agent alone."""
+        """Kill only the agent process, not its descendants."""
         self.process.kill()
 
     def kill_node(self) -> float:
-        """Kill the agent and all its descendants at once, as if the host lost power. Returns the time (Unix seconds).
+        """Simulate a power loss by killing the agent and all its descendants.
 
-        The store lives on, as if it was on another host.
+        The store is spared, as if it ran on another host.
+
+        Returns:
+            The Unix time of the kill.
         """
         descendants = psutil.Process(self.process.pid).children(recursive=True)
         victims = [self.process.pid, *(process.pid for process in descendants)]
@@ -229,18 +249,32 @@ class Node:
 
 
 def ends_of_logs(folder: Path) -> str:
-    """Return the end of each log in the folder of a node or of a run. Deeper folders come and go while it runs."""
+    """Return the tail of each log in the folder of a node or a cluster.
+
+    The search is not recursive, because deeper folders can disappear during a run.
+    """
     logs = sorted([*folder.glob("log.txt"), *folder.glob("*/log.txt")])
     return "\n".join(f"--- {path.parent.name}:\n{path.read_text(errors='replace')[-_LOG_TAIL_CHARS:]}" for path in logs)
 
 
 @dataclass
 class Cluster:
-    """The agents of one run. As a context manager it ends them all on exit.
+    """Starts and controls the agents of one run on this host. As a context manager, it kills them on exit.
 
-    ``program``: a script and its arguments (default: a copy of ``PROGRAM``).
-    ``policy`` is the text of the policy, or the path of its file; None: no policy. ``own_tmp``: torch leaves temporary
-    files behind; they go to a folder that ``close`` removes.
+    Attributes:
+        folder: The folder for the nodes' logs and state.
+        nnodes: The value of torchrun's ``--nnodes``.
+        nproc: The number of workers per node.
+        max_restarts: The value of torchrun's ``--max-restarts``.
+        endpoint: The rendezvous endpoint. Defaults to a free loopback port.
+        policy: The policy as YAML text or as a ``Path``, or None to run without a policy.
+        env: Additional environment variables for all nodes.
+        run_id: The rendezvous id. Defaults to a random id.
+        program: The training script and its arguments. Defaults to a copy of ``PROGRAM``.
+        python: The interpreter that runs torchrun.
+        own_tmp: Whether to point ``TMPDIR`` at a folder that ``close`` removes, because torch leaves temporary files
+            behind.
+        nodes: All nodes started so far, by name. A restarted node has the key ``NAME#N``.
     """
 
     folder: Path
@@ -261,7 +295,7 @@ class Cluster:
         self.endpoint = self.endpoint or f"127.0.0.1:{free_port()}"
         self.mark = uuid.uuid4().hex
         if not self.program:
-            # Only the user's own variables are captured, and files of this package are not the user's.
+            # Run a copy, because variables in the files of lmres are not captured.
             self.program = (str(shutil.copy(PROGRAM, self.folder)),)
         if isinstance(self.policy, str):
             path = self.folder / "policy.yaml"
@@ -279,7 +313,13 @@ class Cluster:
     def arguments(
         self, name: str, conf: Mapping[str, str | None] | None = None, args: Mapping[str, str] | None = None
     ) -> list[str]:
-        """Return the arguments of torchrun for this node. ``conf`` and ``args`` add to its options, or replace them."""
+        """Return torchrun's command-line arguments for a node.
+
+        Args:
+            name: The node id.
+            conf: ``--rdzv-conf`` options to add or override. A value of None removes the option.
+            args: torchrun flags to add or override.
+        """
         options = {
             "node_id": name,
             "state_dir": str(self.folder / name / "state"),
@@ -307,7 +347,15 @@ class Cluster:
         env: Mapping[str, str] | None = None,
         prefix: Sequence[str] = (),
     ) -> Node:
-        """Start an agent, after ``prefix``. A name may be used again, for an agent that comes back."""
+        """Start an agent, without waiting for it to join.
+
+        Args:
+            name: The node id. Reuse a name to simulate a node that comes back.
+            conf: ``--rdzv-conf`` options to add or override. A value of None removes the option.
+            args: torchrun flags to add or override.
+            env: Additional environment variables for this node.
+            prefix: A wrapper command to prepend to the command line.
+        """
         earlier_starts = [key for key in self.nodes if key == name or key.startswith(f"{name}#")]
         key = name
         if earlier_starts:
@@ -317,7 +365,14 @@ class Cluster:
         return self.run(key, command, env, name=name)
 
     def run(self, key: str, command: list[str], env: Mapping[str, str] | None = None, *, name: str = "") -> Node:
-        """Start any command as a node of this run."""
+        """Start an arbitrary command as a node of this cluster.
+
+        Args:
+            key: The node's key in ``nodes``, and the name of its folder.
+            command: The command line.
+            env: Additional environment variables for this node.
+            name: The name of the node. Defaults to ``key``.
+        """
         folder = self.folder / key
         folder.mkdir(exist_ok=True)
 
@@ -336,13 +391,16 @@ class Cluster:
         return self.nodes[key]
 
     def spawn(self, command: list[str], env: dict[str, str], output: int) -> AgentProcess:
-        """Start the process in a session of its own. ``output``: the file descriptor for both of its streams."""
+        """Start a process in a new session, sending its stdout and stderr to the file descriptor ``output``."""
         return subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, start_new_session=True
         )
 
     def form(self, *names: str) -> list[Node]:
-        """Start these agents, and wait until the first MIN of them run generation 1 and the rest are parked."""
+        """Start the named agents in order, and wait until the run has formed.
+
+        The first agents, up to the minimum of ``nnodes``, run generation 1. The rest become standbys.
+        """
         nodes = []
         num_active = int(self.nnodes.split(":")[0])
         for number, name in enumerate(names, 1):
@@ -358,15 +416,16 @@ class Cluster:
     # -- reading ------------------------------------------------------------------------------------------------------
 
     def all_events(self, name: str, **match: object) -> list[EventFields]:
-        """Return the events of all nodes, by time."""
+        """Return the matching events of all nodes, sorted by time."""
         events = [event for node in self.nodes.values() for event in node.events(name, **match)]
         return sorted(events, key=lambda event: float(event["time"]))
 
     def living(self) -> list[Node]:
+        """Return the nodes whose agent is still running."""
         return [node for node in self.nodes.values() if node.is_alive]
 
     def active(self, generation: int) -> dict[int, Node]:
-        """Return the living nodes that have started workers in this generation, by slot."""
+        """Return the live nodes that have started workers in the given generation, by slot."""
         nodes_by_slot = {}
         for node in self.living():
             for event in node.events("generation_started", generation=generation):
@@ -374,13 +433,13 @@ class Cluster:
         return dict(sorted(nodes_by_slot.items()))
 
     def is_warm(self, generation: int) -> bool:
-        """Return whether all living agents have warm workers for the next start. They need some seconds for it."""
+        """Return whether all live agents have prepared warm workers for a restart, which takes a few seconds."""
         return all(node.events("warm_workers_ready", generation=generation) for node in self.living())
 
     # -- ending -------------------------------------------------------------------------------------------------------
 
     def processes(self) -> list[psutil.Process]:
-        """Return the living processes with this run's mark."""
+        """Return all live processes whose environment marks them as part of this cluster."""
         processes = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
@@ -389,7 +448,7 @@ class Cluster:
         return processes
 
     def close(self) -> None:
-        """Kill every process that this run started. Takes a limited time."""
+        """Kill all processes of this cluster, and remove its temporary files. Never blocks indefinitely."""
         for node in self.living():
             node.kill()
         for _ in range(5):  # a process may start another one before it is killed

@@ -1,4 +1,4 @@
-"""The kinds of faults that a drill can cause, and what has to follow from each."""
+"""The faults that a drill can inject, and the reaction that it expects to each."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -8,13 +8,14 @@ from lmres.scout.failures import FailureClass
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """What one kind of fault is, and what is expected after it.
+    """A kind of fault, and the expected reaction to it.
 
-    - ``text``: what happens, for people.
-    - ``expected``: the failure class that the agents must report. None: nothing needs to be reported.
-    - ``restarts``: all workers must start again, unless the policy says that this class is only reported.
-    - ``inside``: the program itself has to do it, so it works only with the built-in program.
-    - ``weight``: how often it is chosen among random faults, relative to the others.
+    Attributes:
+        description: A human-readable description of the fault.
+        failure_class: The failure class that the agents must report, or None if no report is required.
+        restarts: Whether the workers must restart, unless the policy only reports this failure class.
+        in_program: Whether the training program injects the fault itself, which only the built-in program can do.
+        weight: The relative frequency among random faults.
     """
 
     description: str

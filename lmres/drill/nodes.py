@@ -1,4 +1,4 @@
-"""Cause faults on the nodes of a drill, and repair them later, as an operator or a scheduler would do."""
+"""Injects faults into a drill's nodes, and later repairs the nodes as an operator or a scheduler would."""
 
 from __future__ import annotations
 
@@ -22,29 +22,37 @@ from lmres.observer.run import Role, RunSnapshot, all_members, node_role
 
 START_TIMEOUT_S = 180.0
 INJECTION_TIMEOUT_S = 60.0
-"""How long the built-in program may take to cause a fault."""
+"""How long the built-in program may take to inject a requested fault."""
 MAX_REPAIR_DELAY_S = 60.0
-"""A living node is repaired after the run has recovered from its fault, or at the latest after this time."""
+"""How long the repair of a live node may be postponed while the run has not recovered from its fault."""
 AGENT_KILLING_FAULTS = ("kill_agent", "kill_node", "kill_standby")
-"""These faults spare the last agent, because the store, and so the run, ends with it."""
+"""Faults that never target the last live agent, because the store and the run would end with it."""
 SLOW_TICKS = 3
-"""A slow worker runs in one of so many ticks."""
+"""A throttled worker runs for one out of every ``SLOW_TICKS`` ticks."""
 
 _SCORED_EVENTS = ("fault_detected", "plan_committed", "generation_started", "training_resumed", "resume_degraded")
 _HELPER_BY_FAULT = {"kill_vault": "lmres.gemini.vault.main", "kill_guardian": "guardian_main"}
-"""What the command line of each helper process contains, by the fault that kills it."""
+"""For each fault that kills a helper process, a substring of that process's command line."""
 
 
 class RunFailed(ClusterError):
-    """The run has ended or makes no progress, although it could recover from every fault."""
+    """The run ended or stalled, although every injected fault was recoverable."""
 
 
 @dataclass(slots=True, kw_only=True)
 class DrillNodes:
-    """The nodes of a drill, and what they have reported so far. Call ``tend`` often.
+    """Starts a drill's nodes, injects and repairs their faults, and collects their output.
 
-    ``prints_steps``: the program does that; otherwise the heartbeats show its ``steps``. ``agents``: the newest agent
-    of each node. ``_faulted_nodes``: the nodes with a fault from which the run has not recovered yet.
+    The caller must call ``tick`` frequently.
+
+    Attributes:
+        prints_steps: Whether the program prints its steps. If not, they are read from the agents' leases.
+        rng: The random generator that picks the targets of faults.
+        agents: The most recently started agent of each node.
+        events: The collected events that are relevant for scoring.
+        steps: The training steps observed so far.
+        _repair_times: When each node's repair is due, on the monotonic clock.
+        _faulted_nodes: The nodes with a fault from which the run has not recovered yet.
     """
 
     cluster: Cluster
@@ -63,20 +71,20 @@ class DrillNodes:
     _ticks: int = 0
 
     def start(self) -> None:
-        """Start all nodes. The first one hosts the store, so the others wait for it."""
+        """Start all nodes. The first node hosts the store, so it must join before the rest are started."""
         for name in self.names:
             self._start_node(name)
             if len(self.agents) == 1:
                 self.agents[name].wait_event("agent_joined", START_TIMEOUT_S)
 
     def _start_node(self, name: str) -> None:
-        """Start the agent of a node, for the first time or again. It finds the state folder as it left it."""
+        """Start or restart a node's agent. A restarted agent reuses the node's state folder."""
         state_dir = str(self.cluster.folder / name / "state")
         conf = {"is_host": "false" if self.agents else "true", "state_dir": state_dir}
         self.agents[name] = self.cluster.start(name, conf=conf)
 
     def read_output(self) -> None:
-        """Add the new events and steps."""
+        """Append the nodes' new output to ``events`` and ``steps``."""
         for node in self.cluster.nodes.values():
             self._read_events(node)
             if self.prints_steps:
@@ -86,7 +94,7 @@ class DrillNodes:
 
     def _read_events(self, node: Node) -> None:
         for line in self._new_lines(node.state_dir / "events.jsonl"):
-            with contextlib.suppress(ValueError):  # an agent that is killed may leave half a line
+            with contextlib.suppress(ValueError):  # a killed agent may leave a truncated line
                 event = json.loads(line)
                 if event["event"] in _SCORED_EVENTS:
                     self.events.append(event)
@@ -120,7 +128,7 @@ class DrillNodes:
         }
 
     def _roles(self, snapshot: RunSnapshot | None = None) -> dict[str, Role]:
-        """Return the roles of the nodes whose agents live."""
+        """Return the role of each node whose agent is alive."""
         view = (snapshot or self.observer.read()).view
         return {
             member.node_id: node_role(view, member)
@@ -129,7 +137,7 @@ class DrillNodes:
         }
 
     def all_joined(self) -> bool:
-        """Return whether all living agents are in the run, also those that were started again."""
+        """Return whether all live agents, including restarted ones, have joined the run."""
         roles = self._roles()
         live_nodes = (name for name, agent in self.agents.items() if agent.is_alive)
         return all(name in roles and roles[name].name != "gone" for name in live_nodes)
@@ -144,7 +152,17 @@ class DrillNodes:
         return is_warm and all(role.name in ("active", "standby") and not role.reason for role in roles.values())
 
     def tick(self, *, has_recovered: bool) -> bool:
-        """Repair what is due. Return False if the run has ended well. Raises RunFailed."""
+        """Throttle the slow workers, check for exited agents, and perform the repairs that are due.
+
+        Args:
+            has_recovered: Whether the run has recovered from all faults so far.
+
+        Returns:
+            True while the run continues, and False once it has finished successfully.
+
+        Raises:
+            RunFailed: If an agent that the drill did not kill has exited with an error.
+        """
         self._ticks += 1
         for worker in self._throttled_workers.values():
             with contextlib.suppress(psutil.Error):
@@ -164,7 +182,7 @@ class DrillNodes:
             self._faulted_nodes.clear()
         now_s = time.monotonic()
         for name, due_s in list(self._repair_times.items()):
-            # A lost agent comes back in any case: the run may wait for it.
+            # A dead agent is restarted even before the recovery, because the run may be waiting for it.
             awaits_recovery = (
                 name in self._faulted_nodes and self.agents[name].is_alive and now_s < due_s + MAX_REPAIR_DELAY_S
             )
@@ -174,19 +192,20 @@ class DrillNodes:
         return True
 
     def repair_quarantined(self) -> None:
+        """Schedule an immediate repair for each quarantined or drained node that has no repair pending."""
         for name, role in self._roles().items():
             if role.name in ("quarantined", "drained"):
                 self._repair_times.setdefault(name, time.monotonic())
 
     def repair_live_nodes(self) -> None:
-        """Repair the nodes whose agents live at once, so that they can end. The others stay away."""
+        """Perform the pending repairs of live nodes now, so that they can exit. Dead nodes are not restarted."""
         for name in list(self._repair_times):
             del self._repair_times[name]
             if self.agents[name].is_alive:
                 self._repair(name)
 
     def _repair(self, name: str) -> None:
-        """Bring a node back, whatever was done to it."""
+        """Undo all faults on a node, readmit it, and restart its agent if necessary."""
         (self.cluster.folder / f"unhealthy-{name}").unlink(missing_ok=True)
         with contextlib.suppress(KeyError, psutil.Error):
             self._throttled_workers.pop(name).resume()
@@ -198,7 +217,16 @@ class DrillNodes:
             self._start_node(name)
 
     def inject(self, kind: str, burst: int, repair_delay_s: float) -> InjectedFault | None:
-        """Cause a fault on a random node, to be repaired after ``back_s``. Returns None if no node is suitable."""
+        """Inject a fault into a random node.
+
+        Args:
+            kind: A key of ``FAULT_KINDS``.
+            burst: The number of the burst that the fault belongs to.
+            repair_delay_s: The delay until the node is repaired.
+
+        Returns:
+            The record of the fault, or None if no node is suitable.
+        """
         target_role = "standby" if kind == "kill_standby" else "active"
         roles = {name: role for name, role in sorted(self._roles().items()) if role.name != "gone"}
         candidates = [name for name, role in roles.items() if role.name == target_role]
@@ -220,7 +248,7 @@ class DrillNodes:
             rank, pid = self.rng.choice(list(zip(latest_start["ranks"], latest_start["pids"], strict=True)))
             try:
                 at_s = self._inject_worker_fault(kind, name, rank, psutil.Process(pid))
-            except psutil.Error:  # it has just ended
+            except psutil.Error:  # the worker has just exited
                 return None
         elif kind in _HELPER_BY_FAULT:
             self._kill_helpers(_HELPER_BY_FAULT[kind], name)
@@ -233,7 +261,17 @@ class DrillNodes:
         return InjectedFault(kind=kind, node=name, rank=rank, at_s=at_s, burst=burst, slot=roles[name].slot, pid=pid)
 
     def _inject_worker_fault(self, kind: str, name: str, rank: int, worker: psutil.Process) -> float:
-        """Cause the fault, or let the built-in program do that. Returns the time."""
+        """Inject a fault into a worker, either with signals or by a request to the built-in program.
+
+        Args:
+            kind: A key of ``FAULT_KINDS``.
+            name: The worker's node.
+            rank: The worker's global rank.
+            worker: The worker's process.
+
+        Returns:
+            The Unix time of the fault.
+        """
         at_s = time.time()
         timestamp_file = self.cluster.folder / f"fault-{rank}.when"
         if FAULT_KINDS[kind].in_program:
@@ -255,7 +293,7 @@ class DrillNodes:
         agent = self.agents[name]
         match kind:
             case "unhealthy":
-                # An agent reports each reason once, so a host that becomes unhealthy again needs another one.
+                # An agent reports each reason only once, so the timestamp keeps repeated faults distinct.
                 reason = f"made unhealthy by lmres drill at {time.strftime('%H:%M:%S')}\n"
                 write_text_atomically(self.cluster.folder / f"unhealthy-{name}", reason)
             case "drain":
@@ -272,7 +310,10 @@ class DrillNodes:
                 agent.wait_exit(30)
 
     def _kill_helpers(self, module: str, name: str) -> None:
-        """Kill the helper processes of a node. Their command lines contain the agent's pid or state folder."""
+        """Kill the helper processes of node ``name`` that run ``module``.
+
+        A helper belongs to the node if its command line contains the agent's pid or the node's folder.
+        """
         agent_pid = str(self.agents[name].process.pid)
         folder = f"{self.cluster.folder / name}/"
         for process in self.cluster.processes():

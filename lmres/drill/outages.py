@@ -1,4 +1,4 @@
-"""The faults of a trace, as values. ``trace.py`` reads them from a file."""
+"""The records of a fault trace. ``trace.py`` parses them from a file."""
 
 import math
 from collections.abc import Iterable
@@ -6,12 +6,19 @@ from dataclasses import dataclass
 
 TRACE_SERVERS = 400
 TRACE_DAYS = 348.0
-"""The shipped trace has the faults of ``TRACE_SERVERS`` servers in ``TRACE_DAYS`` days."""
+"""The built-in trace covers ``TRACE_SERVERS`` servers over ``TRACE_DAYS`` days."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TracedFault:
-    """A fault of a server. ``kind``: the part that failed. ``end_days``: infinite if the fault had not ended."""
+    """One server fault in a trace.
+
+    Attributes:
+        node: The name of the server.
+        start_days: The start of the fault, in days since the beginning of the trace.
+        end_days: The end of the fault, or infinity if it outlasted the trace.
+        kind: The component that failed.
+    """
 
     node: str
     start_days: float
@@ -20,7 +27,7 @@ class TracedFault:
 
 
 def length_days(trace: Iterable[TracedFault]) -> float:
-    """Return the time of the last start or end."""
+    """Return the length of a trace: its latest finite timestamp, or one day if that is 0."""
     times = (days for fault in trace for days in (fault.start_days, fault.end_days))
     latest = max(days for days in times if days < math.inf)
     return latest or 1.0

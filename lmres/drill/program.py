@@ -1,11 +1,13 @@
-"""A tiny DDP program for measurements, in plain torch. It prints what it does and when (in Unix seconds):
+"""A minimal DDP training script in plain torch, used to time recoveries. It is the default program of ``Cluster``.
 
-- ``life RANK PID TIME`` before anything else,
+It prints these lines, where TIME is a Unix timestamp:
+
+- ``life RANK PID TIME`` at startup, before importing torch,
 - ``group RANK PID TIME`` when the process group is ready,
 - ``step N PID TIME`` after each optimizer step.
 
-Environment: ``TRIAL_IMPORTS`` names more modules to import, separated by commas. ``TRIAL_STEP_S`` is the time that each
-step sleeps, ``TRIAL_STEPS`` the number of steps.
+It reads the environment variables ``TRIAL_IMPORTS`` (additional modules to import, separated by commas),
+``TRIAL_STEP_S`` (seconds to sleep per step) and ``TRIAL_STEPS`` (the number of steps).
 """
 
 import os

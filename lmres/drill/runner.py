@@ -1,4 +1,4 @@
-"""Carry out a campaign: start the run, cause the faults, let it end, and compare."""
+"""Runs a campaign: starts the run, injects the faults, and compares the final state with a fault-free run."""
 
 import contextlib
 import math
@@ -37,20 +37,26 @@ RECOVERY_TIMEOUT_S = 180.0
 READY_TIMEOUT_S = 60.0
 """How long to wait until all nodes are in use again and have warm workers."""
 STEPS_BETWEEN_FAULTS = 30
-"""Steps before the next listed fault. By then the usual speed is known, and states were compared."""
+"""Steps to train before each listed fault, so that the detectors know the normal speed and have compared states."""
 USER_PROGRAM_GRACE_S = 60.0
-"""How long a program of the user may still run after the last fault. Then the run is stopped."""
+"""How long a user's program may keep running after the last fault, before the drill stops the run."""
 EXIT_TIMEOUT_S = 120.0
 HELPER_EXIT_TIMEOUT_S = 45.0
-"""After agents were killed, the store waits for them to come back before it ends."""
+"""How long helper processes may take to exit. The store first waits for killed agents to return."""
 REFERENCE_RUN_TIMEOUT_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillResult:
-    """The outcome of a campaign. ``problems``: what did not hold at the end, apart from the bursts.
+    """The outcome of a campaign.
 
-    ``digest``: that of the final state, None if the program printed none. ``is_quorum``: the run's mode.
+    Attributes:
+        bursts: The score of each burst of faults.
+        steps: All observed training steps.
+        degraded: A description of each fallback to a lower resume level.
+        digest: The digest of the final state, or None if the program printed none.
+        problems: The failed checks that do not belong to a burst.
+        is_quorum: Whether the run used quorum mode.
     """
 
     bursts: tuple[BurstScore, ...]
@@ -66,8 +72,11 @@ class DrillResult:
 
 
 def drill_policy(campaign: Campaign, folder: Path) -> Policy:
-    """Return the campaign's policy, with a health command that the drill can make fail, and without a webhook. A
-    relative directory for checkpoints lies in the drill's folder."""
+    """Adapt the campaign's policy for a drill.
+
+    This adds a health command that the drill can make fail, removes the webhook, and resolves a relative checkpoint
+    directory against ``folder``.
+    """
     checkpoint = campaign.policy.checkpoint
     directory = checkpoint.durable.directory
     if directory is not None and "://" not in directory and not directory.startswith("~"):
@@ -80,15 +89,16 @@ def drill_policy(campaign: Campaign, folder: Path) -> Policy:
         command = f"{command}; {detection.health.command}"
     health = replace(detection.health, command=command)
 
-    observe = replace(campaign.policy.observe, webhook=None)  # planted faults must not alarm a person on call
+    observe = replace(campaign.policy.observe, webhook=None)  # injected faults must not page anyone
     return replace(campaign.policy, checkpoint=checkpoint, detection=replace(detection, health=health), observe=observe)
 
 
 def scoring_rules(campaign: Campaign) -> ScoringRules:
+    """Derive the expected behavior of the run from the campaign's cluster size and policy."""
     ranks = campaign.cluster.active * campaign.cluster.workers
     detection = campaign.policy.detection
     reactions = {"straggler": detection.straggler.action, "silent_corruption": detection.corruption.action}
-    if ranks < MIN_VOTERS:  # it is not known which of the two is slow
+    if ranks < MIN_VOTERS:  # with two ranks, the straggler cannot be identified
         reactions["straggler"] = "report"
 
     hang_s = 0 if detection.hang_timeout_s == AUTO else detection.hang_timeout_s
@@ -105,7 +115,12 @@ def scoring_rules(campaign: Campaign) -> ScoringRules:
 
 @dataclass(slots=True, kw_only=True)
 class CampaignRunner:
-    """Runs one campaign. ``say`` gets a line for each fault."""
+    """Injects a campaign's faults on schedule, and waits for the recoveries.
+
+    Attributes:
+        report_progress: A callback that receives one line of text per injected fault.
+        injected: The faults injected so far.
+    """
 
     campaign: Campaign
     nodes: DrillNodes
@@ -116,7 +131,11 @@ class CampaignRunner:
     _has_recovered: bool = True
 
     def run(self, schedule: Iterable[ScheduledFaults]) -> None:
-        """Cause all faults, and wait for the recovery from the last one. Raises ClusterError."""
+        """Inject all scheduled faults, and wait for the last recovery.
+
+        Raises:
+            ClusterError: If the run ends early, stalls or does not recover.
+        """
         steps = self.nodes.steps
         limit_s = self.campaign.minutes * 60
         self._poll_until("the first step", lambda: bool(steps), START_TIMEOUT_S)
@@ -170,7 +189,17 @@ class CampaignRunner:
     def _poll_until(
         self, what: str, condition: Callable[[], bool], timeout_s: float = math.inf, *, raise_on_timeout: bool = True
     ) -> None:
-        """Look after the run until the condition holds. Raises RunFailed, with ``must`` also after ``bound_s``."""
+        """Monitor the run and repair its nodes until a condition holds.
+
+        Args:
+            what: A description of the condition, for error messages.
+            condition: The function to poll.
+            timeout_s: How long to wait.
+            raise_on_timeout: Whether a timeout raises an error instead of returning.
+
+        Raises:
+            RunFailed: If the run ends or stalls, or on timeout if ``raise_on_timeout`` is set.
+        """
         deadline_s = time.monotonic() + timeout_s
         while True:
             if not self.nodes.tick(has_recovered=self._has_recovered):
@@ -197,7 +226,14 @@ class CampaignRunner:
             time.sleep(TICK_S)
 
     def finish(self) -> list[str]:
-        """Let the run end. Returns what is not as expected. Raises ClusterError."""
+        """End the run, and check that it shut down cleanly.
+
+        Returns:
+            A description of each unexpected exit code, leftover process and leftover socket.
+
+        Raises:
+            ClusterError: If the run fails or does not end in time.
+        """
         nodes = self.nodes
         cluster = self.nodes.cluster
         nodes.repair_live_nodes()
@@ -227,7 +263,7 @@ class CampaignRunner:
         with contextlib.suppress(ClusterError):
             wait_until("the helper processes to end", lambda: not cluster.processes(), HELPER_EXIT_TIMEOUT_S)
         problems += [f"process {process.pid} was left behind" for process in cluster.processes()]
-        # Hosts that were killed can not remove their sockets.
+        # Killed nodes are not checked, because they cannot remove their sockets.
         paths = (path for name in nodes.exit_codes() for path in (cluster.folder / name).rglob("*"))
         return problems + [f"socket {path} was left behind" for path in paths if path.is_socket()]
 
@@ -251,7 +287,14 @@ def _run_without_faults(cluster: Cluster, ranks: int, last_step: int) -> set[str
 def run_campaign(
     campaign: Campaign, schedule: Iterable[ScheduledFaults], folder: Path, report_progress: Callable[[str], None]
 ) -> DrillResult:
-    """Run the campaign in this folder. All its processes are ended when it returns or raises."""
+    """Run a campaign and score it. All its processes are terminated before this function returns or raises.
+
+    Args:
+        campaign: The campaign to run.
+        schedule: The faults to inject, usually from ``schedule_faults``.
+        folder: The folder for logs and state. It is created if necessary.
+        report_progress: A callback that receives progress messages.
+    """
     size = campaign.cluster
     ranks = campaign.cluster.active * campaign.cluster.workers
     names = tuple(f"node{number}" for number in range(1, size.active + size.standbys + 1))
@@ -278,7 +321,8 @@ def run_campaign(
             conductor.run(schedule)
             report_progress("all faults were injected; waiting for the program to finish")
             problems = conductor.finish()
-            if campaign.policy.mode == "quorum":  # batches were left out, so no run without faults has this result
+            # Missing replicas skip batches in quorum mode, so a fault-free run would end in a different state.
+            if campaign.policy.mode == "quorum":
                 if not campaign.program:
                     digest = max(nodes.steps, key=lambda step: step.at_s).digest
                     problems += step_problems(nodes.steps, conductor.injected, ranks)

@@ -1,9 +1,9 @@
-"""Compare the faults that were caused with what the agents reported and did.
+"""Scores a drill by comparing the injected faults with what the agents reported and did.
 
-The two are kept apart: the drill notes what it did, where and when; the agents know nothing of it and write their usual
-events. Faults that were caused before the run had recovered from the one before are judged together, as one *burst*.
+The two sources are independent: the drill records each fault, while the agents are unaware of the drill and write their
+usual events. Faults injected before the run has recovered from the previous fault are scored together, as one *burst*.
 
-In ``mode: quorum`` each replica is judged by the rules for a whole run, with the faults that hit it.
+In ``mode: quorum``, the rules for a whole run are applied to each replica and the faults that hit it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,14 +17,21 @@ from lmres.observer.events import EventFields
 STEADY_S = 2.0
 """A step this long after a fault shows that training was not interrupted."""
 MIN_VOTERS = 3
-"""With fewer ranks, two that differ can not be told apart."""
+"""The minimum number of ranks with which a majority vote can identify the faulty rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InjectedFault:
-    """A fault that was caused. ``at_s``: Unix seconds. ``burst``: its number.
+    """The drill's record of a fault that it injected.
 
-    ``rank`` and ``pid`` are None if it hit a whole node, ``slot`` if that was a standby.
+    Attributes:
+        kind: A key of ``FAULT_KINDS``.
+        node: The name of the target node.
+        rank: The target rank, or None if the target was not a worker.
+        at_s: The Unix time of the fault.
+        burst: The number of the burst that the fault belongs to.
+        slot: The node's slot, or None for a standby.
+        pid: The process id of the target rank, or None if the target was not a worker.
     """
 
     kind: str
@@ -38,9 +45,13 @@ class InjectedFault:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedStep:
-    """A worker had completed this step of the training. ``at_s``: Unix seconds.
+    """A training step that a worker completed.
 
-    In ``mode: quorum`` each worker of the built-in program tells its ``pid``, and the ``digest`` of its state.
+    Attributes:
+        at_s: The Unix time of the step.
+        number: The step number.
+        pid: The worker's process id. Only the built-in program reports it, and only in quorum mode.
+        digest: The digest of the worker's state after the step, reported together with ``pid``.
     """
 
     at_s: float
@@ -51,11 +62,13 @@ class ObservedStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoringRules:
-    """What to expect of the run.
+    """The properties of a run that determine the expected reaction to a fault.
 
-    - ``ranks``: their number. ``report_only_classes``: failure classes after which nothing is restarted.
-    - ``settle_s``: if training continues for so long after several faults, none of them had a later effect.
-    - ``replica_nodes``: None in ``mode: restart``.
+    Attributes:
+        ranks: The total number of ranks.
+        report_only_classes: The failure classes that cause no restart.
+        settle_s: How long training must continue after a burst to rule out delayed effects of its faults.
+        replica_nodes: The number of nodes per replica, or None in ``mode: restart``.
     """
 
     ranks: int
@@ -69,6 +82,7 @@ class ScoringRules:
         )
 
     def replica(self, fault: InjectedFault) -> int | None:
+        """Return the index of the replica that a fault hit, or None for a standby and in ``mode: restart``."""
         if self.replica_nodes is None or fault.slot is None:
             return None
         return fault.slot // self.replica_nodes
@@ -76,9 +90,12 @@ class ScoringRules:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultScore:
-    """How the agents saw one fault. ``reported_s``: seconds until the first report, None without any.
+    """How accurately the agents reported one fault.
 
-    ``class_right`` and ``place_right`` are None for faults that need no report.
+    Attributes:
+        reported_s: The seconds until the first matching report, or None if there was none.
+        class_right: Whether the expected failure class was reported, or None if no report is required.
+        place_right: Whether a report blamed the right node and rank, or None if no report is required.
     """
 
     kind: str
@@ -91,11 +108,18 @@ class FaultScore:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BurstScore:
-    """How the run dealt with one fault, or with several at once.
+    """How the run handled one burst of faults.
 
-    ``step_s``: seconds from the last fault to the first step of new workers. ``pause_s``: seconds without a step.
-    Both are None if nothing was restarted. In ``mode: quorum``, ``pause_s`` is the longest time in which no replica
-    made a step. ``problems``: the expectations that do not hold.
+    Attributes:
+        at_s: The Unix time of the first fault.
+        faults: The score of each fault.
+        false_verdicts: The details of reports that blamed a node or rank without an injected fault.
+        recovered: Whether training continued.
+        step_s: The seconds from the last fault to the first step of the new workers, or None without a restart.
+        pause_s: The seconds without a step, or None without a restart. In ``mode: quorum``, the longest time in which
+            no replica completed a step.
+        steps_lost: The number of steps that were repeated.
+        problems: A description of each failed expectation.
     """
 
     at_s: float
@@ -111,11 +135,18 @@ class BurstScore:
 def score_bursts(
     injected: Sequence[InjectedFault], events: Iterable[EventFields], steps: Iterable[ObservedStep], rules: ScoringRules
 ) -> list[BurstScore]:
-    """Return the score of each burst, in order."""
+    """Group the injected faults into bursts, and return the score of each burst in order.
+
+    Args:
+        injected: The faults, in the order of their injection.
+        events: The events of all agents, in any order.
+        steps: The observed steps, in any order.
+        rules: The expected behavior of the run.
+    """
     if not injected:
         return []
 
-    # All agents report the same, and one that joins later reports old plans too.
+    # Deduplicate: all agents report the same events, and an agent that joins late also reports old plans.
     unique_events: dict[tuple[object, ...], EventFields] = {}
     for event in sorted(events, key=lambda event: float(event["time"])):
         replica = None if event["event"] == "plan_committed" else event.get("replica")
@@ -142,6 +173,15 @@ def _score_burst(
     steps: list[ObservedStep],
     rules: ScoringRules,
 ) -> BurstScore:
+    """Score the detection of one burst, and the recovery from it.
+
+    Args:
+        faults: The faults of the burst, in order.
+        until_s: The start of the next burst, or infinity for the last burst.
+        events: All events of the run, deduplicated and sorted by time.
+        steps: All observed steps, sorted by time.
+        rules: The expected behavior of the run.
+    """
     since_s = faults[0].at_s
     last_fault_s = faults[-1].at_s
     is_single_fault = len(faults) == 1
@@ -155,7 +195,7 @@ def _score_burst(
     plans = [event for event in window if event["event"] == "plan_committed" and event["action"] != "stop"]
     must_restart = {rules.replica(fault) for fault in faults if rules.expects_restart(fault)}
     restarted = {resume.get("replica") for resume in resumes}
-    if any(fault.kind == "nan" for fault in faults):  # it reaches all replicas
+    if any(fault.kind == "nan" for fault in faults):  # a NaN spreads to all replicas
         must_restart |= restarted
 
     def has_recovered(replica: int | None) -> bool:
@@ -163,7 +203,7 @@ def _score_burst(
         planned_generation = max((plan["generation"] for plan in plans if replica in _plan_replicas(plan)), default=0)
         resumed_generation = max((resume["generation"] for resume in replica_resumes), default=0)
         if planned_generation > resumed_generation:
-            return False  # the workers of the newest plan have made no step yet
+            return False  # the workers of the newest plan have not completed a step yet
 
         hit_s = max((fault.at_s for fault in faults if rules.replica(fault) == replica), default=since_s)
         if any(resume["time"] > hit_s for resume in replica_resumes):
@@ -171,7 +211,8 @@ def _score_burst(
         if awaits_report or (is_single_fault and replica in must_restart):
             return False
 
-        # One of several faults may hit what another one has already ended. So it is enough that training continues.
+        # A fault in a burst may hit a process that another fault has already ended. It then causes no restart, so it is
+        # enough that training continues.
         settle_s = rules.settle_s if replica in must_restart else STEADY_S
         return any(last_fault_s + settle_s < step.at_s < until_s for step in steps)
 
@@ -208,7 +249,7 @@ def _score_burst(
 
 def _fault_reports(events: list[EventFields], since_s: float, until_s: float) -> list[EventFields]:
     """Return the ``fault_detected`` events of a time window, except those about earlier generations."""
-    # An agent that was frozen may still report what happened to its workers before.
+    # An agent that was stopped may report faults of its earlier workers after it continues.
     generation_by_replica: dict[int | None, int] = {}
     for generation, plan in sorted(_events_by_generation(events, "plan_committed").items()):
         if plan["time"] <= since_s:
@@ -223,7 +264,7 @@ def _false_verdicts(reports: list[EventFields], faults: list[InjectedFault]) -> 
     """Return the details of the reports that blame a node or rank where no fault was injected."""
     details = set()
     for report in reports:
-        # An abort may also follow from the fault of another rank, so its report accuses no one.
+        # An abort may result from another rank's fault, so an ambiguous report does not count as blame.
         if not report["suspects"] or any(evidence.get("weight") == "ambiguous" for evidence in report["evidence"]):
             continue
         if not any(_blames_fault(report, fault) for fault in faults):
@@ -267,7 +308,7 @@ def _plan_replicas(plan: EventFields) -> list[int | None]:
 
 
 def _blames_fault(report: EventFields, fault: InjectedFault) -> bool:
-    """Return whether the report blames the place of this fault, and no other."""
+    """Return whether a report blames the node or rank of this fault, and nothing else."""
     for suspect in report["suspects"]:
         if suspect["node_id"] != fault.node:
             return False
@@ -298,7 +339,7 @@ def _score_fault(fault: InjectedFault, reports: list[EventFields]) -> FaultScore
 
 
 def _report_problems(fault_score: FaultScore, rules: ScoringRules) -> Iterator[str]:
-    """Yield what is wrong with the report of a single fault."""
+    """Yield the problems with the report of a single fault: missing, wrong failure class, or wrong location."""
     expected = FAULT_KINDS[fault_score.kind].failure_class
     if expected is None:
         return
@@ -320,9 +361,12 @@ def _events_by_generation(events: list[EventFields], name: str) -> dict[int, Eve
 def _pause_and_lost_steps(
     resume: EventFields, start_times: Mapping[int, float], steps: list[ObservedStep]
 ) -> tuple[float, int]:
-    """Return the seconds without a step before this first step of new workers, and how many steps they repeat.
+    """Return the cost of one restart: the seconds without a step, and the number of repeated steps.
 
-    ``begun``: when the workers of each generation were started.
+    Args:
+        resume: The ``training_resumed`` event of the new workers.
+        start_times: The Unix time at which each generation's workers were started.
+        steps: All observed steps, sorted by time.
     """
     until_s = start_times.get(resume["generation"], resume["time"])
     since_s = max((at_s for generation, at_s in start_times.items() if generation < resume["generation"]), default=0.0)
@@ -337,7 +381,7 @@ def _pause_and_lost_steps(
 
 @dataclass(frozen=True, slots=True)
 class Effectiveness:
-    """Which part of its time a run would train, if faults came at this rate and cost as much as here."""
+    """The fraction of time that a run would spend training, given a fault rate and the measured cost per fault."""
 
     faults_per_day: float
     lost_s_per_fault: float
@@ -347,7 +391,10 @@ class Effectiveness:
 def estimate_effectiveness(
     scores: Sequence[BurstScore], steps: Iterable[ObservedStep], faults_per_day: float
 ) -> Effectiveness | None:
-    """Return the effective training time. A lost step costs the time that it had taken. None without any fault."""
+    """Extrapolate the effective training time at a given fault rate, or return None if there were no faults.
+
+    A burst costs its pause, plus the median step time for each lost step.
+    """
     pairs = pairwise(sorted(steps, key=lambda step: step.at_s))
     step_times = [step.at_s - previous.at_s for previous, step in pairs if step.number != previous.number]
     step_s = median(step_times or [0.0])
@@ -359,11 +406,16 @@ def estimate_effectiveness(
 
 
 def step_problems(steps: Sequence[ObservedStep], injected: Iterable[InjectedFault], ranks: int) -> Iterator[str]:
-    """Yield what is wrong with the steps of a run that has ended well. ``ranks``: their number.
+    """Check a finished quorum-mode run for missing steps and diverged workers, and yield each problem.
 
-    Workers are compared if they trained at the same time, because after a loss of all replicas steps are made again
-    with other batches. Two kinds of steps are not compared: those of a worker after a bit was flipped in it, and the
-    last one of a worker that was lost, which the others may have finished without it.
+    Only workers that trained at the same time are compared, because steps are repeated with different batches after all
+    replicas were lost. Two kinds of steps are excluded: a worker's steps after an injected bit flip, and the last step
+    of a lost worker, which the quorum may have finished without it.
+
+    Args:
+        steps: The steps of all workers.
+        injected: The injected faults.
+        ranks: The number of ranks that must complete the last step.
     """
     steps_by_pid: dict[int, list[ObservedStep]] = {}
     for step in steps:

@@ -1,11 +1,10 @@
-"""Read a trace of real faults: which server failed when, with what, and until when.
+"""Parses a CSV trace of real faults, which lists the server, the kind, the start and the end of each fault.
 
-``data/README.md`` says where the shipped trace comes from. A file of your own has the same columns, in any order.
-``end_days`` may be empty if the fault had not ended.
+``data/README.md`` says where the shipped trace comes from. A custom trace has the same columns, in any order.
+``end_days`` may be empty if the fault outlasted the trace.
 
-The file may be as a spreadsheet saves it. The row of the column names says where the table begins, and what separates
-its cells. Empty rows, repeated column names and totals are left out. The numbers of the whole file say whether its
-decimal mark is a point or a comma.
+Spreadsheet exports are accepted. The header row determines the start of the table and the separator. Empty rows,
+repeated headers and totals are skipped. The decimal mark, a point or a comma, is inferred from all numbers in the file.
 """
 
 import csv
@@ -29,10 +28,10 @@ _REQUIRED_COLUMNS = ("node", "start_days", "end_days", "kind")
 _SEPARATORS = ",;\t|"
 _TOTAL_LABEL = re.compile(r"(grand |sub)?totals?\b|sum(me)?\b|gesamt|ergebnis", re.IGNORECASE)
 _AMBIGUOUS_NUMBER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
-"""A number whose mark may also separate thousands."""
+"""Matches numbers such as ``1,500``, whose mark could be a decimal mark or a thousands separator."""
 
 _Row = tuple[int, dict[str, str]]
-"""The number of a line, and its cells by column."""
+"""A line number, and the line's cells by column name."""
 
 
 class _BadLine(Exception):
@@ -41,15 +40,23 @@ class _BadLine(Exception):
 
 
 def read_trace(path: str | Path | None = None) -> tuple[TracedFault, ...]:
-    """Return the faults of a trace in order of their start; None: the shipped trace. Raises ConfigError."""
+    """Read a trace file, by default the built-in trace, and return its faults sorted by start time.
+
+    Raises:
+        ConfigError: If the file is unreadable or invalid.
+    """
     source = BUILTIN_TRACE if path is None else path
-    # Names are only compared with each other, so another code page than the right one does no harm.
+    # Names are only compared with each other, so guessing the wrong code page is harmless.
     text = read_text(source, what="trace", max_bytes=MAX_BYTES, fallback_encoding="cp1252")
     return parse_trace(text, source=str(source))
 
 
 def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
-    """Return the faults of a CSV text in order of their start. Raises ConfigError, which names the line."""
+    """Parse CSV text, and return its faults sorted by start time.
+
+    Raises:
+        ConfigError: If the text has no faults or an invalid line. The message names ``source`` and that line.
+    """
     lines = io.StringIO(text.lstrip("\ufeff"), newline=None).readlines()
     faults: list[TracedFault] = []
     try:
@@ -67,12 +74,12 @@ def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
 
 
 def _column_names(cells: Iterable[str]) -> list[str]:
-    """Return cells as names of columns: "Start (days)" is start_days."""
+    """Normalize header cells to column names. For example, "Start (days)" becomes ``start_days``."""
     return ["_".join(re.findall(r"[^\W_]+", cell.lower())) for cell in cells]
 
 
 def _find_header(lines: list[str]) -> tuple[int, str]:
-    """Return the index of the line with the names of the columns, and the separator."""
+    """Return the index of the header line, and the separator that it uses."""
     candidates = [
         (index, separator, [cell.strip(' "\n') for cell in line.split(separator)])
         for index, line in enumerate(lines[: MAX_TITLE_LINES + 1])
@@ -93,7 +100,7 @@ def _find_header(lines: list[str]) -> tuple[int, str]:
 
 
 def _read_rows(lines: list[str], header_index: int, separator: str) -> Iterator[_Row]:
-    """Yield the rows that are faults."""
+    """Yield the data rows, skipping empty rows, totals and repeated headers."""
     reader = csv.reader(lines[header_index:], delimiter=separator, skipinitialspace=True, strict=True)
     try:
         names = _column_names(next(reader))
@@ -122,7 +129,7 @@ def _is_total_row(first_value: str, cells: dict[str, str]) -> bool:
 
 
 def _detect_decimal_mark(rows: list[_Row], separator: str) -> str:
-    """Return the last mark of the first number that leaves no doubt."""
+    """Infer the decimal mark from the first unambiguous number, falling back on the cell separator."""
     numbers = [(line, cells[column]) for line, cells in rows for column in ("start_days", "end_days")]
     for _, text in numbers:
         last_mark = re.search(r"([.,])\d+$", text)

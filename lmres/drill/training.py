@@ -1,12 +1,12 @@
-"""The program of ``lmres drill``: a small deterministic DDP training. Nothing in it deals with recoveries.
+"""The built-in program of ``lmres drill``: a small, deterministic DDP training script without any recovery code.
 
-Rank 0 prints ``step N TIME`` after each step, and at the end ``digest DIGEST`` of parameters, moments and random
-generators. The folder ``DRILL_FOLDER`` tells it what to do:
+Rank 0 prints ``step N TIME`` after each step. At the end it prints ``digest DIGEST``, which covers the parameters, the
+optimizer state and the RNG state. The drill controls the script through files in ``DRILL_FOLDER``:
 
-- ``fault-RANK`` has the kind of a fault, which this rank causes once. It notes the time in ``fault-RANK.when``.
-- ``last-step``: the training ends after this step, or at once if it is later. The ranks agree on that.
+- ``fault-RANK`` names a fault that the rank injects once. The rank writes the time to ``fault-RANK.when``.
+- ``last-step`` holds the step after which all ranks stop. If that step has passed, they stop immediately.
 
-``DRILL_STEP_S`` is the time that each step computes. With ``DRILL_MODE=quorum`` every rank prints its steps, as
+``DRILL_STEP_S`` is the simulated compute time per step. With ``DRILL_MODE=quorum``, every rank prints its steps, as
 ``step N TIME PID DIGEST``.
 """
 
@@ -28,7 +28,7 @@ HANG_S = 3600
 
 
 def should_inject(kind: str) -> bool:
-    """Return whether this fault happens now, on this rank. True only once."""
+    """Return whether the drill has requested this fault on this rank. If so, consume the request."""
     file = FOLDER / f"fault-{dist.get_rank()}"
     if not file.exists() or file.read_text() != kind:
         return False
@@ -38,7 +38,7 @@ def should_inject(kind: str) -> bool:
 
 
 def is_last_step(step: int) -> bool:
-    """Return whether all ranks end after this step. One of them may see the file earlier."""
+    """Return whether to stop after this step. The ranks vote, because they may see the file at different times."""
     if should_inject("skip_collective"):
         return False
     file = FOLDER / "last-step"
@@ -49,6 +49,8 @@ def is_last_step(step: int) -> bool:
 
 
 class Rows(TensorDataset):  # type: ignore[misc]
+    """A dataset that hangs when the ``hang_in_loader`` fault is requested."""
+
     def __getitem__(self, index: int) -> object:
         if should_inject("hang_in_loader"):
             time.sleep(HANG_S)
@@ -56,6 +58,8 @@ class Rows(TensorDataset):  # type: ignore[misc]
 
 
 class Net(nn.Module):  # type: ignore[misc]
+    """A two-layer classifier with dropout, which sleeps to simulate compute time."""
+
     def __init__(self) -> None:
         super().__init__()
         self.inner = nn.Linear(32, 64)
@@ -151,7 +155,7 @@ def main() -> None:
         for tensor in [torch.get_rng_state(), *state_tensors(model, optimizer)]:
             digest.update(bytes(tensor.view(torch.uint8).tolist()))  # works without NumPy
         print("digest", digest.hexdigest()[:16], flush=True)
-    dist.barrier()  # otherwise a rank that ends early breaks the connections of the others
+    dist.barrier()  # otherwise a rank that exits early breaks its peers' connections
     dist.destroy_process_group()
 
 

@@ -1,6 +1,6 @@
-"""Quorum mode: the replicas of a model outlive each other. The names and module paths are those of torchft's API.
+"""Quorum mode: training continues when a replica fails. The names and module paths match torchft's API.
 
-They are imported when they are first used, because they need torch, and commands such as ``lmres status`` do not.
+The exports are imported lazily, because they need torch and commands such as ``lmres status`` do not.
 """
 
 from importlib import import_module

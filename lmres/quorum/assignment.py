@@ -1,12 +1,12 @@
-"""Which replica trains which samples, so that each sample is used exactly once in a pass over the dataset.
+"""Pure functions that assign samples to replicas, so that each sample is used exactly once per pass over the dataset.
 
-All replicas draw from the same pool, as at a card table: with three members, the first gets the samples 0, 3, 6 … of
-the pool. A sample leaves the pool when a step has used it. With the gradients of each step the replicas sum up a
-*tally*: the number of samples from each replica. It has the same fate as the gradients. So if a replica dies, and the
-others finish the step without it, its samples are missing in the tally, stay in the pool, and are assigned again.
+All replicas draw round-robin from the same pool: with three members, the first gets entries 0, 3, 6 and so on. A sample
+leaves the pool once a step has used it. In each step, the replicas all-reduce a *tally* of how many samples each
+replica drew. The tally is in the same collective unit as the gradients. If a replica dies and the step finishes without
+it, its samples are therefore missing from the tally, stay in the pool, and are reassigned.
 
-A new replica gets the pool with the training state. It is assigned no samples until a tally names it, because the
-others have begun their step without knowing of it.
+A joining replica receives the pool with the training state. It gets no samples until it appears in a tally, because the
+other replicas began their step without knowing about it.
 """
 
 from collections.abc import Mapping
@@ -15,10 +15,15 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplePool:
-    """The samples that no complete step has used, by their place in the order of this pass.
+    """The samples that no completed step has used, identified by their position in the order of the current pass.
 
-    These are ``returned``, then all from ``first`` to ``size``. ``members``: the slots to which they are assigned; none
-    if the first step has not begun.
+    The pool is a sequence: ``returned``, followed by ``range(first, size)``.
+
+    Attributes:
+        size: The number of samples in the dataset.
+        first: The position from which on all samples are unused.
+        returned: The unused positions below ``first``.
+        members: The slots that share the samples. Empty before the first step.
     """
 
     size: int
@@ -36,7 +41,13 @@ class SamplePool:
 
 
 def next_sample(pool: SamplePool, slot: int, num_drawn: int) -> int | None:
-    """Return the next sample of a replica that has taken ``count`` in this step, None if there is none for it."""
+    """Return the position of a replica's next sample, or None if the pool has no sample for it.
+
+    Args:
+        pool: The pool at the start of the step.
+        slot: The slot of the replica.
+        num_drawn: The number of samples that the replica has already drawn in this step.
+    """
     if slot not in pool.members:
         return None
     index = pool.members.index(slot) + num_drawn * len(pool.members)
@@ -46,8 +57,13 @@ def next_sample(pool: SamplePool, slot: int, num_drawn: int) -> int | None:
 
 
 def remove_used_samples(pool: SamplePool, samples_by_slot: Mapping[int, int]) -> SamplePool:
-    """Return the pool after a step. ``tally``: the number of samples that each slot has used, 0 for one that took part
-    without any."""
+    """Return the pool without the samples that a step has used.
+
+    Args:
+        pool: The pool at the start of the step.
+        samples_by_slot: The number of samples that each participant used, which may be 0. These slots become the
+            members of the new pool.
+    """
     stride = len(pool.members)
     used: set[int] = set()
     for offset, slot in enumerate(pool.members):

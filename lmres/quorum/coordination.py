@@ -1,4 +1,4 @@
-"""Quorums and heartbeats without a ``Manager``, under the module path of torchft."""
+"""Low-level quorum and heartbeat API for programs without a ``Manager``. Mirrors ``torchft.coordination``."""
 
 from lmres.quorum.lighthouse.client import LighthouseClient
 from lmres.quorum.lighthouse.quorums import Quorum, QuorumMember, Timestamp

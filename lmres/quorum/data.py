@@ -1,4 +1,4 @@
-"""Assign the samples of a dataset to replicas."""
+"""A sampler that shards a dataset across replicas, and can reassign the samples of a replica that fails."""
 
 import os
 import sys
@@ -20,35 +20,38 @@ from lmres.quorum.manager import Manager
 
 MAX_SLOTS = 1024
 _IDLE_SAMPLES = 2
-"""Batch normalization needs two."""
+"""The size of an idle replica's dummy batch. Batch normalization needs at least two samples."""
 _TALLY_IDLE = 1
-"""The tally entry of an idle replica. That of an absent replica is 0."""
+"""The tally entry of an idle replica. The entry of a missing replica is 0."""
 _TALLY_OFFSET = 2
-"""Added to the sample count of any other replica."""
+"""A replica that is not idle adds this offset to its sample count in the tally."""
 
 
 class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[misc]
-    """torch's ``DistributedSampler`` over all ranks of all replicas.
+    """A ``torch.utils.data.DistributedSampler`` that shards the dataset across all ranks of all replicas.
 
-    The samples of a missing replica are not used while it is away.
+    By default the shards are fixed, so the samples of a replica are not used while it is down.
 
-    With ``manager`` each sample is used exactly once in a pass, whichever replicas die or join. The living replicas
-    then share the samples, so the other numbers only have an effect on ``len``. This needs a ``DataLoader`` with
-    ``num_workers=0``, and one backward of a ``DistributedDataParallel`` for each batch. A new replica runs through the
-    passes that are over without any batch. If there is no sample for a replica, it gets a batch whose gradients do not
-    count: ``Manager.is_participating()`` is then False.
+    If ``manager`` is given, each sample is used exactly once per pass over the dataset, even if replicas fail or join.
+    The live replicas then share the samples, and the rank and size arguments only affect ``len``. This requires a
+    ``DataLoader`` with ``num_workers=0``, and one backward pass through ``DistributedDataParallel`` per batch. For a
+    joining replica, passes that have already finished yield no batches. If no sample is available for a replica, it
+    gets a dummy batch whose gradients are ignored, and ``Manager.is_participating()`` returns False.
 
     Args:
-        dataset: What the loader reads.
+        dataset: The dataset to sample from.
         replica_rank: The slot of this replica.
-        num_replica_groups: The number of slots.
-        group_rank: The rank within the replica; by default that in torch's default group, or else in the environment.
-        num_replicas: The number of ranks in a replica, with the same default.
-        manager: Assigns the samples to the living replicas.
-        **settings: Those of torch's sampler.
+        num_replica_groups: The total number of slots.
+        group_rank: The rank within the replica. Defaults to the rank in torch's default process group, or to ``RANK``
+            if that group is not initialized.
+        num_replicas: The number of ranks per replica. Defaults to the size of torch's default process group, or to
+            ``WORLD_SIZE`` if that group is not initialized.
+        manager: The manager of this process, to assign the samples dynamically to the live replicas.
+        **settings: Further arguments for torch's sampler, such as ``shuffle`` and ``seed``.
 
     Raises:
-        ConfigError: With ``manager``: a replica has several ranks, or the loader has workers or drops the last batch.
+        ConfigError: If ``manager`` is given and the replica has several ranks, or the loader has workers or drops the
+            last batch.
     """
 
     def __init__(
@@ -64,7 +67,7 @@ class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[m
     ) -> None:
         default_rank = int(os.environ.get("RANK", "0"))
         default_world_size = int(os.environ.get("WORLD_SIZE", "1"))
-        if dist.is_initialized():  # perhaps without these variables
+        if dist.is_initialized():  # the group may have been initialized without these variables
             default_rank = dist.get_rank()
             default_world_size = dist.get_world_size()
         if group_rank is None:
@@ -94,10 +97,14 @@ class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[m
 
 
 class SampleAssigner:
-    """Draws the samples of one replica from a dataset with ``size`` samples (``assignment.py``).
+    """Draws this replica's samples from the pool that all replicas share (see ``assignment.py``).
 
-    A replica for which there is no sample is *idle*: it computes a step with any samples, and its gradients do not
-    count.
+    A replica for which no sample is available is *idle*: it runs the step on dummy samples, and its gradients are
+    ignored.
+
+    Args:
+        manager: The manager of this process. The pool is registered as part of its state.
+        size: The number of samples in the dataset.
     """
 
     def __init__(self, manager: Manager, size: int) -> None:
@@ -124,20 +131,27 @@ class SampleAssigner:
         return self._pass_id, asdict(self._pool)
 
     def reset(self) -> None:
-        """Forget what was fetched and not used: a new pass begins."""
+        """Prepare for a new pass by forgetting the samples that were drawn but not used."""
         self._apply_tally()
         self._num_drawn = 0
 
     def skip(self) -> None:
-        """Let the samples of this step count as not used."""
+        """Leave the samples of the current step in the pool, because this replica skips the step."""
         self._tally_work = None
         self._num_drawn = 0
 
     def draw(self, number: tuple[int, int], batch_size: int | None) -> int | None:
-        """Return the place of the next sample in the order of this pass, None if the batch or the pass is over.
+        """Draw this replica's next sample. The first draw of a step calls ``Manager.start_quorum``.
 
-        ``number``: that of the pass. It grows, and is the same on all replicas. Raises RuntimeError if a second batch
-        is fetched before the gradients of the first are averaged.
+        Args:
+            number: The id of the current pass. It increases with each pass, and is the same on all replicas.
+            batch_size: The loader's batch size, or None if it is unknown.
+
+        Returns:
+            The sample's position in the order of this pass, or None at the end of a short batch or of the pass.
+
+        Raises:
+            RuntimeError: If a batch is fetched before the gradients of the previous batch were averaged.
         """
         self._apply_tally()
         manager = self._manager
@@ -154,7 +168,8 @@ class SampleAssigner:
                 self._pass_id = number
                 self._pool = replace(self._pool, first=0, returned=())
 
-        if number < self._pass_id or not len(self._pool):  # a new replica also runs through passes that are over
+        # For a joining replica, the passes that the quorum has already finished are empty.
+        if number < self._pass_id or not len(self._pool):
             return None
         if self._num_drawn == batch_size:
             raise ProgramError(
@@ -180,8 +195,10 @@ class SampleAssigner:
         return position
 
     def count(self) -> Reduction:
-        """Return the sum that tells what each replica has used: 1 for an idle one, else 2 more than the number of its
-        samples. It must be a part of the gradients' unit."""
+        """Create the reduction that tallies how many samples each replica used in this step.
+
+        The caller must start it in the same collective unit as the gradients.
+        """
         self._tally.zero_()
         slot = self._manager.replicas.slot
         if self.is_idle:
@@ -192,11 +209,11 @@ class SampleAssigner:
         return Reduction(tensor=self._tally, restore=make_restore_fn(self._tally), result_work=self._tally_work)
 
     def contributors(self) -> int:
-        """Return how many gradients are in the sum that has just been computed."""
+        """Return the number of replicas that contributed gradients according to the last tally, but at least 1."""
         return max(1, int((self._tally > _TALLY_IDLE).sum()))
 
     def check_counted(self) -> None:
-        """Raise RuntimeError if a step ends whose samples are not in a tally."""
+        """Raise RuntimeError if the current step has drawn samples that no tally has counted."""
         self._apply_tally()
         if self._num_drawn:
             raise ProgramError(
@@ -206,7 +223,7 @@ class SampleAssigner:
             )
 
     def _apply_tally(self) -> None:
-        """Take what the last step has used out of the pool."""
+        """Remove the last step's samples from the pool, if its tally has been reduced."""
         if self._tally_work is not None and self._tally_work.is_completed():
             self._tally_work = None
             entries = enumerate(self._tally.tolist())
@@ -216,8 +233,10 @@ class SampleAssigner:
 
 
 class _AssignedSampleIterator:
-    """The samples of one pass. Unlike other iterators it continues after ``StopIteration``, which also ends a batch
-    that is smaller than the others."""
+    """Iterates over the dataset indices that are assigned to this replica in one pass.
+
+    Unlike a regular iterator, it can continue after ``StopIteration``, which also serves to end a short batch.
+    """
 
     def __init__(self, assigner: SampleAssigner, order: list[int], pass_id: tuple[int, int]) -> None:
         self._assigner = assigner
@@ -237,10 +256,12 @@ class _AssignedSampleIterator:
 
 
 def _find_batch_size() -> int | None:
-    """Return the batch size of the loader that asks for samples, None if there is no loader. A sampler does not know
-    its loader, so this looks at the callers.
+    """Return the batch size of the calling ``DataLoader``, or None if the caller is not a loader.
 
-    Raises ConfigError if the loader fetches batches ahead, or drops the last ones.
+    A sampler has no reference to its loader, so this inspects the call stack.
+
+    Raises:
+        ConfigError: If the loader prefetches batches or drops the last batch.
     """
     frame = sys._getframe()
     batch_size = None

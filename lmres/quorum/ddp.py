@@ -1,4 +1,4 @@
-"""The wrappers of a model that average its gradients through the manager. The names are torchft's."""
+"""Model wrappers that average gradients across replicas through the ``Manager``. Mirrors ``torchft.ddp``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ from lmres.quorum.manager import Manager
 
 
 class _ManagedGradientGroup(GradientGroup):
-    """The gradients of a model that is wrapped for this manager. They count only if this replica has got samples."""
+    """The process group through which DDP averages gradients under a ``Manager``.
+
+    If the manager has a sample assigner, the group also reduces the sample tally, and excludes the gradients of idle
+    replicas from the average.
+    """
 
     def __init__(self, manager: Manager) -> None:
         super().__init__(None, 0, 1, replicas=manager.replicas)
@@ -52,29 +56,40 @@ class _ManagedGradientGroup(GradientGroup):
 
 
 class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore[misc]
-    """``torch.nn.parallel.DistributedDataParallel`` over the replicas. Buffers are not synchronized, as in torchft.
+    """A ``torch.nn.parallel.DistributedDataParallel`` that averages gradients across the live replicas.
+
+    As in torchft, module buffers are not synchronized.
 
     Args:
-        manager: This process among the replicas.
-        module: The model.
-        **settings: Those of torch's class, without ``process_group``. ``find_unused_parameters`` is always on.
+        manager: The manager of this process.
+        module: The model to wrap.
+        **settings: Further arguments for torch's class, except ``process_group``. ``find_unused_parameters`` is always
+            enabled.
     """
 
     def __init__(self, manager: Manager, module: torch.nn.Module, **settings: object) -> None:
         group = _ManagedGradientGroup(manager)
-        # A new replica could not follow if the buckets were ordered anew after the first step.
+        # This keeps DDP from reordering its buckets after the first step. A joining replica would not know the new
+        # order.
         settings["find_unused_parameters"] = True
         make_refillable(module, settings)
         super().__init__(module, process_group=group, **settings)
         group.bind_module(self)
 
     def will_sync_module_buffers(self) -> bool:
-        """Return False. torch asks before and after each forward. ``broadcast_buffers`` is going to be removed."""
+        """Return False to disable buffer synchronization.
+
+        DDP calls this before and after each forward pass. It is used instead of the ``broadcast_buffers`` argument,
+        which torch is going to remove.
+        """
         return False
 
 
 class PureDistributedDataParallel(nn.Module):  # type: ignore[misc]
-    """Averages each gradient by itself, without torch's reducer. ``DistributedDataParallel`` is faster."""
+    """A model wrapper that all-reduces each gradient separately, without torch's reducer.
+
+    Prefer ``DistributedDataParallel``, which is faster.
+    """
 
     def __init__(self, manager: Manager, module: nn.Module) -> None:
         super().__init__()

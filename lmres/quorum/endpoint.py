@@ -1,4 +1,4 @@
-"""Connect a process to the other replicas, through the store of the run."""
+"""Connects a process to the other replicas through the run's store, and creates its ``QuorumSession``."""
 
 import logging
 import math
@@ -45,12 +45,19 @@ _MIN_HEARTBEAT_TIMEOUT_S = 4 * INTERVAL_S
 
 
 class NoLighthouse(StoreLost, TimeoutError):
-    """The lighthouse does not answer. torchft's programs expect a TimeoutError."""
+    """The lighthouse did not respond. This is a TimeoutError, because programs written for torchft expect one."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True):
-    """What an agent passes to its workers. ``run``: its id, as a key. ``address``: this host's, for the other
-    replicas. ``ports``: the range for a port there."""
+    """The quorum settings that an agent passes to the workers of an unchanged program.
+
+    Attributes:
+        run: The run id, in the form used in store keys.
+        store: The address of the run's store.
+        address: The address at which other replicas reach this host.
+        ports: The range of ports on which a worker may listen.
+        policy: The run's policy, without the webhook.
+    """
 
     run: str
     store: StoreAddress
@@ -61,13 +68,13 @@ class ReplicaSettings(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankPlacement:
-    """Where a process is.
+    """The replica that a process belongs to, and its rank in that replica.
 
     Attributes:
-        slot: The slot of its replica, -1 for any free one.
-        rank: Its place in the replica.
-        ranks: The number of processes in the replica.
-        local_store: A store for these alone, new to this start of them. None if there is only one.
+        slot: The slot of the replica, or ``ANY_SLOT`` to take a free slot.
+        rank: The rank of this process within the replica.
+        num_ranks: The number of processes in the replica.
+        local_store: A store that is private to this incarnation of the replica, or None if it has a single rank.
     """
 
     slot: int
@@ -79,7 +86,15 @@ class RankPlacement:
 def resolve_placement(
     replica_id: str | None, rank: int | None, world_size: int | None, store_addr: str | None, store_port: int | None
 ) -> RankPlacement:
-    """Return where this process is. torchrun's variables say what is not given."""
+    """Determine this process's placement from the ``Manager`` arguments and torchrun's environment variables.
+
+    Args:
+        replica_id: The name of the replica. Its trailing digits, if any, are the slot.
+        rank: The rank within the replica. Defaults to ``RANK``.
+        world_size: The number of ranks in the replica. Defaults to ``WORLD_SIZE``.
+        store_addr: The host of the replica's ``TCPStore``. Defaults to ``MASTER_ADDR``.
+        store_port: The port of that store. Defaults to ``MASTER_PORT``.
+    """
     if rank is None:
         rank = int(os.environ.get("RANK", "0"))
     if world_size is None:
@@ -91,7 +106,7 @@ def resolve_placement(
         port = store_port or int(os.environ["MASTER_PORT"])
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
         tcp_store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False)
-        # This may not be the first Manager.
+        # A process may create several managers, and each needs its own key prefix.
         manager_number = tcp_store.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)
         local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{manager_number}", tcp_store)
 
@@ -114,10 +129,20 @@ def join_replicas(
     secret_file: str | None = None,
     store_timeout_s: float = math.inf,
 ) -> QuorumSession:
-    """Return this process's place among the replicas. It is no member until ``QuorumSession.join``.
+    """Create the quorum session of this process. The replica only becomes a member in ``QuorumSession.join``.
 
-    ``address`` is this host's for the other replicas, and the heartbeat listens on one of ``ports`` there. States are
-    signed with the secret in ``secret_file``. ``Membership`` explains the other arguments.
+    Args:
+        placement: The slot and rank of this process.
+        store: The run's store. The session uses clones of it.
+        keys: The run's keys in the store.
+        address: The address at which other replicas reach this host.
+        rules: The configuration of the session.
+        timeout_s: How long a replica may send no heartbeat before it is evicted.
+        takes_over: Whether to replace a replica that is still running in the same slot, instead of failing.
+        delete_run_keys: Whether the last member to leave deletes the run's keys.
+        ports: The range of ports on which the heartbeat may listen.
+        secret_file: The file with the secret that signs state transfers.
+        store_timeout_s: How long a membership change waits before the store counts as lost.
     """
     gloo.local_address = address
     if (session := agent_link.current()) is not None:
@@ -128,7 +153,7 @@ def join_replicas(
     local_group = None
     heartbeat_addresses: tuple[str, ...] = (heartbeat.address,)
     local_store = placement.local_store
-    if local_store is not None:  # the ranks exchange their incarnation and their heartbeats
+    if local_store is not None:  # share the incarnation and the heartbeat addresses within the replica
         local_store.set_timeout(timedelta(seconds=_TIMEOUT_S))
         local_store.set(f"pulse/{placement.rank}", heartbeat.address)
         if placement.rank == 0:
@@ -162,7 +187,13 @@ def join_replicas(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConnection:
-    """What a ``Manager`` is connected to. ``lighthouse``: its settings, None if the store is no lighthouse."""
+    """A ``Manager``'s connections to the other replicas and to the store.
+
+    Attributes:
+        replicas: The quorum session of this process.
+        store: The connection to the store.
+        lighthouse: The lighthouse's settings, or None if the store is not a lighthouse.
+    """
 
     replicas: QuorumSession
     store: StoreConnection
@@ -184,18 +215,21 @@ def connect_replica(
     connect_timeout_s: float | None = None,
     address: str | None = None,
 ) -> ReplicaConnection:
-    """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse.
+    """Connect a ``Manager`` to the store, and create its quorum session.
+
+    The store at ``LMRES_QUORUM_ENDPOINT``, which agents set, takes precedence over a lighthouse.
 
     Args:
-        rules: How the replicas train together. A lighthouse may ask for more replicas.
-        timeout_s: How long a replica may be silent. A lighthouse may allow less.
-        lighthouse: Its address, ``TORCHFT_LIGHTHOUSE`` by default.
-        connect_s: How long the store may take to answer.
-        address: This host's, for the other replicas.
+        placement: The slot and rank of this process.
+        rules: The configuration of the session. A lighthouse may raise its ``min_replicas``.
+        timeout_s: The heartbeat timeout. A lighthouse may shorten it.
+        lighthouse: The address of the lighthouse. Defaults to ``TORCHFT_LIGHTHOUSE``.
+        connect_timeout_s: How long to wait for the store to respond. Defaults to one minute.
+        address: The address at which other replicas reach this host. ``LMRES_QUORUM_LOCAL_ADDR`` overrides it.
 
     Raises:
-        ConfigError: No store is named, or the address is not that of a lighthouse.
-        StoreLost: The store does not answer.
+        ConfigError: If no store is configured, or the lighthouse address does not point to a lighthouse.
+        StoreLost: If the store does not respond.
     """
     run_id = os.environ.get(RUN_ID_ENV, "quorum")
     endpoint = os.environ.get(ENDPOINT_ENV, "")
@@ -220,7 +254,8 @@ def connect_replica(
         endpoint=endpoint, run_id=run_id, min_nodes=1, max_nodes=2, local_addr=address, config=config
     )
     state_dir = default_state_dir(run_id=run_id, node_id="replicas")
-    if options.is_host is not False:  # the store may write there; all processes of this host share it, so it stays
+    # The store may write to the directory. It is never removed, because all processes on this host share it.
+    if options.is_host is not False:
         state_dir = prepare_state_dir(state_dir)
     try:
         connection = connect(options, client_id=uuid.uuid4().hex, state_dir=state_dir, heartbeat_timeout_s=None)
@@ -245,8 +280,8 @@ def connect_replica(
         connection.address,
         rules,
         timeout_s=timeout_s,
-        delete_run_keys=options.store.type == "etcd"
-        and options.is_host is not False,  # agents pass False, and delete them
+        # Agents pass is_host=false, and delete the keys themselves.
+        delete_run_keys=options.store.type == "etcd" and options.is_host is not False,
         ports=options.ports,
         secret_file=options.store.secret_file,
         store_timeout_s=options.read_timeout_s,
@@ -255,13 +290,18 @@ def connect_replica(
 
 
 def leave_quorum(replicas: QuorumSession, *, has_failed: bool = False) -> None:
-    """End this process's part in the training. A program that ends with an error has not finished."""
+    """Leave the quorum and stop the session.
+
+    The training is recorded as finished, unless ``has_failed`` is set, the program is exiting because of an exception
+    or a signal, or the replica is still joining.
+    """
     error = sys.exc_info()[1]
-    is_clean_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
+    is_clean_exit = isinstance(error, SystemExit) and not error.code  # a ``finally`` block is running after sys.exit(0)
     is_raising = error is not None and not is_clean_exit
     has_uncaught_error = hasattr(sys, "last_type")
     has_error = has_failed or is_raising or has_uncaught_error
-    has_finished = not has_error and not replicas.is_joining  # a new replica came too late
+    # A replica that is still joining arrived too late to train.
+    has_finished = not has_error and not replicas.is_joining
     session = agent_link.current()
     if has_finished and session is not None and session.signals is not None:
         has_finished = not session.signals.is_interrupted

@@ -1,7 +1,8 @@
-"""Decide which replicas take part in the collectives, and what happens to a collective that a death has interrupted.
+"""Pure functions that compute the next membership epoch, and plan the reconciliation of its members.
 
-The README of the package has the words and the rule. Each process group of the program counts its units, and all
-replicas count alike. No replica can finish a unit that a living one has not begun, so two differ by at most one.
+Each of the program's process groups counts its finished collective units, in the same way on all replicas. No replica
+can finish a unit that another live replica has not started, so the counts differ by at most one. The package's README
+describes the protocol and its invariant.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ import msgspec
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
 UNREACHABLE_TIMEOUT_S = 45.0
-"""How long a newcomer waits for a member out of its reach. If its own network fails, the others remove it first."""
+"""How long a joining replica waits before it evicts an unreachable member.
+
+If the fault is in the joining replica's own network, the other members evict that replica first.
+"""
 STOPPED_MEMBER_TIMEOUT_S = 1800.0
-"""How long replicas without the newest state wait for the stopped process that has it."""
+"""How long replicas wait for a stopped process that is the only holder of the newest state."""
 MAX_GROUPS = 64
-"""The most process groups that a program may have."""
+"""The maximum number of process groups in a program."""
 ANY_SLOT = -1
 """A replica that joins with this slot gets the lowest free one."""
 
@@ -27,10 +31,13 @@ ANY_SLOT = -1
 
 
 def add_member(epoch: Epoch | None, new_member: EpochMember) -> Epoch:
-    """Return the epoch in which the newcomer takes part. It replaces an earlier incarnation in its slot. With slot -1
-    it gets the lowest free one."""
+    """Return the next epoch, with ``new_member`` added.
+
+    The member replaces any earlier incarnation in its slot. With ``ANY_SLOT``, it gets the lowest free slot.
+    """
     epoch = epoch or Epoch(number=0, members=())
-    finished = tuple(slot for slot in epoch.finished if slot != new_member.slot)  # the last one there has failed
+    # If the slot is marked as finished, its previous incarnation has failed after all.
+    finished = tuple(slot for slot in epoch.finished if slot != new_member.slot)
     if new_member.slot < 0:
         free_slot = next(slot for slot in range(len(epoch.members) + 1) if slot not in epoch.slots)
         new_member = replace(new_member, slot=free_slot)
@@ -40,8 +47,13 @@ def add_member(epoch: Epoch | None, new_member: EpochMember) -> Epoch:
 
 
 def remove_member(epoch: Epoch, incarnation: str, *, has_finished: bool) -> Epoch | None:
-    """Return the epoch without a replica, None if it is not a member. ``has_finished``: it has completed the
-    training."""
+    """Return the next epoch without a replica, or None if the replica is not a member.
+
+    Args:
+        epoch: The current epoch.
+        incarnation: The incarnation of the replica to remove.
+        has_finished: Whether to record that the replica's slot has completed the training.
+    """
     index = epoch.index(incarnation)
     if index is None:
         return None
@@ -54,8 +66,10 @@ def remove_member(epoch: Epoch, incarnation: str, *, has_finished: bool) -> Epoc
 
 
 def leaving_members(epoch: Epoch, participants: Sequence[int]) -> tuple[int, ...]:
-    """Return which of the ``present`` members, which have the training state, leave now. One of them must stay, until
-    another one has the state. Members are given by their index."""
+    """Return the member indices of the participants that have asked to leave and may do so now.
+
+    If all participants want to leave, the first must stay until another member has the training state.
+    """
     leaving = tuple(i for i in participants if epoch.members[i].leaves)
     if len(leaving) < len(participants):
         return leaving
@@ -63,34 +77,37 @@ def leaving_members(epoch: Epoch, participants: Sequence[int]) -> tuple[int, ...
 
 
 def is_outdated(stored: Epoch, known: Epoch) -> bool:
-    """Return whether the store has an older epoch than the newest known one: others have written there, and a member
-    that did not know the newest has restored what it knew. A later run with the same id has other members."""
+    """Return whether the epoch in the store is stale compared with the newest epoch that this process knows.
+
+    This happens if another client overwrote the key, and a member that had not seen the newest epoch restored an older
+    one. An epoch that shares no member with ``known`` is not stale: it belongs to a later run with the same id.
+    """
     is_same_run = any(known.index(member.life) is not None for member in stored.members)
     is_older = stored.number < known.number or (stored.number == known.number and stored != known)
     return is_same_run and is_older
 
 
 def renew_epoch(epoch: Epoch, number: int) -> Epoch | None:
-    """Return a new epoch with the same members, None if ``number`` is not the newest one."""
+    """Return the next epoch with unchanged members, or None if the current epoch is not epoch ``number``."""
     if epoch.number == number:
         return replace(epoch, number=number + 1)
     return None
 
 
 def has_lost_member(previous: Epoch, current: Epoch) -> bool:
-    """Return whether a member has left. Collectives that wait for it must be ended."""
+    """Return whether a member has left since ``previous``. Collectives that wait for it must be aborted."""
     return any(current.index(member.life) is None for member in previous.members)
 
 
 def joining_members(epoch: Epoch, previous: Epoch) -> tuple[EpochMember, ...]:
-    """Return the members that were not there before, beginning with another one in each epoch."""
+    """Return the members that joined since ``previous``, rotated so that the first one varies with the epoch."""
     new_members = [member for member in epoch.members if previous.index(member.life) is None]
     rotation = epoch.number % max(1, len(new_members))
     return (*new_members[rotation:], *new_members[:rotation])
 
 
 def ring_successor(epoch: Epoch, incarnation: str) -> EpochMember | None:
-    """Return the member that this one watches: the next in the ring."""
+    """Return the member whose heartbeat ``incarnation`` monitors, or None if it is alone or not a member."""
     index = epoch.index(incarnation)
     if index is not None and len(epoch.members) > 1:
         return epoch.members[(index + 1) % len(epoch.members)]
@@ -98,10 +115,16 @@ def ring_successor(epoch: Epoch, incarnation: str) -> EpochMember | None:
 
 
 def eviction_timeout_s(*, has_state: bool, is_reachable: bool, has_other_donor: bool) -> float:
-    """Return how long a member may be silent before one that does not train removes it, if that is longer than usual.
+    """Return how long a replica that is not training waits before it evicts an unresponsive member.
 
-    ``has_state``: the silent one has trained. ``is_reached``: its host takes connections, so its process is stopped.
-    ``has_equal``: another member that has trained answers."""
+    Args:
+        has_state: Whether the unresponsive member holds the training state.
+        is_reachable: Whether its host accepts connections, which means that its process is stopped.
+        has_other_donor: Whether another member with the training state responds.
+
+    Returns:
+        The extended timeout, or 0 if the regular heartbeat timeout applies.
+    """
     if not is_reachable:
         return UNREACHABLE_TIMEOUT_S
     if has_state and not has_other_donor:
@@ -110,8 +133,14 @@ def eviction_timeout_s(*, has_state: bool, is_reachable: bool, has_other_donor: 
 
 
 def members_by_slot(slots: Sequence[int], num_slots: int) -> tuple[int, ...]:
-    """Return for each of ``size`` slots the index of the member that plays it: its own member, or the next living
-    one."""
+    """Return, for each slot, the index of the member that provides its values in a collective.
+
+    The next live member in the ring substitutes for a missing slot.
+
+    Args:
+        slots: The slots of the live members.
+        num_slots: The total number of slots.
+    """
 
     def next_live_member(slot: int) -> int:
         return min(range(len(slots)), key=lambda i: (slots[i] - slot) % num_slots)
@@ -119,7 +148,7 @@ def members_by_slot(slots: Sequence[int], num_slots: int) -> tuple[int, ...]:
     return tuple(map(next_live_member, range(num_slots)))
 
 
-# -- a meeting ---------------------------------------------------------------------------------------------------------
+# -- reconciliation ----------------------------------------------------------------------------------------------------
 
 
 class StateLost(RuntimeError):
@@ -127,16 +156,16 @@ class StateLost(RuntimeError):
 
 
 class HeldState(IntEnum):
-    """Which training state a member brings to a meeting. The highest one wins.
+    """The kind of training state that a member holds in a reconciliation. Higher values take precedence.
 
     Attributes:
-        SKIPPING: That of an earlier step. Its program has given up this step, so the others go on without it.
-        AWAY: None. Its program seeks its loop now, so the others go on without it.
-        NOTHING: None, and it asks for one.
-        INITIAL: What its program has at the start, or has loaded from a file.
-        ALIKE: As INITIAL, and all members begin with equal states.
-        STORED: Its vault has the state of an earlier step.
-        TRAINED: That of the training.
+        SKIPPING: The state of an earlier step. The member skips the current step, and the quorum continues without it.
+        SEEKING: No state. The member is still seeking its training loop, and the quorum continues without it.
+        NOTHING: No state. The member asks to be healed.
+        INITIAL: The state that the program initialized or loaded from a file.
+        IDENTICAL: Like ``INITIAL``, but known to be equal on all members.
+        STORED: A snapshot of an earlier step, in the member's vault.
+        TRAINED: The live training state.
     """
 
     SKIPPING = -2
@@ -150,19 +179,19 @@ class HeldState(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberProgress:
-    """What a member reports to the others when they meet in a new epoch.
+    """The status that each member of a new epoch sends to the other members during reconciliation.
 
     Attributes:
-        holds: The state that it has.
-        can_give: Its state is that of a boundary between two steps, so a newcomer can start from it.
+        held_state: The kind of state that the member holds.
+        can_donate: Whether the state is at a step boundary, so that it can heal a joining replica.
         step: The step of that state.
-        finished: The number of finished units, for each process group of the program.
-        is_in_loop: It is a newcomer whose program has run its set-up alone.
-        is_far: It is a newcomer that asks only for the program's variables.
-        compares_every: The interval of the search for corruption. A newcomer takes that of its sender.
-        patience_ms: The time that it wants the sender to get (``donor_timeout_s``).
-        batches: The batches that the run has trained (``Participation``). A newcomer counts on from its sender's.
-        missed: The batches that missing replicas have not trained.
+        is_in_loop: Whether the member is a joining replica that has already run its setup alone.
+        variables_only: Whether the member is a joining replica that requests only the program's variables.
+        compare_interval: The interval of the corruption check. A joining replica adopts its donor's value.
+        donor_timeout_ms: The timeout that the member proposes for the donor (see ``donor_timeout_s``).
+        batches: The number of batches that the run has trained. A joining replica continues from its donor's count.
+        missed_batches: The number of batches that were not trained because their replica was missing.
+        finished_units: The number of finished collective units in each of the program's process groups.
     """
 
     held_state: HeldState
@@ -177,14 +206,14 @@ class MemberProgress:
     finished_units: tuple[int, ...]
 
     def to_row(self) -> list[int]:
-        """Return the fields as numbers. The rows of all members have the same length."""
+        """Encode the fields as a fixed-length list of integers."""
         *scalars, finished = astuple(self)
         padding = [0] * (MAX_GROUPS - len(finished))
         return [*scalars, *finished, *padding]
 
     @staticmethod
     def from_row(row: Sequence[int]) -> MemberProgress:
-        """Return the progress for which ``to_row`` has returned this."""
+        """Decode a list that ``to_row`` has produced."""
         names = (field.name for field in fields(MemberProgress))
         scalars = row[:-MAX_GROUPS]
         finished = row[-MAX_GROUPS:]
@@ -194,7 +223,13 @@ class MemberProgress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResultTransfer:
-    """The newest result of process group ``group`` goes from one member to others. Members are given by their index."""
+    """A transfer of a process group's last collective result to the members that missed it.
+
+    Attributes:
+        group: The index of the process group.
+        sender: The index of a member that has the result.
+        receivers: The indices of the members that lack it.
+    """
 
     group: int
     sender: int
@@ -203,14 +238,16 @@ class ResultTransfer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReconciliationPlan:
-    """What the members of an epoch do before they continue. Members are given by their index.
+    """The transfers that the members of a new epoch perform before training continues.
+
+    Members are identified by their index in the epoch.
 
     Attributes:
-        hand_overs: The results that some members lack.
-        present: The members that take part from now on.
-        sender: The member that serves the newcomers. Without one, they must wait for the next epoch.
-        receivers: The newcomers that get the state.
-        far: The newcomers that get only the variables.
+        result_transfers: The collective results to send to members that are behind.
+        participants: The members that take part in the program's collectives from now on.
+        donor: The member that heals the joining replicas. If None, they must wait for the next epoch.
+        receivers: The joining replicas that receive the complete state.
+        variable_receivers: The joining replicas that receive only the program's variables.
     """
 
     result_transfers: tuple[ResultTransfer, ...]
@@ -221,18 +258,20 @@ class ReconciliationPlan:
 
 
 def has_mixed_phases(progress: Sequence[MemberProgress]) -> bool:
-    """Return whether some members are in the program's loop already, and the others wait to begin the program together.
+    """Return whether some members are already in the training loop while others wait to start the program together.
 
-    That happens if all training state is lost while a new replica runs its set-up. Those in the loop must begin again,
-    because the others' set-up needs them."""
+    This happens if all training state is lost while a joining replica runs its setup. The members in the loop must then
+    restart, because the other members cannot run their setup without them.
+    """
     in_loop_flags = {member.is_in_loop for member in progress}
     return len(in_loop_flags) > 1 and all(member.held_state is not HeldState.TRAINED for member in progress)
 
 
 def joiner_is_ahead(progress: Sequence[MemberProgress]) -> bool:
-    """Return whether a ``Manager`` has come with a later step than the members that train. Those began without it.
+    """Return whether a joining ``Manager`` has a later step than the members that started training without it.
 
-    The stored state of an unchanged program does not count: the others may have gone back on purpose."""
+    The stored snapshot of an unchanged program is ignored, because the quorum may have rolled back on purpose.
+    """
     trained_steps = [member.step for member in progress if member.held_state is HeldState.TRAINED]
     joining_steps = (
         member.step for member in progress if member.held_state in (HeldState.INITIAL, HeldState.IDENTICAL)
@@ -241,34 +280,43 @@ def joiner_is_ahead(progress: Sequence[MemberProgress]) -> bool:
 
 
 def has_alternative_donor(holders: Collection[str], newest: Epoch) -> bool:
-    """Return whether a member may give up a hand-over. ``holders``: the other incarnations with the state."""
+    """Return whether another member could take over if the current donor abandons a state transfer.
+
+    Args:
+        holders: The incarnations, other than the donor, that have the state.
+        newest: The newest epoch.
+    """
     return any(member.life in holders for member in newest.members)
 
 
 def donor_timeout_s(progress: Sequence[MemberProgress], min_timeout_s: float) -> float:
-    """Return how long the sender's program may take to return its state, before another member takes its place.
+    """Return how long the donor's program may take to produce its state before another member replaces the donor.
 
-    A state may be slow on all replicas. So a newcomer asks for twice the time after each try, and a member for twice
-    the time of the last state that it has handed over."""
+    Producing the state may be slow on every replica, so the longest proposal wins. A joining replica doubles its
+    proposal after each attempt, and a former donor proposes twice the time that its last state took.
+    """
     return min(STOPPED_MEMBER_TIMEOUT_S, max(min_timeout_s, *(member.donor_timeout_ms / 1000 for member in progress)))
 
 
 def plan_reconciliation(progress: Sequence[MemberProgress]) -> ReconciliationPlan:
-    """Return what the members do. All compute the same from the same progress.
+    """Decide which members participate in the new epoch, and which results and states they must transfer.
 
-    Raises StateLost, and ValueError if the programs of the members have not called the same collectives.
+    The function is deterministic, so all members compute the same plan.
+
+    Raises:
+        StateLost: If no member has the training state.
+        ValueError: If the members' programs did not call the same collectives.
     """
     best_state = max(member.held_state for member in progress)
     if best_state is not HeldState.TRAINED:
         skipping_step = max((member.step for member in progress if member.held_state is HeldState.SKIPPING), default=-1)
         if all(member.step < skipping_step for member in progress if member.held_state > HeldState.SEEKING):
-            return ReconciliationPlan(
-                result_transfers=(), participants=()
-            )  # all wait for the member that has the newest state
+            # A member that is skipping its step has the newest state, so all members wait for it.
+            return ReconciliationPlan(result_transfers=(), participants=())
     if best_state is HeldState.IDENTICAL:
         most_advanced = max(progress, key=lambda member: (member.step, member.held_state))
         if most_advanced.held_state is HeldState.INITIAL:
-            best_state = HeldState.INITIAL  # it has trained, or loaded a later checkpoint
+            best_state = HeldState.INITIAL  # that member has trained, or has loaded a later checkpoint
     if best_state is HeldState.NOTHING:
         raise StateLost(
             "no replica is left that has the training state; the program must restart, from its own checkpoint if"
@@ -307,7 +355,11 @@ def plan_reconciliation(progress: Sequence[MemberProgress]) -> ReconciliationPla
 
 
 def _plan_result_transfers(finished: Mapping[int, tuple[int, ...]]) -> tuple[ResultTransfer, ...]:
-    """Return which results must be handed on before interrupted units are done again."""
+    """Return the result transfers that must precede the retry of interrupted collective units.
+
+    Args:
+        finished: The number of finished units per process group, by member index.
+    """
     transfers = []
     for group, counts in enumerate(zip(*finished.values(), strict=True)):
         max_count = max(counts)

@@ -1,4 +1,4 @@
-"""What an agent in ``mode: quorum`` checks before it joins, and what it passes to its workers."""
+"""The agent's side of ``mode: quorum``: validates the node count and builds the workers' environment."""
 
 from dataclasses import replace
 
@@ -14,11 +14,11 @@ from lmres.rendezvous.options import PATH_KEYS, AgentOptions
 from lmres.system.listen import ANY_PORT
 
 _ATTACH_FUNCTION = "lmres.quorum.transparent.worker:attach"
-"""Only named: the agent must not depend on the insides of torch that a worker needs."""
+"""The workers' entry point. It is not imported here, so that the agent does not depend on torch's internals."""
 
 
 def check_node_count(options: AgentOptions, quorum: Quorum) -> None:
-    """Raise ConfigError if the policy needs other numbers of nodes than those of the run."""
+    """Raise ConfigError if the run's node counts are incompatible with the policy's quorum settings."""
     min_nodes = options.min_nodes
     replica_nodes = quorum.replica_nodes
     if options.elastic_min_nodes is not None:
@@ -37,9 +37,17 @@ def check_node_count(options: AgentOptions, quorum: Quorum) -> None:
 
 
 def replica_env(options: AgentOptions, policy: Policy, address: str, group: int) -> dict[str, str]:
-    """Return the variables that make the workers of this group one replica. ``address``: that of this host."""
+    """Return the environment variables that configure a group's workers as one replica.
+
+    Args:
+        options: The agent's options.
+        policy: The run's policy.
+        address: The address at which other replicas reach this host.
+        group: The index of the replica group.
+    """
     quorum = policy.quorum
-    step_zero_env = {"LMRES_RESUME_STEP": "0", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP": "0"}  # the loop begins anew
+    # The program enters its training loop from the beginning.
+    step_zero_env = {"LMRES_RESUME_STEP": "0", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP": "0"}
     if quorum.world == "dynamic":
         return step_zero_env | {
             ENDPOINT_ENV: options.endpoint,
@@ -50,10 +58,10 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
             "NUM_REPLICA_GROUPS": str(options.max_nodes // quorum.replica_nodes),
         }
 
-    policy = replace(policy, observe=replace(policy.observe, webhook=None))  # it may be secret
+    policy = replace(policy, observe=replace(policy.observe, webhook=None))  # the webhook URL may be a secret
     settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
     env = {REPLICA_VARIABLE: f"{_ATTACH_FUNCTION} {msgspec.json.encode(settings).decode()}"}
-    if policy.workers.resume != "env":  # only with "env" the program may know the stored step
+    if policy.workers.resume != "env":  # only "env" exposes the stored step to the program
         env.update(step_zero_env)
     return env
 

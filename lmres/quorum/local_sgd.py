@@ -1,4 +1,4 @@
-"""Replicas that train by themselves for some steps and then average: LocalSGD, DiLoCo and streaming DiLoCo.
+"""LocalSGD, DiLoCo and streaming DiLoCo: replicas train independently and synchronize every few steps.
 
 Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105. Streaming DiLoCo, arXiv 2501.18512.
 """
@@ -23,12 +23,12 @@ _Self = TypeVar("_Self", bound="_StepHookContext")
 
 
 def extract_local_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a copy without gradient, of the local shard if the tensor is a DTensor."""
+    """Return a detached copy of a tensor, or of its local shard if it is a DTensor."""
     return local_shard(tensor).clone()
 
 
 class _StepHookContext:
-    """Counts the steps of an optimizer within a ``with`` block, and calls ``_after_step`` after each."""
+    """Base class of context managers that count an optimizer's steps and call ``_after_step`` after each step."""
 
     def __init__(self, manager: Manager, optimizer: torch.optim.Optimizer) -> None:
         self._manager = manager
@@ -43,7 +43,8 @@ class _StepHookContext:
         self._hook.remove()
 
     def _step_post_hook(self, *_: object) -> None:
-        if (worker := agent_link.current()) is not None:  # the agent counts the manager's steps, which are rare here
+        # Report progress explicitly: the agent only counts the manager's steps, which are rare here.
+        if (worker := agent_link.current()) is not None:
             worker.mark_progress()
         self._local_step += 1
         self._after_step()
@@ -53,16 +54,16 @@ class _StepHookContext:
 
 
 class LocalSGD(_StepHookContext):
-    """Average the parameters of all replicas after every ``sync_every`` steps, within a ``with`` block.
+    """A context manager that averages the model's parameters across replicas every ``sync_every`` optimizer steps.
 
     Args:
-        manager: This process among the replicas.
+        manager: The manager of this process.
         model: The module whose parameters are averaged.
-        optimizer: Its steps are counted.
-        sync_every: The number of steps between two averages.
+        optimizer: The optimizer whose steps are counted.
+        sync_every: The number of local steps between two synchronizations.
 
     Raises:
-        ValueError: ``sync_every`` is less than 1.
+        ValueError: If ``sync_every`` is less than 1.
     """
 
     def __init__(self, manager: Manager, model: nn.Module, optimizer: torch.optim.Optimizer, sync_every: int) -> None:
@@ -77,7 +78,10 @@ class LocalSGD(_StepHookContext):
             self.sync()
 
     def sync(self) -> None:
-        """Average now."""
+        """Average the parameters across replicas now, and reset the local step count.
+
+        The parameters stay unchanged if the manager does not commit the step.
+        """
         self._manager.start_quorum()
         parameters = list(self._model.parameters())
         means = [extract_local_tensor(parameter) for parameter in parameters]
@@ -93,8 +97,13 @@ class LocalSGD(_StepHookContext):
 
 @dataclass(slots=True)
 class _Fragment:
-    """A part of the model that is averaged at once. ``original_parameters`` are the global parameters, equal on all
-    replicas: those after the last average."""
+    """A part of the model that DiLoCo synchronizes as a whole.
+
+    Attributes:
+        model: The module with the local parameters.
+        outer_optimizer: The optimizer that applies the averaged pseudo-gradients.
+        original_parameters: The global parameters after the last synchronization, which are equal on all replicas.
+    """
 
     model: nn.Module
     outer_optimizer: torch.optim.Optimizer
@@ -109,7 +118,10 @@ class _Fragment:
         self.outer_optimizer.load_state_dict(state["outer_optimizer"])
 
     def local_and_global_params(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Return each local parameter with the global one. An optimizer may give the first new memory."""
+        """Pair each local parameter with its global counterpart.
+
+        The result is not cached, because an optimizer may replace a local parameter's storage.
+        """
         return [
             (local_shard(parameter), self.original_parameters[name])
             for name, parameter in self.model.named_parameters()
@@ -117,26 +129,31 @@ class _Fragment:
 
 
 class DiLoCo(_StepHookContext):
-    """Average how far the replicas have moved in ``sync_every`` steps, and step along it with ``outer_optimizer``.
+    """A context manager that trains with DiLoCo (distributed low-communication training).
 
-    With several fragments they take turns, so that each is averaged once in ``sync_every`` steps (streaming DiLoCo).
+    Each replica takes ``sync_every`` local steps. The replicas then average their *pseudo-gradients*, the difference
+    between the global and the local parameters, and ``outer_optimizer`` applies the average to the global parameters.
+    If there are several fragments, they are synchronized in turn (streaming DiLoCo).
 
     Args:
-        manager: This process among the replicas.
-        model_fragments: The parts of the model.
-        inner_optimizer: Makes the local steps.
-        outer_optimizer: One for all fragments, or one for each.
-        sync_every: The number of local steps in which each fragment is averaged once.
-        backup_device: Where the global parameters are kept.
-        pin_memory: Those of a GPU are kept in pinned memory, if they are kept on the host.
-        use_bucketization: Average several tensors at once.
-        bucket_cap_mb: The size of such a bucket.
-        should_quantize: Send one byte for each number (see ``Manager.allreduce``).
-        fragment_sync_delay: The number of steps for which an average may run beside the training.
-        fragment_update_alpha: The share of the local parameters in the result.
+        manager: The manager of this process, created with ``use_async_quorum=False``.
+        model_fragments: The parts of the model that are synchronized separately.
+        inner_optimizer: The optimizer for the local steps.
+        outer_optimizer: The optimizer for the global parameters, or one optimizer per fragment.
+        sync_every: The number of local steps between two synchronizations of the same fragment. Must be a multiple of
+            the number of fragments.
+        backup_device: The device that stores the global parameters. Defaults to the CPU.
+        pin_memory: Whether to use pinned memory when the global parameters of a GPU model are stored on the CPU.
+        use_bucketization: Whether to combine several tensors into one all-reduce.
+        bucket_cap_mb: The maximum size of a bucket in MiB. Defaults to 1024.
+        should_quantize: Whether to quantize the pseudo-gradients to 8 bits (see ``Manager.allreduce``).
+        fragment_sync_delay: The number of local steps that overlap with a fragment's all-reduce. Must be less than
+            ``sync_every`` divided by the number of fragments.
+        fragment_update_alpha: The weight, from 0 to 1, of the local parameters when they are blended with the new
+            global parameters.
 
     Raises:
-        ValueError: The numbers do not fit together.
+        ValueError: If an argument violates one of these constraints.
     """
 
     def __init__(
@@ -211,11 +228,11 @@ class DiLoCo(_StepHookContext):
             self._local_step = 0
 
     def _current_fragment(self) -> _Fragment:
-        """Return the fragment whose turn it is. All replicas count the same steps."""
+        """Return the fragment to synchronize next. It follows from the manager's step, so all replicas agree."""
         return self._fragments[self._manager.current_step() % len(self._fragments)]
 
     def _start_allreduce(self, fragment: _Fragment) -> None:
-        """Start to average how far the replicas have moved since the last average."""
+        """Compute the fragment's pseudo-gradients, and start averaging them across replicas."""
         self._pseudo_gradients = [
             global_param.to(local_param.device) - local_param
             for local_param, global_param in fragment.local_and_global_params()
@@ -226,8 +243,12 @@ class DiLoCo(_StepHookContext):
             self._buckets.append((bucket, flat, work))
 
     def _outer_step(self, fragment: _Fragment) -> None:
-        """Step from the global parameters along the mean, and mix in the local ones."""
-        fragment.outer_optimizer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
+        """Apply the averaged pseudo-gradients to the global parameters, and blend the result with the local ones.
+
+        If the step is not committed, the fragment is reset to the global parameters.
+        """
+        # The outer optimizer may also cover other fragments, whose gradients differ between the replicas.
+        fragment.outer_optimizer.zero_grad()
         while self._buckets:
             bucket, flat, work = self._buckets.pop(0)
             work.wait()

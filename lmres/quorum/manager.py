@@ -1,7 +1,7 @@
-"""Quorum mode for programs that are written for it, with the names of torchft's API.
+"""The ``Manager``, which drives a fault-tolerant training loop in quorum mode. Mirrors ``torchft.manager``.
 
-A step is never lost. If a replica dies, the others finish the same step without it. A new replica gets its state when
-the others begin a step.
+If a replica dies, the remaining replicas finish the current step without it, so the step is not lost. A joining replica
+receives the training state when the quorum begins a step.
 """
 
 import atexit
@@ -42,15 +42,20 @@ from lmres.system.time_limit import TimeLimit
 log = logging.getLogger("lmres")
 
 JOIN_S = 1.0
-"""How long a step waits for a replica that has begun to join, unless a lighthouse allows more."""
+"""How long a step waits for a joining replica, unless the lighthouse's ``join_timeout_ms`` is longer."""
 _OVERDUE_POLL_S = 0.5
 _NO_DIGEST = -1 << 40
-"""Of a rank that has averaged nothing. Less than any other one, with any sign."""
+"""The contributor digest of a rank that has reduced nothing. It is below every real digest and its negation."""
 _T = TypeVar("_T")
 
 
 class WorldSizeMode(Enum):
-    """How many replicas count in a mean. Only DYNAMIC, all living ones, is supported."""
+    """Determines which replicas contribute to an average.
+
+    Attributes:
+        DYNAMIC: All live replicas contribute.
+        FIXED_WITH_SPARES: Not supported. ``Manager`` raises ConfigError.
+    """
 
     DYNAMIC = 0
     FIXED_WITH_SPARES = 1
@@ -64,7 +69,7 @@ class _Phase(Enum):
 
 
 class Assigner(Protocol):
-    """What a step needs of ``SampleAssigner``, which documents the methods."""
+    """The interface of ``SampleAssigner`` that a training step uses. That class documents the methods."""
 
     is_idle: bool
 
@@ -75,48 +80,56 @@ class Assigner(Protocol):
 
 
 class Manager:
-    """This process among the replicas. Create one on each rank of each replica, before the training loop.
+    """Coordinates fault-tolerant training steps between this process and the other replicas.
 
-    A step is ``start_quorum``, any number of ``allreduce``, and ``should_commit``. ``Optimizer`` and
-    ``DistributedDataParallel`` make these calls, so most programs make none themselves. Only the thread that trains may
-    call the methods, except ``report_error``.
+    The manager joins the quorum, reduces tensors across the live replicas, and heals replicas that join or fall behind.
+    Create one on every rank of every replica, before the training loop.
+
+    A step consists of ``start_quorum``, any number of ``allreduce`` calls, and ``should_commit``. ``Optimizer`` and
+    ``DistributedDataParallel`` make these calls, so most programs do not need to. Except for ``report_error``, the
+    methods may only be called from the training thread.
 
     Args:
-        pg: Says which backend joins the replicas. By default NCCL for the tensors of GPUs, and gloo for all others.
-            With a lighthouse, the others wait for a replica as long as its timeout and ``join_timeout_ms`` together.
-            Then that one skips the step.
-        load_state_dict: Sets the program's state, which comes from another replica or the agent's vault.
-        state_dict: Returns that state.
-        min_replica_size: Without so many replicas, training waits. The lighthouse may ask for more.
-        use_async_quorum: Must be False for ``DiLoCo``. Either way a step begins only when the replicas are known.
-        timeout: How long a replica may be silent before the others continue without it. With a lighthouse, its
-            ``heartbeat_timeout_ms`` counts if that is shorter. Without agents, also how long its ``state_dict`` may
-            take before another replica sends the state.
-        quorum_timeout: The default of ``start_quorum``'s timeout.
-        connect_timeout: How long the lighthouse may take to answer at first; a minute by default.
-        rank: The place of this process within its replica; ``RANK`` by default.
-        world_size: The number of processes in a replica; ``WORLD_SIZE`` by default.
-        world_size_mode: Must be DYNAMIC.
-        store_addr: The host of the store that these share; ``MASTER_ADDR`` by default.
-        store_port: Its port; ``MASTER_PORT`` by default.
-        lighthouse_addr: ``TORCHFT_LIGHTHOUSE`` by default. Agents take the place of the lighthouse.
-        replica_id: The digits at its end are the replica's slot. Without any, it gets a free one.
-        port: Not needed, and a warning says so: there is no server in a replica.
-        hostname: Where the other replicas reach this process.
-        heartbeat_interval: Not needed, and a warning says so.
-        checkpoint_transport: Sends the state to a new replica; by default the replicas' own connections do. Each call
-            gets ``timeout``, and one second more for each 10 MB.
-        init_sync: All replicas start with the state of the first.
-        max_retries: ``should_commit`` raises if more steps than this are skipped in a row.
-        quorum_retries: Not needed, and a warning says so: a replica tries until its timeout.
+        pg: The process group that selects the backend between replicas. Defaults to NCCL for GPU tensors and gloo for
+            all other tensors. With a lighthouse, a replica skips its step if the quorum has waited for it longer than
+            the group's timeout plus ``join_timeout_ms``.
+        load_state_dict: A function that loads the program's state, which comes from another replica or from the agent's
+            vault.
+        state_dict: A function that returns the program's state.
+        min_replica_size: The minimum number of replicas. Training waits while there are fewer. The lighthouse may
+            require more.
+        use_async_quorum: Must be False for ``DiLoCo``. It has no other effect: a step always waits for the quorum.
+        timeout: How long a replica may send no heartbeat before the quorum continues without it. The lighthouse's
+            ``heartbeat_timeout_ms`` applies if it is shorter. Without agents, this also limits how long a donor's
+            ``state_dict`` may take before another replica sends the state instead.
+        quorum_timeout: The default timeout of ``start_quorum``.
+        connect_timeout: The timeout for the initial connection to the lighthouse. Defaults to one minute.
+        rank: The rank of this process within its replica. Defaults to ``RANK``.
+        world_size: The number of processes in the replica. Defaults to ``WORLD_SIZE``.
+        world_size_mode: Must be ``WorldSizeMode.DYNAMIC``.
+        store_addr: The host of the ``TCPStore`` that the replica's ranks share. Defaults to ``MASTER_ADDR``.
+        store_port: The port of that store. Defaults to ``MASTER_PORT``.
+        lighthouse_addr: The address of the lighthouse. Defaults to ``TORCHFT_LIGHTHOUSE``. Ignored under lmres agents,
+            which replace the lighthouse.
+        replica_id: The name of this replica. Its trailing digits select the replica's slot. Without trailing digits,
+            the replica takes a free slot.
+        port: Ignored with a warning, because replicas run no manager server.
+        hostname: The address at which other replicas reach this process.
+        heartbeat_interval: Ignored with a warning.
+        checkpoint_transport: The transport that sends the state to a joining replica. By default, the existing
+            connections between the replicas are used. Each call may take ``timeout`` plus one second per 10 MB.
+        init_sync: Whether all replicas start from the state of the first replica.
+        max_retries: The maximum number of consecutive skipped steps, beyond which ``should_commit`` raises. None means
+            no limit.
+        quorum_retries: Ignored with a warning, because a replica retries until its timeout expires.
 
     Raises:
-        ConfigError: No lighthouse or endpoint is named, or a parameter asks for what quorum mode does not have.
-        TimeoutError: The lighthouse does not answer.
+        ConfigError: If no lighthouse or endpoint is configured, or an argument requests an unsupported feature.
+        TimeoutError: If the lighthouse does not respond.
     """
 
     first: object = None
-    """The optimizer that begins each step."""
+    """The ``Optimizer`` that begins and commits each step: the first one whose ``zero_grad`` was called."""
 
     def __init__(
         self,
@@ -165,7 +178,7 @@ class Manager:
         else:
             uses_nccl = isinstance(unwrapped(pg), ProcessGroupNCCL)
         rules = QuorumConfig(min_replicas=max(1, min_replica_size), nccl=NcclAvailability() if uses_nccl else None)
-        if worker is None:  # an agent would restart a replica that is removed
+        if worker is None:  # without an agent, nothing would restart an evicted replica
             rules = replace(rules, can_rejoin=True, state_dict_timeout_s=self._timeout_s)
         self._connection = connect_replica(
             resolve_placement(replica_id, rank, world_size, store_addr, store_port),
@@ -190,30 +203,31 @@ class Manager:
         self._snapshots: ManagerSnapshots | None = None
         self._error: Exception | None = None
         self._quorum_timeout_error: TimeoutError | None = None
-        """Of the last ``start_quorum``."""
+        """The error of the last ``start_quorum``, if it timed out."""
         self._step_lock = threading.Lock()
-        """Held while the ranks begin or end a step, in which all must see the same errors."""
+        """Held while the replica's ranks begin or end a step, because they must all see the same errors then."""
         self.assigner: Assigner | None = None
-        """Assigns the samples, if the program's sampler knows this manager."""
+        """The sample assigner, if a ``DistributedSampler`` was created with this manager."""
 
         self._apply_group_timeout(unwrapped(pg))
         atexit.register(self.shutdown)
 
     def _apply_group_timeout(self, group: ProcessGroupGloo | None) -> None:
-        """Limit how long the other replicas wait for this one. This needs a lighthouse."""
+        """Use the group's timeout to limit how long the quorum waits for this replica. Requires a lighthouse."""
         if self._connection.lighthouse is not None:
             group_timeout = TIMEOUT
             if group is not None and group.timeout:
                 group_timeout = group.timeout
             limit_s = group_timeout.total_seconds() + self._join_timeout_s
             self.replicas.threads.start(lambda: self._skip_when_overdue(limit_s), "lmres-overdue")
-        elif group is not None and group.timeout is not TIMEOUT:  # the program has chosen it
+        elif group is not None and group.timeout is not TIMEOUT:  # the timeout was set explicitly
             log.warning(
                 "without a lighthouse, Manager does not use the timeout of its process group; "
                 "hangs are only detected if the program runs under lmres agents"
             )
 
     def _wrap_transport(self) -> CheckpointTransportAdapter | None:
+        """Return an adapter for ``checkpoint_transport``, or None to use the built-in transport."""
         transport = self._transport
         if transport is None:
             return None
@@ -239,11 +253,12 @@ class Manager:
         return self._phase is _Phase.JOINED
 
     def _skip_when_overdue(self, limit_s: float) -> None:
-        """Let the others go on without this replica whenever its process lives, but its program does not come.
+        """Skip the step whenever this replica's program keeps the quorum waiting for ``limit_s``.
 
-        No member removes another for that: its program may only evaluate, or compile. A member that has waited so long
-        for a unit notes that in the store. One that has been away for as long, and finds the note, skips the step. If
-        all are away, there is no note.
+        Runs in a background thread. A late replica is not evicted, because it may just be evaluating or compiling.
+        Instead, a member that has waited ``limit_s`` for a collective unit sets a key in the store. A member whose
+        program is outside the collectives after the same time skips the step if it finds that key. If all replicas are
+        late, no key is set.
         """
         replicas = self.replicas
         connector = self.replicas.connector
@@ -269,7 +284,7 @@ class Manager:
                         limit.restart()
 
     def assign_with(self, assigner: Assigner) -> None:
-        """Count the samples of each step with this object. ``DistributedSampler`` calls it; programs do not."""
+        """Register the object that counts each step's samples. Only ``DistributedSampler`` should call this."""
         self.assigner = assigner
 
     @property
@@ -283,49 +298,62 @@ class Manager:
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], object]
     ) -> None:
-        """Add a part to the state that new replicas get. Call it on all ranks of all replicas, before the first step.
+        """Register additional state that joining replicas receive.
 
-        Both functions are called within ``start_quorum``, on all ranks of a replica. So they may run collectives within
-        the replica.
+        Call this on all ranks of all replicas, before the first step. Both functions are called within ``start_quorum``
+        on all ranks of a replica, so they may run collectives within the replica.
 
         Args:
-            key: Names the part. It must be the same on all replicas.
-            load_state_dict: Sets the part, given what ``state_dict`` has returned on the same rank of another replica.
-            state_dict: Returns the part.
+            key: A unique name for this state. Must be the same on all replicas.
+            load_state_dict: A function that loads what ``state_dict`` returned on the same rank of another replica.
+            state_dict: A function that returns the state.
 
         Raises:
-            ValueError: The key is in use.
+            ValueError: If the key is already registered.
         """
         if key in self._state.state_dict_fns:
             raise ValueError(f"a state dict function is already registered under the key {key!r}")
         self._state.state_dict_fns[key] = load_state_dict, state_dict
 
     def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], object]) -> None:
-        """Call ``register_state_dict_fn`` with a fixed key. It is for programs that create the manager before the
-        model. A second call raises ValueError."""
+        """Register the program's state, for programs that create the manager before the model.
+
+        This calls ``register_state_dict_fn`` with a fixed key, so a second call raises ValueError.
+        """
         self.register_state_dict_fn("set_state_dict_fns", load_state_dict, state_dict)
 
     def allow_state_dict_read(self) -> None:
-        """Do nothing. torchft needs this call after the optimizer's step, but here no thread reads the state."""
+        """Do nothing. Provided for compatibility with torchft, which needs this call after the optimizer step.
+
+        No lock is needed here, because no background thread reads the state.
+        """
 
     def disallow_state_dict_read(self) -> None:
-        """Do nothing. torchft needs this call before the optimizer's step, but here no thread reads the state."""
+        """Do nothing. Provided for compatibility with torchft, which needs this call before the optimizer step.
+
+        No lock is needed here, because no background thread reads the state.
+        """
 
     def state_dict(self) -> dict[str, int]:
-        """Return ``step`` and ``batches_committed``. Save them in each of the program's own checkpoints."""
+        """Return the counters ``step`` and ``batches_committed``. Include them in every user checkpoint."""
         return self._state.counters()
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """Set the counters from a checkpoint. Call it on all ranks before the first step, because the replica with the
-        latest step gives its state to the others.
+        """Restore the manager's counters from a user checkpoint.
+
+        Call this on all ranks before the first step, because the replica with the highest step sends its state to the
+        other replicas.
 
         Args:
-            state_dict: What ``state_dict`` has returned.
+            state_dict: The result of an earlier call of ``state_dict``.
         """
         self._state.set_counters(state_dict)
 
     def _load_received_state(self, received: object) -> None:
-        """Load the state of another replica. If that takes too long, this replica skips the step like a late one."""
+        """Load a donor's state. The caller must hold the step lock.
+
+        The lock is released meanwhile, so that this replica can skip the step if loading takes too long.
+        """
         self._step_lock.release()
         try:
             self._state.load(received)
@@ -337,21 +365,23 @@ class Manager:
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """Begin a step with all living replicas. Call it once for each step, on all ranks, before the forward.
+        """Begin a step with all live replicas.
 
-        ``Optimizer.zero_grad`` calls it. A new replica, or one that has skipped a step, loads the state of another one
-        here. So the call blocks while a state is sent, and while there are fewer than ``min_replica_size`` replicas.
+        Call this once per step on all ranks, before the forward pass. ``Optimizer.zero_grad`` does so automatically. A
+        replica that is joining or has skipped a step loads the state of another replica here. The call blocks during a
+        state transfer, and while there are fewer than ``min_replica_size`` replicas.
 
         Args:
             allow_heal: Must be True.
             shrink_only: Must be False.
-            timeout: How long to wait for other replicas; by default ``quorum_timeout``, or else without a limit.
+            timeout: How long to wait for other replicas. Defaults to ``quorum_timeout``, or no limit if that is unset.
 
         Raises:
-            ConfigError: ``allow_heal`` or ``shrink_only`` keeps new replicas out, but they always may join.
-            TimeoutError: Too few replicas, or the state, have come within ``timeout``. Call it again to wait on.
-            RuntimeError: This manager was shut down.
-            SystemExit: This replica is new, and the others have finished the training. The exit code is 0.
+            ConfigError: If ``allow_heal`` is False or ``shrink_only`` is True. New replicas can always join.
+            TimeoutError: If too few replicas joined, or the state did not arrive, within ``timeout``. Call the method
+                again to keep waiting.
+            RuntimeError: If the manager has been shut down.
+            SystemExit: With code 0, if this replica is joining and the quorum has already finished training.
         """
         if shrink_only or not allow_heal:
             raise ConfigError(
@@ -385,6 +415,7 @@ class Manager:
                 raise
 
     def _begin_step(self, *, has_failed: bool) -> None:
+        """Begin a step as an existing member, healing this replica first if it skipped the previous step."""
         replicas = self.replicas
         state = self._state
         if has_failed and replicas.is_joining:
@@ -404,7 +435,7 @@ class Manager:
         replicas.allow_mid_step_donation()
 
     def _join(self) -> None:
-        """Take part with the state of those that train. If none does, with the newest that a member has."""
+        """Join the quorum and load its training state, or the newest state of any member if none is training."""
         replicas = self.replicas
         state = self._state
         if self._phase is _Phase.JOINING:
@@ -415,9 +446,8 @@ class Manager:
             if worker is not None and worker.manager_handoff is not None and state.state_dict_fns:
                 self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.allreduce_max)
                 if self._snapshots.load(state.step, state.load):
-                    held_state = (
-                        HeldState.IDENTICAL
-                    )  # with STORED it would train on alone after the others have finished
+                    # With STORED, this replica would continue alone after the quorum has finished training.
+                    held_state = HeldState.IDENTICAL
             self._phase = _Phase.JOINING
             has_lighthouse = self._connection.lighthouse is not None
             received = replicas.join(JoiningQuorum(held_state=held_state), state.step, allow_fresh_start=has_lighthouse)
@@ -425,17 +455,17 @@ class Manager:
         self._phase = _Phase.JOINED
         if received is not None:
             self._load_received_state(received)
-        elif len(replicas.slots) == 1:  # the others may have finished the training while this one was away
+        elif len(replicas.slots) == 1:  # the quorum may have finished training while this replica was down
             log.warning("no other replica is training; starting from this replica's own state at step %d", state.step)
         if self._snapshots is not None:
             self._snapshots.begin(state.step, was_healed=replicas.was_healed)
 
     def wait_quorum(self) -> None:
-        """Check that a step has begun. It returns at once, because ``start_quorum`` has waited for the replicas.
+        """Check that a step has begun. This never blocks, because ``start_quorum`` already waits for the quorum.
 
         Raises:
-            TimeoutError: The last ``start_quorum`` has raised it.
-            RuntimeError: ``start_quorum`` was not called yet, or this manager was shut down.
+            TimeoutError: If the last ``start_quorum`` timed out.
+            RuntimeError: If ``start_quorum`` has not been called, or the manager has been shut down.
         """
         if self._quorum_timeout_error is not None:
             raise self._quorum_timeout_error
@@ -447,24 +477,25 @@ class Manager:
     def allreduce(
         self, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: dist.ReduceOp = dist.ReduceOp.AVG
     ) -> LaterWork:
-        """Start to reduce a tensor in place, over the ranks that have this rank's place in the living replicas.
+        """Start a fault-tolerant, in-place all-reduce with the corresponding rank of every live replica.
 
-        Call it between ``start_quorum`` and ``should_commit``, in the same order on all replicas. If a replica dies
-        meanwhile, the reduction is repeated without it, and nothing is raised. After ``report_error`` the tensor keeps
-        this replica's own values.
+        Call this between ``start_quorum`` and ``should_commit``, in the same order on all replicas. If a replica dies,
+        the reduction is retried without it and no error is raised. After ``report_error``, the tensor keeps its local
+        values.
 
         Args:
-            tensor: Of the same shape on all replicas.
-            should_quantize: Send one byte for each number. Each is rounded by up to 1/254 of the largest near it, once
-                for each replica and once for their sum.
-            reduce_op: The mean over the living replicas by default.
+            tensor: The tensor to reduce. Must have the same shape on all replicas.
+            should_quantize: Whether to send 8 bits per element. The rounding error is up to 1/254 of the largest nearby
+                element, and occurs once per replica and once for the sum.
+            reduce_op: The reduction. Defaults to the average over the live replicas.
 
         Returns:
-            The work. The result is there after its ``wait``, and after the backward in which this is called.
+            A work handle. The result is ready after its ``wait``, or at the end of the calling backward pass.
 
         Raises:
-            ValueError: The mean of integers is asked for, or a quantized result other than a mean or sum of floats.
-            RuntimeError: No step has begun.
+            ValueError: If an integer tensor is averaged, or a quantized reduction is not a floating point sum or
+                average.
+            RuntimeError: If no step has begun.
         """
         self.wait_quorum()
         is_mean = reduce_op == dist.ReduceOp.AVG
@@ -475,7 +506,8 @@ class Manager:
             if not tensor.is_floating_point() or not is_mean_or_sum:
                 raise ValueError(f"should_quantize needs a mean or sum of floats, found {reduce_op} of {tensor.dtype}")
 
-        if is_in_backward():  # torch waits for the results of hooks where only C++ code runs
+        # DDP waits for the results of hooks in C++, where no Python code could finish the reductions.
+        if is_in_backward():
             torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
         return self.reductions.start(
             Reduction(
@@ -490,21 +522,22 @@ class Manager:
         )
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """End the step, and return whether the optimizer may step. Call it once for each step, on all ranks, after
-        the backward.
+        """Wait for the step's reductions, end the step, and return whether to apply the optimizer update.
 
-        ``Optimizer.step`` calls it. It waits for all reductions of the step. For a further optimizer in the same step,
-        use ``is_complete``, which also lists why a step is skipped. The death of a replica is no reason by itself.
+        Call this once per step on all ranks, after the backward pass. ``Optimizer.step`` does so automatically. For
+        additional optimizers in the same step, use ``is_complete``, which also documents when a step is skipped. The
+        loss of a replica does not by itself cause a skip.
 
         Args:
-            timeout: How long to wait for the other replicas; by default without a limit.
+            timeout: How long to wait for the other replicas. Defaults to no limit.
 
         Returns:
-            True if the step is counted and the optimizer must step, else False. All ranks of this replica get the same.
+            True if the step was committed and the optimizer must step. All ranks of a replica get the same result.
 
         Raises:
-            TimeoutError: The other replicas have not ended the step within ``timeout``. This manager is shut down then.
-            RuntimeError: No step has begun, or more than ``max_retries`` steps in a row were skipped.
+            TimeoutError: If the other replicas did not finish the step within ``timeout``. The manager is then shut
+                down.
+            RuntimeError: If no step has begun, or more than ``max_retries`` consecutive steps were skipped.
         """
         if self.assigner is not None and self._error is None:
             self.assigner.check_counted()
@@ -536,17 +569,17 @@ class Manager:
         return True
 
     def is_complete(self) -> bool:
-        """Wait for all reductions, without ending the step. Call it on all ranks of this replica.
+        """Wait for all reductions and check that the gradients are usable, without ending the step.
 
-        This replica skips the step if one of its ranks has reported an error. All replicas skip it if one has left when
-        only some of its ranks had sent their gradients: the ranks here then have means over different replicas, and
-        would not stay equal.
+        Call this on all ranks of the replica. A replica skips the step if one of its ranks has reported an error. All
+        replicas skip the step if a replica left after only some of its ranks had sent their gradients. In that case,
+        the ranks have averaged over different sets of replicas, and would diverge.
 
         Returns:
             Whether the optimizers may use the gradients.
 
         Raises:
-            RuntimeError: No step has begun.
+            RuntimeError: If no step has begun.
         """
         self.wait_quorum()
         with self._step_lock:
@@ -567,8 +600,11 @@ class Manager:
         return not any_rank_failed and max_digest <= min_digest
 
     def _sync_error(self, *values: int) -> list[int]:
-        """Skip the step if a rank of this replica has an error. Return whether one has, and the maximum of each value
-        over the ranks."""
+        """Share the error status among this replica's ranks, and skip the step if any rank has an error.
+
+        Returns:
+            Whether any rank has an error, followed by the maximum over the ranks of each of ``values``.
+        """
         has_error = self._error is not None
         if has_error:
             self._skip_step()
@@ -582,16 +618,18 @@ class Manager:
         return maxima
 
     def report_error(self, e: Exception) -> None:
-        """Report that this replica has computed something wrong. One rank is enough, and any thread may call it.
+        """Report that this replica's current step is invalid and must be skipped.
 
-        This replica skips the step, and the others finish it without this one. What was reduced before has reached
-        them, so report before the gradients are reduced. The next ``start_quorum`` loads their state.
+        This method is thread-safe, and calling it on one rank is enough. The other replicas finish the step without
+        this replica, which loads their state in its next ``start_quorum``. Completed reductions are not undone, so
+        report the error before the gradients are reduced.
 
         Args:
-            e: What ``errored`` returns until then.
+            e: The error, which ``errored`` returns until the next ``start_quorum``.
         """
         self._error = e
-        if self._step_lock.acquire(blocking=False):  # else, or within a collective, it leaves at the end of the step
+        # If the lock is taken or a collective is running, the skip is deferred to the end of the step.
+        if self._step_lock.acquire(blocking=False):
             try:
                 with self.replicas.gate.try_exclusive() as is_outside:
                     if is_outside and self._error is e and self._has_joined and self._quorum_timeout_error is None:
@@ -602,27 +640,29 @@ class Manager:
     def _skip_step(self) -> None:
         with self.replicas.gate:
             self.replicas.skip_step()
-        self.reductions.finish()  # alone: they must not be a part of the next step
+        self.reductions.finish()  # complete pending reductions locally, to keep them out of the next step
         if self.assigner is not None:
             self.assigner.skip()
 
     def errored(self) -> Exception | None:
-        """Return why this replica skips the present step, None if it does not. A failed collective is no reason,
-        because it is repeated."""
+        """Return the error that makes this replica skip the current step, or None.
+
+        A failed collective is not reported here, because it is retried.
+        """
         return self._error
 
     def wrap_future(
         self, fut: torch.futures.Future[_T], default: _T, timeout: timedelta | None = None
     ) -> torch.futures.Future[_T]:
-        """Turn the failure of a future into a skipped step.
+        """Wrap a future so that its failure skips the step instead of raising.
 
         Args:
-            fut: If it fails or takes too long, its error goes to ``report_error``.
-            default: The value in that case.
-            timeout: How long it may take; by default the manager's ``timeout``.
+            fut: The future to wrap. If it fails or times out, the error is passed to ``report_error``.
+            default: The result to use after a failure.
+            timeout: How long to wait for the future. Defaults to the manager's ``timeout``.
 
         Returns:
-            A future that never fails, with the value of ``fut`` or ``default``.
+            A future that always succeeds, with either the value of ``fut`` or ``default``.
         """
         timeout_s = self._timeout_s if timeout is None else timeout.total_seconds()
         wrapped: torch.futures.Future[_T] = torch.futures.Future()
@@ -646,46 +686,53 @@ class Manager:
         fut.add_done_callback(complete)
         return wrapped
 
-    # -- numbers -------------------------------------------------------------------------------------------------------
+    # -- progress and participation ------------------------------------------------------------------------------------
 
     def current_step(self) -> int:
-        """Return the number of committed steps. In a new replica it jumps to that of the others in ``start_quorum``."""
+        """Return the number of committed steps. A joining replica adopts the quorum's count in ``start_quorum``."""
         return self._state.step
 
     def batches_committed(self) -> int:
-        """Return the number of batches that the run has trained: one for each replica in each committed step."""
+        """Return the total number of trained batches, counting one per replica and committed step."""
         return self._state.batches_committed
 
     def num_participants(self) -> int:
-        """Return the number of replicas in the last reduction, or of those that have begun the step if it has had none.
+        """Return the number of replicas that contributed to the last reduction.
 
-        All replicas get the same number at the same place of their program. It is 0 before the first step."""
+        Before a step's first reduction, this is the number of replicas that began the step. Before the first step, it
+        is 0. All replicas get the same value at the same point in the program.
+        """
         if not self._has_joined:
             return 0
         return len(self.replicas.contributors.slots)
 
     def participating_rank(self) -> int | None:
-        """Return the place of this replica among ``num_participants``, in the order of their slots. It changes when
-        replicas come and go. It is None before the first step, and in a step that this replica skips."""
+        """Return this replica's index among the participants, ordered by slot.
+
+        The index changes as replicas join and leave. It is None before the first step and during a skipped step.
+        """
         if not self._has_joined or self._error is not None:
             return None
         return self.replicas.contributors.slots.index(self.replicas.slot)
 
     def is_participating(self) -> bool:
-        """Return whether the gradients of this replica count in this step. They do not if it skips the step, or if a
-        ``DistributedSampler`` with this manager has no sample left for it."""
+        """Return whether this replica's gradients contribute to the current step.
+
+        They do not if the replica skips the step, or if this manager's ``DistributedSampler`` has no sample for it.
+        """
         if not self._has_joined or self._error is not None:
             return False
         return self.assigner is None or not self.assigner.is_idle
 
     def shutdown(self, wait: bool = True) -> None:
-        """Leave the training. Call it on all ranks; the end of the program calls it too. A second call does nothing.
+        """Leave the quorum and close all connections. The other replicas continue.
 
-        The other replicas continue. Unless this one has an error, the training counts as finished, and no new replica
-        joins any more. The call then waits a few seconds for replicas that still need a result from here.
+        Call this on all ranks. It also runs at interpreter exit, and repeated calls do nothing. Unless this replica has
+        an error, the training is marked as finished and no more replicas can join. In that case, the call waits a few
+        seconds for replicas that still need a collective's result from this replica.
 
         Args:
-            wait: Let the transfers of ``checkpoint_transport`` end that have begun.
+            wait: Whether to wait for transfers of ``checkpoint_transport`` that are in progress.
         """
         previous_phase, self._phase = self._phase, _Phase.SHUT_DOWN
         if previous_phase is _Phase.SHUT_DOWN:
@@ -720,7 +767,11 @@ def _warn_of_unused_arguments(**arguments: object) -> None:
 
 
 def _resolve_timeout_s(env_name: str, default: timedelta | None) -> float | None:
-    """Return a timeout. As in torchft, the variable comes first. Raises ConfigError."""
+    """Return a timeout in seconds. As in torchft, the environment variable takes precedence over ``default``.
+
+    Raises:
+        ConfigError: If the variable is not a positive number of seconds.
+    """
     if text := os.environ.get(env_name, "").strip():
         seconds = parse_number(text, "s")
         if seconds is None or seconds <= 0:

@@ -1,4 +1,4 @@
-"""The state of a program with a ``Manager``, as another replica or the vault gets it."""
+"""Saves, loads and transfers the training state of a ``Manager``, for healing and for snapshots."""
 
 import contextlib
 import logging
@@ -20,16 +20,19 @@ from lmres.quorum.process_group import ProcessGroupGloo
 log = logging.getLogger("lmres")
 
 MIN_TRANSFER_BYTES_PER_S = 1e7
+"""The lowest expected throughput, used to scale a transfer's timeout with the size of the state."""
 
 
 class ManagerState(ReplicatedProgram):
-    """The counters of a ``Manager``, and the parts of the state that its program has registered.
+    """The training state of a ``Manager``: its counters, the registered state dicts and the learning rates.
 
-    The learning rates belong to the state, whatever the parts hold: TorchTitan's hold the rates of its first step.
+    The learning rates are saved separately, because a state dict may have stale values. For example, TorchTitan's has
+    the rates of its first step.
 
     Attributes:
-        parts: The program's functions that load and return each part.
-        optimizer: Begins each step, and so makes the same steps on all replicas.
+        state_dict_fns: The program's load and save functions, by the key under which they were registered.
+        optimizer: The optimizer whose learning rates are saved. It begins each step, so it takes the same steps on all
+            replicas.
     """
 
     def __init__(self, on_skipped: Callable[[Exception], None], carrier: StateTransport | None) -> None:
@@ -58,6 +61,7 @@ class ManagerState(ReplicatedProgram):
         self.batches_committed = counters["batches_committed"]
 
     def save(self) -> tuple[object, ...]:
+        """Return the counters, the state dicts by key, and then the learning rate of each parameter group."""
         parts = {key: save() for key, (_, save) in self.state_dict_fns.items()}
         learning_rates = []
         for group in self._param_groups():
@@ -66,7 +70,11 @@ class ManagerState(ReplicatedProgram):
         return self.counters(), parts, *learning_rates
 
     def load(self, state: Any) -> None:
-        """Set what ``save`` has returned. Formats 8 and older have no rates. Raises ConfigError."""
+        """Load a state that ``save`` returned. Stored formats 8 and older have no learning rates.
+
+        Raises:
+            ConfigError: If the replicas' transports or registered keys do not match, or no load function is registered.
+        """
         if isinstance(state, dict):
             raise ConfigError(
                 "another replica has a checkpoint_transport, but this one has none; use the same on all replicas"
@@ -97,14 +105,16 @@ class ManagerState(ReplicatedProgram):
 
 
 class CheckpointTransportAdapter:
-    """The ``StateTransport`` that calls the program's ``checkpoint_transport``.
+    """A ``StateTransport`` that heals replicas through the program's ``checkpoint_transport``.
 
-    The sender announces where to fetch the state, and the receiver confirms it. The transport gets torchft's arguments:
-    ranks are places among the members, and the state has the keys ``user`` and ``torchft``.
+    The donor announces where to fetch the state, and the receiver acknowledges the transfer. The transport gets the
+    same arguments as in torchft: ranks are member indices, and the state dict has the keys ``user`` and ``torchft``.
 
     Args:
-        pg: The group that the transport may use, which gets the members of the meeting.
-        timeout_s: For one call, besides the time that a slow network needs.
+        checkpoint_transport: The program's transport.
+        pg: The process group that the transport may use. During a transfer, it connects the members of the epoch.
+        state_transfer: The session's ``StateTransfer``, which provides the secret and enforces the timeout.
+        timeout_s: The base timeout of a transfer, which is extended according to the size of the state.
     """
 
     def __init__(
@@ -122,7 +132,12 @@ class CheckpointTransportAdapter:
         """The incarnations of the receivers whose last transfer has failed."""
 
     def send(self, connected: ConnectedEpoch, receiver: int, state: Any) -> None:
-        """Raises GroupBroken, and another error if that has happened before with this receiver."""
+        """Send the state to the member with index ``receiver``, and wait for its acknowledgement.
+
+        Raises:
+            GroupBroken: If the transfer fails.
+            RuntimeError: If it fails for the second time in a row with the same receiver.
+        """
         counters, parts, *learning_rates = state
         secret = self._state_transfer.secret
         num_bytes = sum(leaf.nbytes for leaf in tree_leaves(parts) if isinstance(leaf, torch.Tensor))
@@ -146,7 +161,7 @@ class CheckpointTransportAdapter:
                 )
                 transport.receive(connected.control, receiver, secret, timeout_s=timeout_s)
         except GroupBroken as error:
-            if incarnation in self._failed_receivers:  # the others would never get to their step
+            if incarnation in self._failed_receivers:  # endless retries would keep the quorum from training
                 self._failed_receivers.remove(incarnation)
                 raise RuntimeError(
                     f"checkpoint_transport failed twice to send the state to the same replica: {error}"
@@ -156,8 +171,12 @@ class CheckpointTransportAdapter:
         self._failed_receivers.discard(incarnation)
 
     def fetch(self, connected: ConnectedEpoch, donor: int, offer: object) -> object:
-        """Return the state. Raises GroupBroken."""
-        if not isinstance(offer, dict):  # the sender has no transport, so this is the state
+        """Receive the state that the donor announced in ``offer``, and acknowledge it.
+
+        Raises:
+            GroupBroken: If the transfer fails.
+        """
+        if not isinstance(offer, dict):  # the donor has no checkpoint_transport, and sent the state itself
             return offer
         timeout = timedelta(seconds=offer["limit_s"])
         with self._guard_transfer(connected, offer["limit_s"]):
@@ -169,13 +188,16 @@ class CheckpointTransportAdapter:
 
     @contextlib.contextmanager
     def _guard_transfer(self, epoch: ConnectedEpoch, timeout_s: float) -> Iterator[None]:
-        """A transport raises its own errors, also if the other replica has died. The members then meet again."""
+        """Run a transfer with a timeout, and convert any error into GroupBroken so that the members reconcile again.
+
+        A transport raises its own exception types, even if the cause is that the peer died.
+        """
         borrowed_group = contextlib.nullcontext() if self._pg is None else self._pg.lent(epoch.control)
         try:
             with self._state_transfer.leave_on_timeout(epoch, "checkpoint_transport", timeout_s), borrowed_group:
                 yield
         except Exception as error:
-            # The record must not keep the frames of the error alive.
+            # Log the repr, so that the log record does not keep the traceback's frames alive.
             log.warning("checkpoint_transport failed to transfer the state between replicas: %s", repr(error))
             epoch.control.abort()
             raise GroupBroken(repr(error)) from error

@@ -1,4 +1,4 @@
-"""The wrapper of an optimizer that begins and commits steps through the manager. The names are torchft's."""
+"""An optimizer wrapper that begins and commits steps through the ``Manager``. Mirrors ``torchft.optim``."""
 
 from typing import Any
 
@@ -8,14 +8,14 @@ from lmres.quorum.manager import Manager
 
 
 class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
-    """Wraps an optimizer: ``zero_grad`` begins a step with all living replicas, ``step`` ends it.
+    """Wraps an optimizer so that ``zero_grad`` begins a step with all live replicas, and ``step`` commits it.
 
-    Call ``zero_grad`` before the forward, because a new replica gets its state there. If there are several optimizers,
-    only the one that is used first begins and ends steps.
+    Call ``zero_grad`` before the forward pass, because a joining replica loads its state there. If several optimizers
+    share a manager, only the first to call ``zero_grad`` begins and commits steps.
 
     Args:
-        manager: This process among the replicas.
-        optim: The optimizer that makes the steps.
+        manager: The manager of this process.
+        optim: The optimizer to wrap.
     """
 
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
@@ -33,17 +33,18 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         return state
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        if not isinstance(self.manager.first, Optimizer):  # in a mock of the manager it is not None
+        """Reset the gradients. The manager's first optimizer begins a step before doing so."""
+        if not isinstance(self.manager.first, Optimizer):  # not ``is None``, because the manager may be a mock
             self.manager.first = self
         if self.manager.first is self:
             self.manager.start_quorum()
         self.optim.zero_grad(set_to_none)
 
     def step(self, closure: None = None) -> None:
-        """Step, unless the manager says that the gradients cannot be used.
+        """Update the parameters, unless the manager decides to skip the step.
 
         Raises:
-            ValueError: There is a closure.
+            ValueError: If a closure is given.
         """
         if closure is not None:
             raise ValueError("quorum mode does not support an optimizer step with a closure")

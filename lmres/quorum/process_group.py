@@ -1,7 +1,7 @@
-"""Process groups that report their errors and can be configured again, under torchft's names.
+"""Reconfigurable process groups that report errors to the program. Mirrors ``torchft.process_group``.
 
-Given to a ``Manager``, a group says which backend joins the replicas, and serves its ``checkpoint_transport``.
-By itself it has torch's collectives.
+When passed to a ``Manager``, a group selects the backend between replicas and carries the transfers of the
+``checkpoint_transport``. When used standalone, it provides torch's collectives.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ from lmres.system.time_limit import TimeLimit
 
 TIMEOUT = timedelta(seconds=60)
 _Calls = list[tuple[Any, ...]]
-"""The arguments of a collective, for each time that it is called."""
+"""One tuple of arguments per call of a collective."""
 _THREAD_JOIN_TIMEOUT_S = 10.0
 
 
 @dataclass
 class ReconfigureOptions:
-    """The argument of ``ProcessGroup.reconfigure``. The class of this name in torch 2.14 serves too.
+    """The options of ``ProcessGroup.reconfigure``, which also accepts torch 2.14's class of the same name.
 
     Attributes:
-        uuid: A new number each time.
-        handles: Those of all members, by rank.
-        timeout: For meeting them, if not the group's own.
+        uuid: A number that is unique to this reconfiguration.
+        handles: The result of ``get_reconfigure_handle`` on each member, in rank order.
+        timeout: The timeout for connecting to the members. Defaults to the group's timeout.
     """
 
     uuid: int = 0
@@ -56,7 +56,7 @@ class ReconfigureOptions:
 
 
 def create_store_client(store_addr: str, timeout: timedelta) -> dist.Store:
-    """Connect to ``host:port/prefix`` of a ``torch.distributed.TCPStore``."""
+    """Connect to the ``torch.distributed.TCPStore`` at ``host:port/prefix``, and return a prefixed client."""
     address, _, prefix = store_addr.partition("/")
     host, port = parse_host_port(address, "store_addr", default_port=None)
     return dist.PrefixStore(prefix, dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout))
@@ -65,7 +65,15 @@ def create_store_client(store_addr: str, timeout: timedelta) -> dist.Store:
 def reconfigure_with_store(
     pg: ProcessGroup, store_addr: str, rank: int, world_size: int, timeout: timedelta | None = None
 ) -> None:
-    """Call ``pg.configure``. ``timeout``: for meeting the others, if not the group's own."""
+    """Connect a process group to new members by calling its ``configure``.
+
+    Args:
+        pg: The group to reconfigure.
+        store_addr: The ``host:port/prefix`` of a ``torch.distributed.TCPStore``, with an unused prefix.
+        rank: The rank of this member in the new group.
+        world_size: The number of members.
+        timeout: The timeout for connecting to the members. Defaults to the group's timeout.
+    """
     if timeout is None:
         pg.configure(store_addr, str(rank), rank, world_size)
     else:
@@ -73,7 +81,10 @@ def reconfigure_with_store(
 
 
 class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
-    """The base of all groups here. A subclass defines ``configure``, and its collectives or ``run``."""
+    """Base class of the reconfigurable process groups.
+
+    A subclass implements ``configure``, and either ``run`` or the individual collectives.
+    """
 
     supports_reconfigure = True
 
@@ -85,23 +96,24 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
     ) -> None:
-        """Leave the present members, and connect to new ones. All must call this.
+        """Disconnect from the current members and connect to new ones. All new members must call this.
 
         Args:
-            store_addr: ``host:port/prefix`` of a ``torch.distributed.TCPStore``. The prefix must be new.
-            replica_id: Names this member in errors.
-            rank: The place of this member.
+            store_addr: The ``host:port/prefix`` of a ``torch.distributed.TCPStore``, with an unused prefix.
+            replica_id: The name of this member in error messages.
+            rank: The rank of this member in the new group.
             world_size: The number of members.
-            *place: torchft's labels for NCCL's flight recorder, which these groups do not feed.
-            **more: The same by name, and ``timeout`` for meeting the others, if not the group's own.
+            *place: Ignored. torchft passes labels for NCCL's flight recorder here, which these groups do not use.
+            **more: The same labels as keywords, and optionally a ``timeout`` for connecting, which defaults to the
+                group's timeout.
 
         Raises:
-            RuntimeError: A member has not come within the timeout.
+            RuntimeError: If a member does not connect within the timeout.
         """
         raise NotImplementedError(f"{type(self).__name__} does not implement configure()")
 
     def get_reconfigure_handle(self) -> str:
-        """Return the text that names this member in ``reconfigure``. The first call starts a store on this host."""
+        """Return the handle that identifies this member in ``reconfigure``. The first call starts a local store."""
         if not self._handle:
             self._store = dist.TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
             self._handle = json.dumps(
@@ -110,7 +122,11 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         return self._handle
 
     def reconfigure(self, opts: ReconfigureOptions) -> Work:
-        """Like ``configure``, at the store of the first handle. Raises ValueError if this member's is missing."""
+        """Connect to the members in ``opts.handles``, using the first member's store for the rendezvous.
+
+        Raises:
+            ValueError: If this member's handle is missing.
+        """
         if isinstance(opts.handles, set):
             handles = sorted(opts.handles)
         else:
@@ -124,18 +140,24 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         return completed_work(None, [])
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
-        """Start a method of torch's ``Backend`` once for each of ``calls``, which are its arguments."""
+        """Start a collective. By default, all collective methods delegate to this method.
+
+        Args:
+            collective: The name of a method of torch's ``Backend``.
+            calls: The argument tuples. The method is called once for each tuple.
+            result: The value of the returned work's future.
+        """
         raise NotImplementedError(f"{type(self).__name__} does not support {collective}")
 
     def errored(self) -> Exception | None:
-        """Return the error that has ended the group since it was configured."""
+        """Return the error that aborted the group since the last ``configure``, or None."""
         return None
 
     def abort(self) -> None:
-        """End all collectives with an error. Any thread may call it."""
+        """Fail all pending collectives. Thread-safe."""
 
     def shutdown(self) -> None:
-        """Leave the members."""
+        """Disconnect from the other members."""
 
     def allreduce(self, tensors: Tensors, opts: object = None) -> Work:
         if isinstance(tensors, torch.Tensor):  # torch's own method accepts both
@@ -179,9 +201,18 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         own_sizes: list[int],
         opts: object = None,
     ) -> Work:
+        """Split a tensor across all members, and gather the pieces that they send to this member.
+
+        Args:
+            output: The tensor that receives the pieces.
+            own: This member's input tensor.
+            output_sizes: The split sizes of ``output``, by rank.
+            own_sizes: The split sizes of the input, by rank.
+            opts: Ignored.
+        """
         return self.run("alltoall_base", [(output, own, output_sizes, own_sizes, dist.AllToAllOptions())], [output])
 
-    # The names differ between the versions of torch.
+    # Aliases, because the method names differ between torch versions.
     all_gather_single = _allgather_base
     all_gather_single_coalesced = allgather_into_tensor_coalesced
     reduce_scatter_single = _reduce_scatter_base
@@ -206,7 +237,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         return self.run("recv", [(tensors, src_rank, tag)], tensors)
 
     def register(self, name: str) -> dist.ProcessGroup:
-        """Let torch find this group by its name. Functional collectives need that, and so does torchtitan."""
+        """Register the group with ``torch.distributed``, as functional collectives and TorchTitan require."""
         devices = ["cpu"]
         if torch.cuda.is_available():
             devices.append("cuda")
@@ -225,7 +256,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._name = name
 
     def getBackendName(self) -> str:
-        return "lmres"  # under the name gloo, DDP would look for a backend of torch's own
+        return "lmres"  # with the name "gloo", DDP would look for a native torch backend
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}()"
@@ -235,8 +266,11 @@ reject_unsupported_collectives(ProcessGroup, "the process groups of lmres.quorum
 
 
 class BackgroundCollectives:
-    """Runs the collectives of a group in a thread, one after the other, as all members must launch them in the same
-    order. Each ``send`` and ``recv`` runs at once. After the first ``error`` the group is cut, and all calls fail."""
+    """Runs a group's collectives asynchronously in a background thread.
+
+    Collectives run one at a time, because all members must launch them in the same order. ``send`` and ``recv`` start
+    immediately. Once ``error`` is set, the group is aborted and all further calls fail.
+    """
 
     def __init__(self, group: GlooGroup) -> None:
         self.group = group
@@ -247,7 +281,14 @@ class BackgroundCollectives:
         self._thread.start()
 
     def start(self, collective: str, calls: Sequence[tuple[object, ...]], result: object, limit_s: float) -> FutureWork:
-        """Run a collective once for each of ``calls``, which are its arguments."""
+        """Schedule a collective and return its work handle.
+
+        Args:
+            collective: The name of a method of torch's ``Backend``.
+            calls: The argument tuples. The method is called once for each tuple.
+            result: The value of the returned work's future.
+            limit_s: The timeout after which the group is aborted.
+        """
         gpus = list({leaf.device for leaf in tree_leaves(calls) if isinstance(leaf, torch.Tensor) and leaf.is_cuda})
         future: torch.futures.Future[object] = torch.futures.Future(devices=gpus)
         stream = torch.cuda.current_stream(gpus[0]) if gpus else None
@@ -271,7 +312,7 @@ class BackgroundCollectives:
                         self._abort_on_timeout(limit_s)
                     self.abort("Connection closed by peer")
                     failure = RuntimeError(f"{collective}: {self.error}")
-                except Exception as error:  # gloo refuses the arguments
+                except Exception as error:  # gloo rejected the arguments
                     failure = RuntimeError(f"{collective}: {error}")
                 self._pending_futures.discard(future)
                 if failure is None:
@@ -282,19 +323,21 @@ class BackgroundCollectives:
         self._pending_futures.add(future)
         if collective in ("send", "recv"):
             works = None
-            with contextlib.suppress(GroupBroken, RuntimeError):  # ``run`` tries it again, and reports that
+            with contextlib.suppress(GroupBroken, RuntimeError):  # ``run`` retries the launch and reports the error
                 works = launch()
             threading.Thread(target=run, args=(works,), name="lmres-transfer", daemon=True).start()
         else:
             self._queue.put(run)
             is_nccl = bool(gpus) and collective == "allreduce" and isinstance(self.group, NcclGroup)
-            must_wait = is_nccl and threading.current_thread() is not self._thread  # a callback of a future may call
-            if must_wait and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
+            # The background thread can get here through a future's callback, and must not wait for itself.
+            must_wait = is_nccl and threading.current_thread() is not self._thread
+            # The launch must precede the caller's next use of NCCL.
+            if must_wait and not TimeLimit(limit_s).wait(is_launched.wait):
                 self._abort_on_timeout(limit_s)
         return FutureWork(future, self._abort_on_timeout)
 
     def abort(self, why: str) -> None:
-        """End all collectives of all members with an error. The first reason stays."""
+        """Fail the pending collectives on all members. ``error`` keeps the reason of the first abort."""
         if self.error is None:
             self.error = RuntimeError(f"the process group was aborted: {why}")
         self.group.abort()
@@ -303,17 +346,17 @@ class BackgroundCollectives:
         self.abort(f"a collective timed out after {limit_s:g} s")
 
     def stop(self) -> None:
-        """End the thread, and the group too if a collective still runs."""
+        """Stop the background thread, aborting the group if a collective is still pending."""
         if self._pending_futures:
             self.abort("it was closed during a collective")
         self._queue.put(None)
-        if threading.current_thread() is not self._thread:  # a callback of a future may close it
+        if threading.current_thread() is not self._thread:  # a future's callback may close the group
             self._thread.join(_THREAD_JOIN_TIMEOUT_S)
 
     def _run_queue(self) -> None:
         while (run := self._queue.get()) is not None:
             run()
-            del run  # it holds tensors
+            del run  # release the closure's tensors
 
 
 class _RankAndSize(NamedTuple):
@@ -326,8 +369,14 @@ class _StandaloneGlooGroup(DeviceGroup):
 
 
 class ProcessGroupGloo(ProcessGroup):
-    """Collectives over gloo. If one fails or takes longer than ``timeout``, its ``wait`` raises RuntimeError, and so do
-    all later ones until ``configure``."""
+    """A reconfigurable process group that uses gloo.
+
+    If a collective fails or times out, its ``wait`` raises RuntimeError. So do all later collectives, until the next
+    ``configure``.
+
+    Args:
+        timeout: The timeout of each collective, as a timedelta or in seconds.
+    """
 
     def __init__(self, timeout: timedelta | float = TIMEOUT) -> None:
         super().__init__()
@@ -340,6 +389,16 @@ class ProcessGroupGloo(ProcessGroup):
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
     ) -> None:
+        """Shut down the current backend, and connect a new one to the new members.
+
+        Args:
+            store_addr: The ``host:port/prefix`` of a ``torch.distributed.TCPStore``, with an unused prefix.
+            replica_id: The name of this member in error messages.
+            rank: The rank of this member in the new group.
+            world_size: The number of members.
+            *place: See ``ProcessGroup.configure``.
+            **more: See ``ProcessGroup.configure``.
+        """
         self.shutdown()
         timeout = more.get("timeout", self.timeout)
         try:
@@ -353,9 +412,18 @@ class ProcessGroupGloo(ProcessGroup):
 
         self._background = BackgroundCollectives(group)
         self._rank_and_size = _RankAndSize(rank, world_size)
-        atexit.register(self.shutdown)  # Python's exit aborts a process in which a thread returns from gloo
+        # The process aborts if a thread returns from gloo while the interpreter is exiting.
+        atexit.register(self.shutdown)
 
     def _connect(self, store: dist.Store, rank: int, size: int, timeout_s: float) -> GlooGroup:
+        """Create the gloo backend, blocking until all members have connected.
+
+        Args:
+            store: The rendezvous store.
+            rank: The rank of this member.
+            size: The number of members.
+            timeout_s: The timeout for connecting.
+        """
         return _StandaloneGlooGroup(store, rank, size, timeout_s)
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
@@ -365,7 +433,7 @@ class ProcessGroupGloo(ProcessGroup):
 
     @contextlib.contextmanager
     def lent(self, group: GlooGroup) -> Iterator[None]:
-        """Have the members of ``group`` within the block."""
+        """Temporarily run this process group's collectives on ``group``, adopting its rank and size."""
         previous_background = self._background
         previous_rank_and_size = self._rank_and_size
         background = BackgroundCollectives(group)
@@ -395,7 +463,7 @@ class ProcessGroupGloo(ProcessGroup):
         if background is not None:
             atexit.unregister(self.shutdown)
             background.stop()
-            background.group.close_gracefully()  # the other members may still finish what this one has finished
+            background.group.close_gracefully()  # peers may still be finishing a collective that is complete here
 
     def getRank(self) -> int:
         return self._rank_and_size.rank
@@ -408,9 +476,20 @@ class ProcessGroupGloo(ProcessGroup):
 
 
 class ProcessGroupNCCL(ProcessGroupGloo):
-    """Reduces the tensors of GPUs with NCCL (``collectives/nccl.py``). All else goes over gloo."""
+    """A reconfigurable process group that all-reduces GPU tensors with NCCL (see ``collectives/nccl.py``).
+
+    All other operations use gloo.
+    """
 
     def _connect(self, store: dist.Store, rank: int, size: int, timeout_s: float) -> GlooGroup:
+        """Create the NCCL-capable backend, blocking until all members have connected.
+
+        Args:
+            store: The rendezvous store.
+            rank: The rank of this member.
+            size: The number of members.
+            timeout_s: The timeout for connecting.
+        """
         return NcclGroup(store, rank, size, timeout_s, availability=NcclAvailability())
 
 
@@ -419,7 +498,7 @@ ProcessGroupBabyNCCL = ProcessGroupNCCL
 
 
 class ProcessGroupDummy(ProcessGroup):
-    """A group of this process alone, for a model whose gradients a hook reduces."""
+    """A single-process group that does not communicate, for a model whose gradients are reduced by a hook."""
 
     def __init__(self, rank: int = 0, world: int = 1) -> None:
         if (rank, world) != (0, 1):
@@ -430,6 +509,16 @@ class ProcessGroupDummy(ProcessGroup):
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
     ) -> None:
+        """Increment ``configure_count``, without connecting to anything.
+
+        Args:
+            store_addr: Ignored.
+            replica_id: Ignored.
+            rank: Ignored.
+            world_size: Ignored.
+            *place: Ignored.
+            **more: Ignored.
+        """
         self.configure_count += 1
 
     @property
@@ -448,7 +537,12 @@ class ProcessGroupDummy(ProcessGroup):
 
 
 class ProcessGroupWrapper(ProcessGroup):
-    """Passes all calls on to ``pg``, which has its own timeout unless one is given."""
+    """A process group that forwards all calls to another group.
+
+    Args:
+        timeout: If given, replaces the timeout of the wrapped group.
+        pg: The group to wrap. Required.
+    """
 
     def __init__(self, timeout: timedelta | None = None, pg: ProcessGroup | None = None) -> None:
         if pg is None:
@@ -461,6 +555,16 @@ class ProcessGroupWrapper(ProcessGroup):
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
     ) -> None:
+        """Reconfigure the wrapped group.
+
+        Args:
+            store_addr: The ``host:port/prefix`` of a ``torch.distributed.TCPStore``, with an unused prefix.
+            replica_id: The name of this member in error messages.
+            rank: The rank of this member in the new group.
+            world_size: The number of members.
+            *place: See ``ProcessGroup.configure``.
+            **more: See ``ProcessGroup.configure``.
+        """
         self.parent.configure(store_addr, replica_id, rank, world_size, *place, **more)
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
@@ -492,8 +596,10 @@ class ProcessGroupWrapper(ProcessGroup):
 
 
 class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
-    """An all-reduce that fails raises nothing, and later ones do nothing until ``configure``. So a backward gets to its
-    end. Ask ``error`` before the step."""
+    """A wrapper that records all-reduce errors instead of raising them, so that a backward pass can finish.
+
+    After an error, all-reduces do nothing until the next ``configure``. Check ``error`` before the optimizer step.
+    """
 
     def __init__(self, pg: ProcessGroup) -> None:
         super().__init__(pg=pg)
@@ -502,13 +608,25 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
     ) -> None:
+        """Clear the recorded error, and reconfigure the wrapped group.
+
+        Args:
+            store_addr: The ``host:port/prefix`` of a ``torch.distributed.TCPStore``, with an unused prefix.
+            replica_id: The name of this member in error messages.
+            rank: The rank of this member in the new group.
+            world_size: The number of members.
+            *place: See ``ProcessGroup.configure``.
+            **more: See ``ProcessGroup.configure``.
+        """
         self._error = None
         super().configure(store_addr, replica_id, rank, world_size, *place, **more)
 
     def report_error(self, e: Exception) -> None:
+        """Record an error, which disables all-reduces until the next ``configure``."""
         self._error = e
 
     def error(self) -> Exception | None:
+        """Return the error recorded since the last ``configure``, or None."""
         return self._error
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
@@ -531,7 +649,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
 
 
 def unwrapped(pg: ProcessGroup | None) -> ProcessGroupGloo | None:
-    """Return the group over gloo or NCCL that this one is or wraps, None if there is none."""
+    """Strip all wrappers from ``pg``, and return the underlying gloo or NCCL group, or None if it is neither."""
     while isinstance(pg, ProcessGroupWrapper):
         pg = pg.parent
     return pg if isinstance(pg, ProcessGroupGloo) else None
@@ -555,7 +673,7 @@ def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
 
 
 class _UnsupportedProcessGroup:
-    """Can be imported, so that a program can choose its group by the device."""
+    """A placeholder that can be imported but not instantiated, for programs that select their group by device."""
 
     def __init__(self, timeout: timedelta = TIMEOUT) -> None:
         raise ProgramError(
@@ -572,7 +690,7 @@ class ProcessGroupBabyXCCL(_UnsupportedProcessGroup):
 
 
 class _Manager(Protocol):
-    """What ``ManagedProcessGroup`` needs of a ``lmres.quorum.Manager``."""
+    """The methods of ``lmres.quorum.Manager`` that ``ManagedProcessGroup`` uses."""
 
     def allreduce(self, tensor: torch.Tensor, *, reduce_op: dist.ReduceOp) -> Work: ...
 
@@ -580,8 +698,11 @@ class _Manager(Protocol):
 
 
 class ManagedProcessGroup(ProcessGroup):
-    """A group of the living replicas for ``torch.distributed.all_reduce(..., group=...)``. FSDP2 uses it through
-    ``set_all_reduce_hook``. Other collectives raise RuntimeError."""
+    """A process group that all-reduces across the live replicas through a ``Manager``.
+
+    Pass it to ``torch.distributed.all_reduce(..., group=...)``, for example in FSDP2's ``set_all_reduce_hook``. Other
+    collectives raise RuntimeError.
+    """
 
     def __init__(self, manager: _Manager) -> None:
         super().__init__()
@@ -593,7 +714,7 @@ class ManagedProcessGroup(ProcessGroup):
         return self._manager.allreduce(tensor, reduce_op=reduce_op)
 
     def size(self) -> int:
-        """Return the number of living replicas."""
+        """Return the number of participating replicas."""
         return self._manager.num_participants()
 
 

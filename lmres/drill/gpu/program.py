@@ -59,6 +59,14 @@ def build_loader(device: str) -> DataLoader:
 def train_step(
     model: nn.Module, optimizer: torch.optim.Optimizer, inputs: torch.Tensor, targets: torch.Tensor
 ) -> torch.Tensor:
+    """Run one optimizer step, and return the detached loss.
+
+    Args:
+        model: The parallelized model.
+        optimizer: The model's optimizer.
+        inputs: The input batch, on the model's device.
+        targets: The regression targets for the batch.
+    """
     optimizer.zero_grad()
     loss = nn.functional.mse_loss(model(inputs), targets)
     loss.backward()
@@ -67,7 +75,7 @@ def train_step(
 
 
 def local_values(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's part of the tensor, flat and in host memory."""
+    """Return this rank's shard of a tensor, flattened and in host memory."""
     if isinstance(tensor, DTensor):
         tensor = tensor.to_local()
     return tensor.detach().cpu().contiguous().view(-1)
@@ -116,6 +124,14 @@ def wait_for_file(path: str) -> None:
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, loader: DataLoader, config: SimpleNamespace) -> None:
+    """Run the training loop. After ``config.kill_step``, report the step time and wait for the gate file.
+
+    Args:
+        model: The parallelized model.
+        optimizer: The model's optimizer.
+        loader: The data loader, which must have a ``DistributedSampler``.
+        config: The script's parsed JSON argument.
+    """
     untimed_steps = config.kill_step // 3
     started_s = 0.0
     step = 0

@@ -42,7 +42,12 @@ class TrialTimeout(ClusterError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """What ``program`` trains. By default its state has 100 MB, and a step takes 50 ms on a GPU with 2 GHz."""
+    """The settings of the training script. By default, the state is 100 MB and a step takes 50 ms on a 2 GHz GPU.
+
+    Attributes:
+        spin_cycles: The duration of each step's spin kernel, in GPU clock cycles.
+        kill_step: The step after which the protected run loses a worker.
+    """
 
     device: str = "cuda"
     width: int = 1024
@@ -74,13 +79,16 @@ def probe_machine(folder: Path, deadline_s: float) -> Machine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GpuTrial:
-    """The two runs of one strategy. Each raises ClusterError if it fails, and always ends all its processes.
+    """Runs the baseline and the protected training for one parallelization strategy.
+
+    Each run raises ClusterError if it fails, and always terminates all its processes.
 
     Attributes:
-        folder: For logs and temporary files. The caller removes it.
+        folder: The folder for logs and temporary files. The caller removes it.
         strategy: One of ``STRATEGIES``.
-        ranks: The number of workers, each with a GPU of its own.
-        deadline_s: When to give up, on the monotonic clock.
+        ranks: The number of workers, one per GPU.
+        workload: The settings of the training script.
+        deadline_s: The deadline of the trial, on the monotonic clock.
     """
 
     folder: Path
@@ -127,7 +135,10 @@ class GpuTrial:
         return node, self._wait_for_reports(node, Timing, f"step {self.workload.kill_step}", generation=1)
 
     def _wait_until_recoverable(self, cluster: Cluster, node: Node) -> None:
-        """Give the node time for a complete snapshot and for warm workers. The recovery shows if one was missing."""
+        """Wait up to ``WARM_TIMEOUT_S`` for a safe snapshot and for warm workers.
+
+        If either is still missing, the trial continues, and the result of the recovery shows the problem.
+        """
         give_up_s = time.monotonic() + WARM_TIMEOUT_S
         with Observer(RunAddress(cluster.endpoint, cluster.run_id)) as observer:
 
@@ -144,6 +155,15 @@ class GpuTrial:
         return RunResult(timings=timings, final_states=final_states, events=node.events())
 
     def _wait_for_reports(self, node: Node, kind: type[R], what: str, *, generation: int) -> list[R]:
+        """Wait until every rank has printed a report, and return the reports in rank order.
+
+        Args:
+            node: The node whose log is read.
+            kind: The class of the reports.
+            what: A description of the awaited point in the run, for error messages.
+            generation: The generation whose workers must not fail.
+        """
+
         def by_rank() -> dict[int, R]:
             return {report.rank: report for report in parse_reports(node.log_lines(), kind)}
 
@@ -152,7 +172,19 @@ class GpuTrial:
 
 
 def _wait(node: Node, what: str, condition: Callable[[], bool], deadline_s: float, generation: int = 1) -> None:
-    """Wait for the condition. Raises ClusterError if the node exits first, or the workers of ``generation`` fail."""
+    """Wait for a condition, failing early if the run fails.
+
+    Args:
+        node: The node to monitor.
+        what: A description of the condition, for error messages.
+        condition: The function to poll.
+        deadline_s: The deadline, on the monotonic clock.
+        generation: The generation whose workers must not fail.
+
+    Raises:
+        ClusterError: If the node exits or the workers fail first.
+        TrialTimeout: If the deadline passes.
+    """
 
     def describe(problem: str) -> str:
         lines = [line for line in node.log_lines() if line.strip() and not line.startswith("report ")]

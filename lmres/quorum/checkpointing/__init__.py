@@ -1,4 +1,7 @@
-"""Send a state to another replica, for a strategy of one's own. The names and module paths are torchft's."""
+"""Transports that send a state dict to another replica. Mirrors ``torchft.checkpointing``.
+
+Pass a transport to a ``Manager``, or use it directly in a custom fault tolerance strategy.
+"""
 
 from lmres.quorum.checkpointing.http_transport import HTTPTransport
 from lmres.quorum.checkpointing.pg_transport import PGTransport

@@ -1,4 +1,4 @@
-"""Offer a state over HTTP, for any number of receivers."""
+"""A checkpoint transport that serves a state dict over HTTP to any number of receivers."""
 
 from __future__ import annotations
 
@@ -34,11 +34,14 @@ class _StagedCheckpoint(NamedTuple):
 
 
 class HTTPTransport(CheckpointTransport[T]):
-    """Offers a state over HTTP, from the first ``metadata`` on. A receiver needs that text, and gets CPU tensors.
+    """Serves a state dict over HTTP.
+
+    The first call of ``metadata`` starts the server. Receivers need the URL that it returns, and get CPU tensors.
 
     Args:
-        timeout: How long a receiver may wait for the state to be offered, or be silent.
-        num_chunks: Not needed, and a warning says so: the tensors are sent from their own memory, without a copy.
+        timeout: How long a request may wait for ``send_checkpoint``, and how long a connection may be idle.
+        num_chunks: Ignored, with a warning if greater than 1. Tensors are sent directly from their memory, without a
+            copy.
     """
 
     def __init__(self, timeout: timedelta = timedelta(seconds=60), num_chunks: int = 0) -> None:
@@ -52,6 +55,7 @@ class HTTPTransport(CheckpointTransport[T]):
         self._server: ThreadingHTTPServer | None = None
 
     def metadata(self) -> str:
+        """Return the server's URL, which includes an access token. The first call starts the server."""
         with self._condition:
             if self._server is None:
                 self._server = self._start_server()
@@ -59,6 +63,14 @@ class HTTPTransport(CheckpointTransport[T]):
         return f"http://{join_host_port(str(host), port)}/{self._token}/"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
+        """Make a state dict available for download until ``disallow_checkpoint``, without waiting for receivers.
+
+        Args:
+            dst_ranks: Ignored. Any receiver that has the URL can download the state.
+            step: The step that receivers must request.
+            state_dict: The state to serve.
+            timeout: Ignored. The transport's timeout applies.
+        """
         staged = _StagedCheckpoint(step, transport.pack(state_dict))
         with self._condition:
             self._staged = staged
@@ -68,6 +80,14 @@ class HTTPTransport(CheckpointTransport[T]):
         self._unstage(self._timeout_s)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
+        """Download a state dict from another replica.
+
+        Args:
+            src_rank: The rank of the sender.
+            metadata: The URL that the sender's ``metadata`` returned.
+            step: The step to request.
+            timeout: The timeout for connecting and for each read.
+        """
         if not metadata.startswith("http://"):
             raise ValueError(f"metadata: found {metadata!r:.80}; expected what metadata() of an HTTPTransport returns")
         proxyless_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -84,7 +104,10 @@ class HTTPTransport(CheckpointTransport[T]):
             server.server_close()
 
     def _unstage(self, timeout_s: float) -> None:
-        """Cut the transfers that do not end in time: their receivers would get tensors that have changed."""
+        """Stop serving the state, and wait up to ``timeout_s`` for the transfers in progress.
+
+        Remaining transfers are disconnected, because their receivers would get tensors that have since changed.
+        """
         with self._condition:
             self._staged = None
             if not self._condition.wait_for(lambda: not self._active_connections, timeout_s):
@@ -104,7 +127,8 @@ class HTTPTransport(CheckpointTransport[T]):
                 handle_request(self)
 
             def log_message(self, format: str, *args: object) -> None:
-                log.debug("HTTPTransport: request from %s", self.client_address[0])  # the path has the token
+                # Do not log the path, which contains the access token.
+                log.debug("HTTPTransport: request from %s", self.client_address[0])
 
         class _Server(ThreadingHTTPServer):
             address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -114,6 +138,7 @@ class HTTPTransport(CheckpointTransport[T]):
         return server
 
     def _handle_request(self, request: BaseHTTPRequestHandler) -> None:
+        """Serve ``GET /TOKEN/STEP``, waiting for ``send_checkpoint`` if no state is staged yet."""
         token, _, step = request.path.removeprefix("/").partition("/")
         is_authorized = hmac.compare_digest(token.encode(), self._token.encode())
         if not is_authorized or not step.removeprefix("-").isdecimal():
@@ -144,7 +169,7 @@ class HTTPTransport(CheckpointTransport[T]):
 
 
 class _StreamLink:
-    """A link in one direction. Nothing confirms what is sent."""
+    """A one-way ``ByteLink`` over a stream. It ignores the opposite direction, so nothing is acknowledged."""
 
     def __init__(self, file: io.BufferedIOBase, direction: str) -> None:
         self._file = file
@@ -166,4 +191,4 @@ class _StreamLink:
             buffer = buffer[num_bytes:]
 
     def wait(self, works: object, limit: TimeLimit) -> None:
-        """Do nothing: ``start`` has waited."""
+        """Do nothing, because ``start`` is synchronous."""

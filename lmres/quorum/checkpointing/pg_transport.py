@@ -1,4 +1,4 @@
-"""Send a state through a process group."""
+"""A checkpoint transport that sends a state dict through a process group."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -14,14 +14,17 @@ from lmres.system.time_limit import TimeLimit
 
 
 class PGTransport(CheckpointTransport[T]):
-    """Sends with ``send`` and ``recv``, so both sides must call at about the same time.
+    """Transfers a state dict with a process group's ``send`` and ``recv``.
+
+    Both sides block, so the sender and the receiver must make their calls at about the same time.
 
     Args:
-        pg: A configured group that takes tensors of the CPU, such as one of ``lmres.quorum.process_group``. A
-            ``Manager`` connects one of those itself.
-        timeout: The most that one part of a state may take. That of each call is for the whole.
-        device: Where the received tensors go.
-        state_dict: Returns a state whose tensors get the received values, where key, shape and type are the same.
+        pg: A configured process group that supports CPU tensors. A ``Manager`` connects the groups from
+            ``lmres.quorum.process_group`` automatically.
+        timeout: The timeout for each chunk of a transfer. The ``timeout`` of a method covers the whole transfer.
+        device: The device on which to place received tensors.
+        state_dict: A function that returns a state dict to receive into. A tensor is updated in place if its key, shape
+            and dtype match.
     """
 
     def __init__(
@@ -40,12 +43,31 @@ class PGTransport(CheckpointTransport[T]):
         return "<n/a>"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
+        """Send a state dict to each receiver in turn, blocking until all transfers have finished.
+
+        Args:
+            dst_ranks: The receivers' ranks in the process group.
+            step: The step of the state.
+            state_dict: The state to send.
+            timeout: The timeout for all transfers together.
+        """
         packed = transport.pack((step, state_dict))
         link = _ProcessGroupLink(self.pg, timeout, self._timeout)
         for rank in dst_ranks:
             transport.send(link, rank, packed)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
+        """Receive a state dict from another rank of the process group.
+
+        Args:
+            src_rank: The sender's rank in the process group.
+            metadata: Ignored.
+            step: The expected step.
+            timeout: The timeout for the whole transfer.
+
+        Raises:
+            RuntimeError: If the sender sent the state of a different step.
+        """
         received_step, state = transport.receive(_ProcessGroupLink(self.pg, timeout, self._timeout), src_rank)
         if received_step != step:
             raise RuntimeError(f"rank {src_rank} sent the state of step {received_step}, but step {step} was requested")
@@ -69,7 +91,7 @@ class PGTransport(CheckpointTransport[T]):
 
 
 class _ProcessGroupLink:
-    """A ``ByteLink`` over a process group, with a limit for the whole transfer and one for each part."""
+    """A ``ByteLink`` over a process group, with one timeout for the whole transfer and another for each chunk."""
 
     def __init__(self, pg: dist.ProcessGroup, total_timeout: timedelta, chunk_timeout: timedelta | None) -> None:
         self._pg = pg

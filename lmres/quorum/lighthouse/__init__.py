@@ -1,1 +1,1 @@
-"""The store of the replicas as a server of its own, for replicas that no agents of lmres start."""
+"""The lighthouse: a standalone store server for replicas that run without lmres agents."""

@@ -1,4 +1,4 @@
-"""Ask a lighthouse for its settings, and for quorums."""
+"""The client of a lighthouse: reads its settings, sends heartbeats and requests quorums."""
 
 import contextlib
 import os
@@ -21,20 +21,32 @@ from lmres.store.tcp.client import TcpStore
 from lmres.system.auth import read_secret
 
 CONF_ENV = "LMRES_QUORUM_CONF"
-"""As ``--rdzv-conf``: the keys about the store, such as ``store_type=etcd,secret_file=/etc/lmres``, and ``ports``."""
+"""The variable that holds the store options and ``ports``, in the format of ``--rdzv-conf``.
+
+Example: ``store_type=etcd,secret_file=/etc/lmres``.
+"""
 _REQUEST_TIMEOUT_MS = 5_000
 _RETRY_INTERVAL_S = 0.1
 _HEARTBEATS_PER_TIMEOUT = 4
-"""A client that waits for a quorum sends so many heartbeats within their timeout."""
+"""The number of heartbeats that a client sends per heartbeat timeout while it waits for a quorum."""
 LOCAL_ADDR_ENV = "LMRES_QUORUM_LOCAL_ADDR"
-"""As ``--local-addr``."""
+"""The variable that holds the address at which other replicas reach this host, like ``--local-addr``."""
 
 
 def parse_host_port(address: str, option_name: str, default_port: int | None = DEFAULT_PORT) -> tuple[str, int]:
-    """Return the parts of ``host:port`` or ``http://host:port``. ``what`` names it in a ConfigError."""
+    """Split an address into host and port.
+
+    Args:
+        address: ``host:port`` or ``http://host:port``.
+        option_name: The name of the setting, for the error message.
+        default_port: The port to use if the address has none. If None, the port is required.
+
+    Raises:
+        ConfigError: If the address is malformed.
+    """
     text = address.strip()
     is_bare_ipv6 = text.count(":") > 1 and "[" not in text and "/" not in text
-    if default_port is None and is_bare_ipv6:  # IPv6, as torchft writes it
+    if default_port is None and is_bare_ipv6:  # torchft writes IPv6 addresses without brackets
         text = "[{}]:{}".format(*text.rsplit(":", 1))
     if "://" not in text:
         text = f"http://{text}"
@@ -46,14 +58,19 @@ def parse_host_port(address: str, option_name: str, default_port: int | None = D
         if parts.hostname and port is not None and is_plain:
             return parts.hostname, port
     except ValueError:
-        pass  # the same message serves
+        pass  # reported below
     raise ConfigError(
         f"{option_name}: found {format_value(address)}; expected HOST:PORT, http://HOST:PORT or [IPv6]:PORT"
     )
 
 
 def read_lighthouse_settings(store: Store, address: str) -> LighthouseSettings:
-    """Return the settings of the lighthouse. Raises StoreError, and ConfigError if the store is none."""
+    """Read the settings that a lighthouse publishes in its store.
+
+    Raises:
+        ConfigError: If the store is not a lighthouse.
+        StoreError: If the request fails.
+    """
     (entries,) = store.transact(Txn(success=(Get(key=quorums.SETTINGS_KEY),)), timeout_ms=_REQUEST_TIMEOUT_MS).reads
     if not entries:
         raise ConfigError(f"{address} is the store of a run, not a lighthouse: start one with lmres lighthouse")
@@ -61,21 +78,30 @@ def read_lighthouse_settings(store: Store, address: str) -> LighthouseSettings:
 
 
 def wait_for_change(store: Store, prefix: str, revision: int, timeout_ms: int) -> None:
-    """Wait for a change after this revision, at most so long."""
-    with contextlib.suppress(StoreUnavailable):  # a short wait may end late; the next request shows a real loss
+    """Block until a key changes or the timeout expires.
+
+    Args:
+        store: The store to watch.
+        prefix: The prefix of the keys to watch.
+        revision: The last revision that the caller has seen.
+        timeout_ms: How long to wait. Values below 50 ms are rounded up.
+    """
+    # A short wait can miss its deadline. If the store is really down, the next request fails.
+    with contextlib.suppress(StoreUnavailable):
         store.wait((prefix,), after_revision=revision, timeout_ms=max(50, timeout_ms))
 
 
 class LighthouseClient:
-    """Forms quorums with other replicas, for a strategy of one's own. Several threads may use it.
+    """A client that forms quorums through a lighthouse, for custom fault tolerance strategies. Thread-safe.
 
     Args:
-        addr: That of the lighthouse. If it has a secret, ``LMRES_QUORUM_CONF`` must have ``secret_file=FILE``.
-        connect_timeout: How long it may take to answer at first.
+        addr: The address of the lighthouse. If the lighthouse has a secret, ``LMRES_QUORUM_CONF`` must contain
+            ``secret_file=FILE``.
+        connect_timeout: The timeout for the initial connection.
 
     Raises:
-        TimeoutError: It does not answer.
-        ConfigError: The address is that of something else.
+        TimeoutError: If the lighthouse does not respond.
+        ConfigError: If the address does not point to a lighthouse, or authentication fails.
     """
 
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
@@ -86,7 +112,7 @@ class LighthouseClient:
             parse_host_port(addr, "addr"), client_id=uuid.uuid4().hex, role="observer", secret=secret
         )
         deadline_s = time.monotonic() + connect_timeout.total_seconds()
-        with contextlib.closing(self._store):  # its clones know which process has answered
+        with contextlib.closing(self._store):  # its clones remember which server process responded
             while True:
                 try:
                     self._store.connect_probe(timeout_ms=_remaining_ms(deadline_s))
@@ -102,10 +128,10 @@ class LighthouseClient:
                     time.sleep(_RETRY_INTERVAL_S)
 
     def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
-        """Say that this replica lives, so that a quorum waits for it, at most ``join_timeout_ms``.
+        """Report that a replica is alive, so that the next quorum waits up to ``join_timeout_ms`` for it.
 
         Raises:
-            TimeoutError: The lighthouse does not answer.
+            TimeoutError: If the lighthouse does not respond.
         """
         put_heartbeat = Put(key=quorums.HEARTBEAT_PREFIX + replica_id, value="")
         with self._connection() as store:
@@ -122,11 +148,23 @@ class LighthouseClient:
         shrink_only: bool | None = None,
         data: dict[str, Any] | None = None,
     ) -> Quorum:
-        """Wait for the next quorum that has this replica. The arguments are those of ``QuorumMember``.
+        """Request a quorum, and block until one forms that includes this replica.
+
+        Every member receives the arguments other than ``timeout``, as a ``QuorumMember``.
+
+        Args:
+            replica_id: The unique id of this replica.
+            timeout: How long to wait for the quorum.
+            address: The address at which other replicas reach this replica.
+            store_address: The address of this replica's store.
+            step: This replica's current step.
+            world_size: The number of processes in this replica.
+            shrink_only: Whether to exclude replicas that were not in the previous quorum.
+            data: Additional JSON-serializable data.
 
         Raises:
-            TimeoutError: None has formed, or the lighthouse does not answer.
-            ValueError: The members say more than 1 MiB together.
+            TimeoutError: If no quorum forms in time, or the lighthouse does not respond.
+            ValueError: If the data of all members together exceeds 1 MiB.
         """
         deadline_s = time.monotonic() + timeout.total_seconds()
         member = QuorumMember(
@@ -174,6 +212,7 @@ class LighthouseClient:
 
     @contextlib.contextmanager
     def _connection(self) -> Iterator[Store]:
+        """Open a separate connection for one call, and convert StoreUnavailable into TimeoutError."""
         try:
             with contextlib.closing(self._store.clone()) as store:
                 yield store

@@ -1,7 +1,7 @@
-"""What a lighthouse and its clients send each other, and the rule by which it forms a quorum.
+"""The keys and records that a lighthouse shares with its clients, and the rule by which it forms a quorum.
 
-A ``Manager`` reads only the settings: its replicas commit their epochs themselves. The quorums are for programs with a
-strategy of their own.
+These quorums are for programs that use ``LighthouseClient``. A ``Manager`` only reads the settings, because its
+replicas commit their membership epochs themselves.
 """
 
 from collections.abc import Collection, Mapping
@@ -22,7 +22,7 @@ MAX_SETTING_VALUE = 86_400_000
 
 
 class LighthouseSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The arguments of ``LighthouseServer``, as its clients read them."""
+    """The settings that a lighthouse publishes to its clients. ``LighthouseServer`` documents the fields."""
 
     min_replicas: int
     join_timeout_ms: int
@@ -31,16 +31,16 @@ class LighthouseSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QuorumMember(msgspec.Struct, frozen=True):
-    """What a replica has said of itself when it asked for a quorum.
+    """A member of a quorum, as described by its quorum request.
 
     Args:
-        replica_id: Unique among the replicas.
-        address: Where the others reach it.
-        store_address: That of its store.
-        step: Its step.
-        world_size: The number of its processes.
-        shrink_only: It wants no new members.
-        data: Anything else that JSON can hold.
+        replica_id: The unique id of the replica.
+        address: The address at which other replicas reach the replica.
+        store_address: The address of the replica's store.
+        step: The replica's current step.
+        world_size: The number of processes in the replica.
+        shrink_only: Whether the replica asked to exclude new members.
+        data: Additional JSON-serializable data.
     """
 
     replica_id: str
@@ -53,19 +53,19 @@ class QuorumMember(msgspec.Struct, frozen=True):
 
 
 class Timestamp(msgspec.Struct, frozen=True):
-    """A Unix time."""
+    """A Unix timestamp, split into seconds and nanoseconds."""
 
     seconds: int
     nanos: int
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """The replicas that go on together.
+    """A set of replicas that the lighthouse has selected to train together.
 
     Args:
-        quorum_id: Rises whenever the members change.
-        participants: In the order of their ids.
-        created: By the clock of the lighthouse.
+        quorum_id: A number that increases whenever the membership changes.
+        participants: The members, sorted by replica id.
+        created: When the quorum formed, according to the lighthouse's clock.
     """
 
     quorum_id: int
@@ -74,7 +74,12 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 class QuorumResponse(msgspec.Struct, frozen=True):
-    """The answer to the ``requests`` with these revisions. ``quorum``: None if it is too large for the store."""
+    """The lighthouse's response to a set of quorum requests.
+
+    Attributes:
+        requests: The store revisions that identify the answered requests.
+        quorum: The new quorum, or None if it exceeds the store's size limit.
+    """
 
     requests: list[int]
     quorum: Quorum | None
@@ -87,14 +92,27 @@ def next_members(
     previous_members: Collection[str],
     waited_ms: float,
 ) -> list[str]:
-    """Return the members of the next quorum, or none if it is too early. ``asking``: the living replicas that wait for
-    one. ``last``: the members of the last one. ``waited_ms``: how long the first request has waited."""
+    """Select the members of the next quorum.
+
+    A quorum forms immediately once all previous members are waiting. Otherwise it needs ``min_replicas`` and a majority
+    of the live replicas, and waits up to ``join_timeout_ms`` for the rest.
+
+    Args:
+        settings: The lighthouse's settings.
+        waiting: The live replicas that have requested a quorum, by id.
+        alive: The ids of all replicas with a recent heartbeat.
+        previous_members: The ids in the previous quorum.
+        waited_ms: The age of the oldest pending request.
+
+    Returns:
+        The sorted replica ids, or an empty list if no quorum can form yet.
+    """
     shrink_only = bool(previous_members) and any(member.shrink_only for member in waiting.values())
     members = sorted(replica_id for replica_id in waiting if replica_id in previous_members or not shrink_only)
     if previous_members and all(replica_id in waiting for replica_id in previous_members):
         return members
 
-    is_majority = len(waiting) > len(alive) // 2  # else two quorums could go on side by side
+    is_majority = len(waiting) > len(alive) // 2  # prevents split brain
     is_wait_over = len(waiting) == len(alive) or waited_ms >= settings.join_timeout_ms
     if len(members) >= settings.min_replicas and is_majority and is_wait_over:
         return members

@@ -1,4 +1,4 @@
-"""The lighthouse: the store in one thread, and in another one the quorums that its clients ask for."""
+"""The lighthouse server. One thread serves the store, and another answers quorum requests."""
 
 import asyncio
 import ipaddress
@@ -29,21 +29,25 @@ _MAX_RESPONSES = 16
 
 
 class LighthouseServer:
-    """Serves replicas until ``shutdown``, in threads of this process. ``lmres lighthouse`` runs one.
+    """A server through which replicas find each other when they run without lmres agents.
+
+    It runs in background threads of this process until ``shutdown``. The ``lmres lighthouse`` command starts one.
 
     Args:
-        bind: Host and port. ``[::]`` and ``0.0.0.0`` stand for all addresses, port 0 for a free one.
-        min_replicas: Without so many replicas, training waits.
-        join_timeout_ms: How long the others wait for a replica that lives but is not there yet.
-        quorum_tick_ms: How often a quorum of ``LighthouseClient`` that cannot form yet is tried again.
-        heartbeat_timeout_ms: How long a replica may be silent before the others go on without it.
-        secret_file: Only processes that know what it contains are served.
+        bind: The ``host:port`` to listen on. ``[::]`` and ``0.0.0.0`` mean all interfaces, and port 0 picks a free
+            port.
+        min_replicas: The minimum number of replicas. Training waits while there are fewer.
+        join_timeout_ms: How long a quorum waits for a live replica that has not joined yet. Defaults to 100.
+        quorum_tick_ms: The interval at which pending ``LighthouseClient`` requests are rechecked. Defaults to 100.
+        heartbeat_timeout_ms: How long a replica may send no heartbeat before the quorum continues without it. Defaults
+            to 5000.
+        secret_file: A file with a shared secret that clients must know.
 
     Attributes:
-        is_exposed: Other hosts can reach it, and it has no secret.
+        is_exposed: Whether other hosts can reach the server without a secret.
 
     Raises:
-        ConfigError: A number is out of its range, or the address cannot be used.
+        ConfigError: If a setting is out of range, or the server cannot listen on the address.
     """
 
     def __init__(
@@ -88,11 +92,11 @@ class LighthouseServer:
             thread.start()
 
     def address(self) -> str:
-        """Return what replicas need in ``TORCHFT_LIGHTHOUSE`` or ``lighthouse_addr``."""
+        """Return the URL to give to replicas as ``TORCHFT_LIGHTHOUSE`` or ``lighthouse_addr``."""
         return f"http://{join_host_port(self._host, self._port)}"
 
     def shutdown(self) -> None:
-        """Close the port and all connections."""
+        """Stop listening, and close all connections."""
         if not self._stopped.is_set():
             self._stopped.set()
             self._store.close()
@@ -122,7 +126,10 @@ class _QuorumRequest(NamedTuple):
 
 
 class _QuorumBuilder:
-    """Follows the heartbeats and requests. A request counts as a heartbeat for as long as its client repeats those."""
+    """Forms quorums from the heartbeats and requests that clients write to the store.
+
+    A request stays valid for as long as its client keeps sending heartbeats.
+    """
 
     def __init__(self, store: Store, settings: LighthouseSettings) -> None:
         self._store = store
@@ -131,11 +138,12 @@ class _QuorumBuilder:
         self._response_count = 0
         self._quorum_id = 0
         self._heartbeats: dict[str, tuple[float, int]] = {}
-        """When each replica was last heard of, and the revision of that heartbeat."""
+        """The arrival time in milliseconds and the store revision of each replica's last heartbeat."""
         self._requests: dict[str, _QuorumRequest] = {}
         self._previous_members: list[str] = []
 
     def tick(self) -> None:
+        """Process new heartbeats and requests, publish a quorum if one can form, and wait for the next change."""
         read = Range(prefix=quorums.INBOX_PREFIX, min_mod_revision=self._revision + 1)
         result = self._store.transact(Txn(success=(read,)), timeout_ms=_REQUEST_TIMEOUT_MS)
         now_ms = time.monotonic() * 1000
@@ -177,7 +185,7 @@ class _QuorumBuilder:
 
         replica_id = entry.key.removeprefix(quorums.REQUEST_PREFIX)
         self._requests.pop(replica_id, None)
-        if not entry.value:  # its client has given up
+        if not entry.value:  # the client withdrew its request
             return
         try:
             member = msgspec.json.decode(entry.value, type=QuorumMember)
@@ -209,6 +217,14 @@ def _to_json(record: object) -> str:
 
 
 def _validate_setting(name: str, value: int | None, default: int, *, minimum: int) -> int:
+    """Return the value of a numeric setting, or raise ConfigError if it is out of range.
+
+    Args:
+        name: The name of the setting, for the error message.
+        value: The value that the caller passed.
+        default: The value to use if ``value`` is None.
+        minimum: The smallest allowed value.
+    """
     if value is None:
         return default
     if not minimum <= value <= quorums.MAX_SETTING_VALUE:
