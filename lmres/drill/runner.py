@@ -311,21 +311,21 @@ def run_campaign(
     observer = Observer(RunAddress(cluster.endpoint, cluster.run_id))
     rng = random.Random(campaign.seed)
     nodes = DrillNodes(cluster=cluster, observer=observer, prints_steps=not campaign.program, names=names, rng=rng)
-    conductor = CampaignRunner(campaign=campaign, nodes=nodes, report_progress=report_progress)
+    runner = CampaignRunner(campaign=campaign, nodes=nodes, report_progress=report_progress)
 
     digest = None
     problems = []
     with cluster, observer:
         try:
             nodes.start()
-            conductor.run(schedule)
+            runner.run(schedule)
             report_progress("all faults were injected; waiting for the program to finish")
-            problems = conductor.finish()
+            problems = runner.finish()
             # Missing replicas skip batches in quorum mode, so a fault-free run would end in a different state.
             if campaign.policy.mode == "quorum":
                 if not campaign.program:
                     digest = max(nodes.steps, key=lambda step: step.at_s).digest
-                    problems += step_problems(nodes.steps, conductor.injected, ranks)
+                    problems += step_problems(nodes.steps, runner.injected, ranks)
             elif final_digests := read_final_digests(cluster):
                 report_progress("running the program again without faults, to compare the final state")
                 expected_digests = _run_without_faults(cluster, ranks, last_step=nodes.steps[-1].number)
@@ -339,7 +339,7 @@ def run_campaign(
     degradations = [event for event in nodes.events if event["event"] == "resume_degraded"]
     degraded = {f"{event['from']} to {event['to']}: {event['reason']}" for event in degradations}
     return DrillResult(
-        bursts=tuple(conductor.scores(conductor.injected)),
+        bursts=tuple(runner.scores(runner.injected)),
         steps=tuple(nodes.steps),
         degraded=tuple(sorted(degraded)),
         digest=digest,

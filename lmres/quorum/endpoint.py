@@ -245,8 +245,9 @@ def connect_replica(
         config["is_host"] = "false"
     if not endpoint:
         raise ConfigError(
-            f"neither {LIGHTHOUSE_ENV} nor {ENDPOINT_ENV} is set. Start lmres lighthouse and set {LIGHTHOUSE_ENV} to its address,"
-            f" or set {ENDPOINT_ENV} to the same host:port on all replicas; the first replica on that host starts the store"
+            f"neither {LIGHTHOUSE_ENV} nor {ENDPOINT_ENV} is set. Start lmres lighthouse and set {LIGHTHOUSE_ENV}"
+            f" to its address, or set {ENDPOINT_ENV} to the same host:port on all replicas;"
+            " the first replica on that host starts the store"
         )
 
     address = os.environ.get(LOCAL_ADDR_ENV, address)

@@ -177,12 +177,12 @@ class Manager:
             uses_nccl = torch.cuda.is_available()
         else:
             uses_nccl = isinstance(unwrapped(pg), ProcessGroupNCCL)
-        rules = QuorumConfig(min_replicas=max(1, min_replica_size), nccl=NcclAvailability() if uses_nccl else None)
+        config = QuorumConfig(min_replicas=max(1, min_replica_size), nccl=NcclAvailability() if uses_nccl else None)
         if worker is None:  # without an agent, nothing would restart an evicted replica
-            rules = replace(rules, can_rejoin=True, state_dict_timeout_s=self._timeout_s)
+            config = replace(config, can_rejoin=True, state_dict_timeout_s=self._timeout_s)
         self._connection = connect_replica(
             resolve_placement(replica_id, rank, world_size, store_addr, store_port),
-            rules,
+            config,
             timeout_s=self._timeout_s,
             lighthouse=lighthouse_addr,
             connect_timeout_s=_resolve_timeout_s("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
@@ -262,22 +262,22 @@ class Manager:
         """
         replicas = self.replicas
         connector = self.replicas.connector
-        units = self.reductions.tracker
+        tracker = self.reductions.tracker
         limit = TimeLimit(limit_s, _OVERDUE_POLL_S)
-        finished = units.num_finished
+        finished = tracker.num_finished
         while not replicas.threads.stopping.wait(_OVERDUE_POLL_S):
-            if units.num_finished != finished or replicas.is_joining or len(replicas.slots) < 2:
-                finished = units.num_finished
+            if tracker.num_finished != finished or replicas.is_joining or len(replicas.slots) < 2:
+                finished = tracker.num_finished
                 limit.restart()
             elif limit.is_expired():
-                with replicas.gate.try_exclusive() as is_away:
-                    is_waiting = not is_away and (units.num_started > finished or replicas.training_step() is None)
+                with replicas.gate.try_exclusive() as is_outside:
+                    is_waiting = not is_outside and (tracker.num_started > finished or replicas.training_step() is None)
                 store = connector.open_store(f"{connector.last_committed}/{replicas.rank}/")
                 key = f"overdue/{finished + 1}"
                 with contextlib.suppress(RuntimeError), contextlib.closing(store):  # a lost store is reported elsewhere
                     if is_waiting:
                         store.set(key, "")
-                    if is_away and store.check([key]) and units.num_finished == finished:
+                    if is_outside and store.check([key]) and tracker.num_finished == finished:
                         error = TimeoutError(f"the other replicas waited {limit_s:g} s for this replica")
                         log.warning("%s; they continue without it, and it loads their state at its next step", error)
                         self.report_error(error)
@@ -557,7 +557,8 @@ class Manager:
             self._commit_failures += 1
         if self._max_retries is not None and self._commit_failures > self._max_retries:
             raise ProgramError(
-                f"should_commit failed {self._commit_failures} times in a row, more than max_retries={self._max_retries}"
+                f"should_commit failed {self._commit_failures} times in a row, "
+                f"more than max_retries={self._max_retries}"
             ) from self._error
         if not is_complete:
             return False

@@ -110,10 +110,10 @@ class LighthouseServer:
         self._loop.close()
 
     def _run_quorum_loop(self) -> None:
-        decider = _QuorumBuilder(self._store, self.settings)
+        builder = _QuorumBuilder(self._store, self.settings)
         while not self._stopped.is_set():
             try:
-                decider.tick()
+                builder.tick()
             except StoreError as error:
                 if not self._stopped.wait(1.0):
                     log.warning("the lighthouse failed to form a quorum: %s; retrying", error)
@@ -243,5 +243,6 @@ def _listen(bind: str) -> socket.socket:
         )
     except OSError as error:
         raise ConfigError(
-            f"bind: cannot listen on {join_host_port(host, port)}: {error.strerror or error}; choose another address or port"
+            f"bind: cannot listen on {join_host_port(host, port)}: {error.strerror or error}; "
+            "choose another address or port"
         ) from error
