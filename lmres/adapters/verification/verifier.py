@@ -44,6 +44,7 @@ from lmres.adapters.verification.step_hashes import (
     StepHashes,
     resolve_hash,
 )
+from lmres.adapters.verification.stored_findings import upgrade_finding
 from lmres.errors import NotExact, ResumeError, Unproved
 from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import write_log_line
@@ -322,7 +323,8 @@ class ResumeVerifier:
         """
         learned = self._engine.learned
         step = self._comparison.restored_step
-        verified_strategy, harmless = learned.get(VERIFIED_STRATEGY, ("", ()))
+        verified_strategy, stored_findings = learned.get(VERIFIED_STRATEGY, ("", ()))
+        harmless = [upgrade_finding(finding) for finding in stored_findings]
         unverified = [finding for finding in self.findings.unverified if finding not in harmless]
         vote = self._local_vote(verification, unverified)
         verification.last_result = ComparedStep()
