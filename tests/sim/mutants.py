@@ -416,7 +416,7 @@ FIRST_SEEDS = {
     "rehearsal_without_pause": 171,
     "reports_are_witnesses": 9,
     "safe_snapshot_overwritten": 146,
-    "same_incarnation_again": 36,
+    "same_incarnation_again": 175,
     "silence_means_no_state": 157,
     "slots_by_arrival": 1000,
     "slots_by_name": 1,
