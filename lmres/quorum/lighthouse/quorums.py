@@ -33,7 +33,7 @@ class LighthouseSettings(msgspec.Struct, frozen=True, kw_only=True):
 class QuorumMember(msgspec.Struct, frozen=True):
     """A member of a quorum, as described by its quorum request.
 
-    Args:
+    Attributes:
         replica_id: The unique id of the replica.
         address: The address at which other replicas reach the replica.
         store_address: The address of the replica's store.
@@ -62,7 +62,7 @@ class Timestamp(msgspec.Struct, frozen=True):
 class Quorum(msgspec.Struct, frozen=True):
     """A set of replicas that the lighthouse has selected to train together.
 
-    Args:
+    Attributes:
         quorum_id: A number that increases whenever the membership changes.
         participants: The members, sorted by replica id.
         created: When the quorum formed, according to the lighthouse's clock.
