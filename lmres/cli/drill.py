@@ -155,8 +155,8 @@ def format_totals(result: DrillResult) -> str:
     )
 
 
-def render(result: DrillResult, effective: Effectiveness | None, *, width: int) -> str:
-    """Format the result of a drill as text, including the goodput estimate if ``effective`` is given."""
+def render(result: DrillResult, effectiveness: Effectiveness | None, *, width: int) -> str:
+    """Format the result of a drill as text, including the goodput estimate if ``effectiveness`` is given."""
     lines = [""]
     if result.bursts:
         lines += format_table(summary_rows(result.bursts, is_quorum=result.is_quorum), width=width)
@@ -176,10 +176,10 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
 
     if result.bursts and not result.is_quorum:
         lines += wrap(format_totals(result), width=width)
-    if effective is not None:
+    if effectiveness is not None:
         lines += wrap(
-            f"a fault costs {effective.lost_s_per_fault:.1f} s of training here; at the trace's rate of "
-            f"{effective.faults_per_day:.2f} faults a day, the goodput would be {effective.fraction:.3%}",
+            f"a fault costs {effectiveness.lost_s_per_fault:.1f} s of training here; at the trace's rate of "
+            f"{effectiveness.faults_per_day:.2f} faults a day, the goodput would be {effectiveness.fraction:.3%}",
             width=width,
         )
 

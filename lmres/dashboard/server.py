@@ -75,17 +75,18 @@ class Dashboard(ThreadingHTTPServer):
         host: The address to listen on.
         port: The port to listen on, or 0 for any free port.
         run: Provides the current view and incidents.
-        hold: Drains or readmits a node of this run, given the node id, the action and a reason. See ``hold_node``.
+        drain_or_readmit: Drains or readmits a node of this run, given the node id, the action and a reason. See
+            ``hold_node``.
 
     Raises:
         ConfigError: If the server cannot listen on the address.
     """
 
     def __init__(
-        self, host: str, port: int, run: LiveRun, hold: Callable[[str, HoldKind, str | None], HoldResult]
+        self, host: str, port: int, run: LiveRun, drain_or_readmit: Callable[[str, HoldKind, str | None], HoldResult]
     ) -> None:
         self.run = run
-        self.hold = hold
+        self.drain_or_readmit = drain_or_readmit
         self.token = secrets.token_urlsafe(24)
         self._connection_slots = threading.BoundedSemaphore(MAX_CONNECTIONS)
         try:
@@ -166,7 +167,7 @@ class PageHandler(BaseHTTPRequestHandler):
 
         try:
             request = msgspec.json.decode(self.rfile.read(int(length)), type=HoldRequest)
-            result = self.server.hold(request.node_id, request.kind, request.reason)
+            result = self.server.drain_or_readmit(request.node_id, request.kind, request.reason)
         except (msgspec.MsgspecError, LmresError) as error:
             raise RequestRefused(HTTPStatus.BAD_REQUEST, str(error)) from error
         return msgspec.json.encode(result)

@@ -59,7 +59,7 @@ class ClusterSize(Section):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FaultLine(Section):
+class FaultEntry(Section):
     """An entry of a campaign's ``faults`` list: one fault, or several simultaneous faults."""
 
     what: Line | tuple[Line, ...]
@@ -96,7 +96,7 @@ class Campaign(Section):
     program: tuple[Line, ...] = setting((), "Your script and its arguments, as for torchrun; empty: built-in program.")
     policy: Policy = Policy()
     seed: Count = setting(1, "Random seed for the choice of target nodes and of random faults.")
-    faults: tuple[FaultLine, ...] = ()
+    faults: tuple[FaultEntry, ...] = ()
     random: RandomFaults = RandomFaults()
     replay: bool = setting(False, "Replay a trace of real faults.")
     minutes: Annotated[float, Meta(gt=0, le=100_000)] = setting(30.0, "How long to inject random or replayed faults.")

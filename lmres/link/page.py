@@ -70,9 +70,9 @@ DEVICE = struct.Struct("@QQQQ")  # completed events, time of the last completion
 DEVICE_OFFSET = 176
 SIGNAL_DELIVERY_OFFSET = 208
 STOPPED_OFFSET = 216
-PARTNERS = struct.Struct("@Qqq")
-PARTNERS_OFFSET = 224
-PARTNERS_WITHIN_STEPS = 2
+PIPELINE_NEIGHBORS = struct.Struct("@Qqq")
+PIPELINE_NEIGHBORS_OFFSET = 224
+PIPELINE_MAX_IDLE_STEPS = 2
 """Ranks count as neighboring pipeline stages only if they exchange tensors at least once in this many steps."""
 DEVICE_TIMES = struct.Struct("@18Q")
 DEVICE_TIMES_OFFSET = 256

@@ -245,7 +245,7 @@ def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
             previous_plan=plans.get(generation - 1),
             output=outputs.get((part.replica, part.from_generation), ()),
             start_time=start_time,
-            has_failed=newest_generations[part.replica] > generation,
+            is_superseded=newest_generations[part.replica] > generation,
         )
         incidents.append(incident)
 
@@ -282,7 +282,7 @@ def _planned_incident(
     previous_plan: Plan | None,
     output: tuple[str, ...],
     start_time: float | None,
-    has_failed: bool,
+    is_superseded: bool,
 ) -> Incident:
     """Build the incident for one committed plan.
 
@@ -293,8 +293,8 @@ def _planned_incident(
         previous_plan: The preceding plan, or None if it is not in the events.
         output: The last lines that rank 0 printed before the failure.
         start_time: The Unix time of the run's first plan, or None if unknown.
-        has_failed: Whether a later plan superseded this one. The recovery then counts as failed unless a node reported
-            its completion.
+        is_superseded: Whether a later plan superseded this one. The recovery then counts as failed unless a node
+            reported its completion.
     """
     parts = plan_event.parts
     replica = None
@@ -308,7 +308,7 @@ def _planned_incident(
     generation = plan.generation
     pending = _incident_from_faults(faults, generation, plan.reason, output, replica)
     phases = _node_recoveries([event for event in events if event.generation == generation], fault_time)
-    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed)
+    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=is_superseded)
     return replace(
         incident,
         plan_at_s=_elapsed_s(fault_time, plan_event.time),

@@ -78,7 +78,7 @@ class AgentMetrics:
         self._enqueue(partial(self._aggregator.add_event, event))
 
     def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
-        self._enqueue(partial(self._aggregator.add_round, outcome, inputs, slot))
+        self._enqueue(partial(self._aggregator.add_cycle, outcome, inputs, slot))
 
     def close(self) -> None:
         """Flush the final values and stop the exporters, waiting at most ``CLOSE_TIMEOUT_S``."""

@@ -241,7 +241,7 @@ class MetricsAggregator:
                 )
                 self._increment("lmres_quorum_changes_total")
 
-    def add_round(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
+    def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
         """Update the metrics from a completed control cycle. ``slot`` is the value to report as ``lmres_slot``."""
         now_ms = inputs.now_ms
         plan = outcome.plan

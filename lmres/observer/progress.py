@@ -13,17 +13,17 @@ from lmres.rendezvous.protocol.records import Recovered, SaveResult, Stepped, Va
 from lmres.rendezvous.protocol.view import StoreView
 
 
-def current_step(view: StoreView, node_id: str, reported: int | None) -> int | None:
-    """Return the step to display for an active node, given the step ``reported`` in its heartbeat.
+def current_step(view: StoreView, node_id: str, reported_step: int | None) -> int | None:
+    """Return the step to display for an active node, given the step ``reported_step`` in its heartbeat.
 
     Until the restarted workers complete a step, this is the step that they are restoring, or None if it is unknown.
     """
     plan = view.newest_plan()
-    heartbeat_step = reported or 0
+    heartbeat_step = reported_step or 0
     if plan is None:
-        return max(heartbeat_step, 0) or reported
+        return max(heartbeat_step, 0) or reported_step
     if plan.action == "stop":
-        return max(heartbeat_step, plan.recovery_step) or reported
+        return max(heartbeat_step, plan.recovery_step) or reported_step
 
     if plan.group is not None:  # A replica's plan cannot predict the step at which the replica will be healed.
         stepped = view.get(Stepped, plan.generation, node_id)
@@ -32,7 +32,7 @@ def current_step(view: StoreView, node_id: str, reported: int | None) -> int | N
         return max(heartbeat_step, stepped.step)
 
     if plan.from_generation == 0:
-        return max(heartbeat_step, plan.recovery_step) or reported
+        return max(heartbeat_step, plan.recovery_step) or reported_step
 
     has_recovered = view.get(Recovered, plan.generation, node_id) is not None
     is_past_previous_workers = 0 < plan.steps_made < heartbeat_step
@@ -81,13 +81,13 @@ def without_steps(vault: VaultSummary) -> VaultSummary:
 
 
 def current_vault_summary(
-    view: StoreView, run: RunState, role: RoleName, vault: VaultSummary | None, step: int | None
+    view: StoreView, run_state: RunState, role: RoleName, vault: VaultSummary | None, step: int | None
 ) -> VaultSummary | None:
     """Return a vault's summary with outdated steps removed or corrected from the newest plan.
 
     Args:
         view: The records of the node's worker group.
-        run: The state of the run.
+        run_state: The state of the run.
         role: The role of the vault's node.
         vault: The summary from the node's last heartbeat, if any.
         step: The current step of the run.
@@ -98,7 +98,7 @@ def current_vault_summary(
     if vault is None or vault.safe_step is None or plan is None or plan.action == "stop":
         return vault
 
-    is_deciding = run.name == "recovering" and view.formed(plan.generation) is not None
+    is_deciding = run_state.name == "recovering" and view.formed(plan.generation) is not None
     # In these cases, the vault no longer tracks the run's progress.
     if is_deciding or role not in ("active", "standby"):
         return replace(vault, safe_step=None, verified_step=None, certified_step=None)

@@ -417,12 +417,12 @@ def policy_to_yaml(policy: Policy) -> str:
 def policy_schema() -> dict[str, object]:
     """Return the JSON Schema (draft 2020-12) of a policy file. It does not cover cross-field constraints."""
     schema = msgspec.json.schema(Policy)
-    _describe(Policy(), schema["$defs"])
+    _extend_section_schema(Policy(), schema["$defs"])
     schema["$defs"]["Policy"]["required"] = ["schema_version"]
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": "lmres policy", **schema}
 
 
-def _describe(section: Section, definitions: dict[str, Any]) -> None:
+def _extend_section_schema(section: Section, definitions: dict[str, Any]) -> None:
     """Extend the JSON Schema definitions of a section and its subsections in place.
 
     This adds field descriptions, dotted field names, and the string forms of values, such as ``30s``.
@@ -442,7 +442,7 @@ def _describe(section: Section, definitions: dict[str, Any]) -> None:
             metadata["default"] = field_schema.pop("default")
         definition["properties"][declared.name] = {**with_text_forms(declared.name, field_schema), **metadata}
         if isinstance(declared.default, Section):
-            _describe(declared.default, definitions)
+            _extend_section_schema(declared.default, definitions)
 
 
 def policy_digest(policy: Policy) -> str:

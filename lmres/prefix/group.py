@@ -81,7 +81,7 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
     )
 
 
-def is_this_host(host: str) -> bool:
+def is_loopback_or_wildcard(host: str) -> bool:
     """Return whether this is a loopback or wildcard address, or a name like ``localhost``."""
     return is_loopback_host(host) or host in _ANY_ADDRESS
 
@@ -108,7 +108,7 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
         host = job.hosts[0]
         port = job.port
         endpoint = join_host_port(host, port)
-    elif is_this_host(host) and total > 1 and job.count > 1 and job.hosts:
+    elif is_loopback_or_wildcard(host) and total > 1 and job.count > 1 and job.hosts:
         host = job.hosts[0]
         endpoint = join_host_port(host, port or DEFAULT_PORT)
     elif host in _ANY_ADDRESS:

@@ -115,12 +115,12 @@ def resolve_placement(
     return RankPlacement(slot=slot, rank=rank, num_ranks=world_size, local_store=local_store)
 
 
-def join_replicas(
+def create_quorum_session(
     placement: RankPlacement,
     store: Store,
     keys: RunKeys,
     address: str,
-    rules: QuorumConfig,
+    quorum_config: QuorumConfig,
     *,
     timeout_s: float,
     takes_over: bool = False,
@@ -136,7 +136,7 @@ def join_replicas(
         store: The run's store. The session uses clones of it.
         keys: The run's keys in the store.
         address: The address at which other replicas reach this host.
-        rules: The configuration of the session.
+        quorum_config: The configuration of the session.
         timeout_s: How long a replica may send no heartbeat before it is evicted.
         takes_over: Whether to replace a replica that is still running in the same slot, instead of failing.
         delete_run_keys: Whether the last member to leave deletes the run's keys.
@@ -181,7 +181,12 @@ def join_replicas(
         return RunStore(store.clone(), groups_prefix + prefix)
 
     return QuorumSession(
-        membership, open_store, rules, local_group=local_group, secret=read_secret(secret_file), heartbeat=heartbeat
+        membership,
+        open_store,
+        quorum_config,
+        local_group=local_group,
+        secret=read_secret(secret_file),
+        heartbeat=heartbeat,
     )
 
 
@@ -208,7 +213,7 @@ class ReplicaConnection:
 
 def connect_replica(
     placement: RankPlacement,
-    rules: QuorumConfig,
+    quorum_config: QuorumConfig,
     *,
     timeout_s: float,
     lighthouse: str | None = None,
@@ -221,7 +226,7 @@ def connect_replica(
 
     Args:
         placement: The slot and rank of this process.
-        rules: The configuration of the session. A lighthouse may raise its ``min_replicas``.
+        quorum_config: The configuration of the session. A lighthouse may raise its ``min_replicas``.
         timeout_s: The heartbeat timeout. A lighthouse may shorten it.
         lighthouse: The address of the lighthouse. Defaults to ``TORCHFT_LIGHTHOUSE``.
         connect_timeout_s: How long to wait for the store to respond. Defaults to one minute.
@@ -272,14 +277,14 @@ def connect_replica(
     if lighthouse:
         settings = read_lighthouse_settings(connection.store, lighthouse)
         timeout_s = max(_MIN_HEARTBEAT_TIMEOUT_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
-        rules = replace(rules, min_replicas=max(rules.min_replicas, settings.min_replicas))
+        quorum_config = replace(quorum_config, min_replicas=max(quorum_config.min_replicas, settings.min_replicas))
 
-    replicas = join_replicas(
+    replicas = create_quorum_session(
         placement,
         connection.store,
         RunKeys(run=options.run_key),
         connection.address,
-        rules,
+        quorum_config,
         timeout_s=timeout_s,
         # Agents pass is_host=false, and delete the keys themselves.
         delete_run_keys=options.store.type == "etcd" and options.is_host is not False,

@@ -422,7 +422,7 @@ class Manager:
             received = replicas.rejoin(state.step)
             if received is not None:
                 self._load_received_state(received)
-            elif replicas.connector.is_last:
+            elif replicas.connector.is_training_finished:
                 log.warning("the other replicas finished training; continuing alone from step %d", state.step)
             if self._snapshots is not None:
                 self._snapshots.counter.advance_to(state.step)

@@ -35,13 +35,13 @@ class ManagerState(ReplicatedProgram):
             replicas.
     """
 
-    def __init__(self, on_skipped: Callable[[Exception], None], carrier: StateTransport | None) -> None:
+    def __init__(self, on_skipped: Callable[[Exception], None], custom_transport: StateTransport | None) -> None:
         self.step = 0
         self.batches_committed = 0
         self.state_dict_fns: dict[str, tuple[Callable[[Any], None], Callable[[], object]]] = {}
         self.optimizer: torch.optim.Optimizer | None = None
         self._on_skipped = on_skipped
-        self.custom_transport = carrier
+        self.custom_transport = custom_transport
 
     def get_state(self, *, variables_only: bool) -> object:
         return self.save()

@@ -561,7 +561,7 @@ class FileVault:
         ):
             (self._images / f"{step}-{name}{self._rank}").write_bytes(data)
 
-    def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
+    def poll_forced(self, step: int, capture: Callable[[], bool], *, wait_for_replication: bool) -> bool:
         return capture()
 
     def report(self, message: Any) -> None:

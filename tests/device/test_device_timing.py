@@ -26,7 +26,7 @@ WATCHED = """
 
     def pace_after(steps):
         end = time.monotonic() + 60
-        while (pace := decode(bytes(memory), bytes(memory)).device_pace)[:1] != (steps + 1,):
+        while (pace := decode(bytes(memory), bytes(memory)).device_times)[:1] != (steps + 1,):
             assert time.monotonic() < end, f"waited for {steps} measured steps: {pace}"
             time.sleep(0.02)
         assert watch.enabled and watch.timeline.enabled

@@ -372,7 +372,7 @@ class PendingCopy:
             parameters = [item.tensor for item, _ in self._host_copies if item.is_parameter and item.tensor.numel()]
             self._sample = [view_as_bits(strided_sample(tensor)) for tensor in pick_evenly(parameters)]
             self._values_at_start = self._read_values()
-        self._future = self._copier.executor.submit(self._run, copies=not blocking)
+        self._future = self._copier.executor.submit(self._run, copy_host_tensors=not blocking)
         if blocking:
             self.before_step()
 
@@ -392,17 +392,17 @@ class PendingCopy:
         if self._options.stores_shared:
             _copy([view for _, view in self._host_copies], [item.tensor for item, _ in self._host_copies])
 
-    def _run(self, *, copies: bool) -> None:
+    def _run(self, *, copy_host_tensors: bool) -> None:
         """Queue the device copies, and check the CPU tensors. Runs in the background thread.
 
         Args:
-            copies: Also copy the CPU tensors. False if the training thread has already copied them.
+            copy_host_tensors: Also copy the CPU tensors. False if the training thread has already copied them.
         """
         start_s = time.thread_time()
         with plain_tensor_ops():
             for device in self._device_copies:
                 device.enqueue(self._stop_pacing)
-            if copies:
+            if copy_host_tensors:
                 self._copy_host_tensors()
             if self._options.computes_checksum:
                 self._checksum = checksum.on_host([view for _, view in self._host_copies])

@@ -30,7 +30,7 @@ _T = TypeVar("_T")
 
 def fingerprint(roots: Iterable[torch.nn.Module]) -> int:
     """Return a 64-bit hash of sampled parameter values. Raises CaptureError if a parameter cannot be captured."""
-    return ParameterSample(roots).number()
+    return ParameterSample(roots).compute()
 
 
 class ParameterSample:
@@ -109,12 +109,12 @@ class ParameterSample:
                 return False
         return [part.data_ptr() for part in self._local_tensors] == self._addresses
 
-    def number(self) -> int:
+    def compute(self) -> int:
         """Return the fingerprint of the current values, waiting for the device if necessary."""
         result = self.read()
         if isinstance(result, int):
             return result
-        return result.number()
+        return result.wait()
 
     def read(self) -> int | AsyncFingerprint:
         """Return the current fingerprint without blocking: an ``AsyncFingerprint`` if any tensor is on a GPU."""
@@ -157,7 +157,7 @@ class AsyncFingerprint:
     def is_ready(self) -> bool:
         return all(reading.is_ready for reading in self._device_reads)
 
-    def number(self) -> int:
+    def wait(self) -> int:
         """Wait for the sampled elements, and return the fingerprint."""
         return _hash_buffer(self._wait_and_merge(), self.seed)
 

@@ -180,7 +180,7 @@ class _RestorePlan:
             # parameters in the next step.
             optimized_items = chain(*meta["optimizers"][index]["groups"])
             has_master_weights = any(item not in self._parameters for item in optimized_items)
-            with self._skip_on_mismatch(unless=has_master_weights or self._resharding is not None):
+            with self._skip_on_mismatch(required=has_master_weights or self._resharding is not None):
                 self._plan_optimizer(index, optimizer)
         self._plan_gradients()
 
@@ -229,17 +229,17 @@ class _RestorePlan:
             torch.cuda.synchronize(device)
 
     @contextlib.contextmanager
-    def _skip_on_mismatch(self, *, unless: bool = False) -> Iterator[None]:
+    def _skip_on_mismatch(self, *, required: bool = False) -> Iterator[None]:
         """Discard the work planned in the block if it finds a mismatch and the caller allows a partial restore.
 
         Args:
-            unless: If true, the component is required, and a mismatch fails the restore.
+            required: If true, the component is required, and a mismatch fails the restore.
         """
         num_differences = len(self.differences)
         num_copies = len(self._copy_targets)
         num_actions = len(self.actions)
         yield
-        if not unless and self._skipped is not None and len(self.differences) > num_differences:
+        if not required and self._skipped is not None and len(self.differences) > num_differences:
             self._skipped.append(f"{self.differences[num_differences]}, so it is not restored")
             del self.differences[num_differences:]
             del self._copy_targets[num_copies:]
@@ -395,7 +395,7 @@ class _RestorePlan:
 
         for name, item in captured.items():
             if name in current:
-                with self._skip_on_mismatch(unless=is_required):
+                with self._skip_on_mismatch(required=is_required):
                     self._plan_tensor(item, current[name], f"{singular} '{name}'")
 
     def _create_tensor(self, item: str, reference: torch.Tensor | None) -> torch.Tensor:

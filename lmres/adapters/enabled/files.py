@@ -106,9 +106,9 @@ def _topology(world_size: int) -> str:
     return "1 rank" if world_size == 1 else f"{world_size} ranks"
 
 
-def complete_keys(copies: Sequence[SnapshotInfo]) -> list[SnapshotKey]:
+def complete_keys(checkpoints: Sequence[SnapshotInfo]) -> list[SnapshotKey]:
     """Return the keys of the checkpoints that all ranks have saved, newest first."""
-    return sorted(complete_checkpoints(copies), reverse=True)
+    return sorted(complete_checkpoints(checkpoints), reverse=True)
 
 
 def checkpoint_interval(*, write_s: float, step_s: float) -> int:
@@ -236,14 +236,14 @@ class SharedPartDeduplicator:
             if has_marker:
                 open_storage(marker).remove(marker)
 
-    def find_writer(self, copy: SnapshotInfo, timeout_s: float) -> int | None:
+    def find_writer(self, checkpoint: SnapshotInfo, timeout_s: float) -> int | None:
         """Wait for the writer and return its rank if it saved the same shared part, or None if this rank must."""
-        if self._writer_rank is None or copy.shared.length < MIN_DEDUP_BYTES:
+        if self._writer_rank is None or checkpoint.shared.length < MIN_DEDUP_BYTES:
             return None
-        writer_copy = self._wait_for_writer(copy.key, self._writer_rank, timeout_s)
+        writer_copy = self._wait_for_writer(checkpoint.key, self._writer_rank, timeout_s)
         if writer_copy is None:
             return None
-        if writer_copy.shared != copy.shared:
+        if writer_copy.shared != checkpoint.shared:
             self._writer_rank = None  # the ranks differ, as with ZeRO or local SGD, so waiting only adds delay
         return self._writer_rank
 
@@ -311,7 +311,7 @@ class CheckpointFiles:
         self._last_duration_s = math.inf
         self._write_deadline_s = 0.0
         self._last_request_s = -math.inf
-        self._known_copies: Sequence[SnapshotInfo] = ()
+        self._known_checkpoints: Sequence[SnapshotInfo] = ()
         self._deduplicator = SharedPartDeduplicator(directory, ranks.rank, ())
 
         self._check_directory()
@@ -455,7 +455,7 @@ class CheckpointFiles:
             raise ConfigError(f"{scan.unreadable}, {_START_OVER_HINT}")
 
         copies = scan.copies
-        self._known_copies = copies
+        self._known_checkpoints = copies
         foreign_topology = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
         if foreign_topology is not None:
             raise ConfigError(
@@ -490,7 +490,7 @@ class CheckpointFiles:
             ranks.all_gather(None)  # barrier: no rank may write until the later steps are removed
         return step
 
-    def _restore(self, copy: SnapshotInfo, apply: Callable[[RankCheckpoint], None]) -> Damage | None:
+    def _restore(self, checkpoint: SnapshotInfo, apply: Callable[[RankCheckpoint], None]) -> Damage | None:
         """Read and apply one checkpoint, in lockstep with the other ranks.
 
         Returns:
@@ -500,7 +500,7 @@ class CheckpointFiles:
             ConfigError: The restore failed although the checkpoint may be intact.
         """
         loaded: list[RankCheckpoint] = []
-        stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(copy)), lambda: apply(loaded[0])]
+        stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(checkpoint)), lambda: apply(loaded[0])]
         for stage in stages:  # no rank changes its model before all have read
             local_damage = None
             refusal = ""
@@ -509,9 +509,9 @@ class CheckpointFiles:
             except ReshardRefused as error:
                 refusal = str(error)
             except LmresError as error:
-                folder = layout.step_folder(self._folder, copy.key)
-                problem = f"(step {copy.step} of rank {copy.rank}) cannot be restored: {error}"
-                local_damage = Damage(file=str(folder), problem=problem, step=copy.step)
+                folder = layout.step_folder(self._folder, checkpoint.key)
+                problem = f"(step {checkpoint.step} of rank {checkpoint.rank}) cannot be restored: {error}"
+                local_damage = Damage(file=str(folder), problem=problem, step=checkpoint.step)
                 if isinstance(error, DamagedFile):
                     local_damage = error.damage
                 # Fall back to an older step only if the files are known to be corrupt.
@@ -545,20 +545,22 @@ class CheckpointFiles:
             _run_with_timeout(self._directory, scan_until_listed)
         return scan
 
-    def _read(self, copy: SnapshotInfo) -> RankCheckpoint:
+    def _read(self, checkpoint: SnapshotInfo) -> RankCheckpoint:
         """Read a rank's checkpoint into the buffers, and reshard it if the world size has changed."""
-        parts = self.get_buffers(copy.shared.length, copy.own.length)
+        parts = self.get_buffers(checkpoint.shared.length, checkpoint.own.length)
         replicas = (
-            other for other in (copy, *self._known_copies) if other.key == copy.key and other.shared == copy.shared
+            other
+            for other in (checkpoint, *self._known_checkpoints)
+            if other.key == checkpoint.key and other.shared == checkpoint.shared
         )
         shared_holder = next(replica for replica in replicas if "shared" in replica.has)
         layout.read_part(self._directory, RUN_ID, shared_holder, "shared", parts["shared"])
-        layout.read_part(self._directory, RUN_ID, copy, "own", parts["own"])
+        layout.read_part(self._directory, RUN_ID, checkpoint, "own", parts["own"])
 
-        loaded = read(parts["own"][: copy.own.length], parts["shared"][: copy.shared.length])
-        if copy.world_size == self.ranks.world_size:
+        loaded = read(parts["own"][: checkpoint.own.length], parts["shared"][: checkpoint.shared.length])
+        if checkpoint.world_size == self.ranks.world_size:
             return RankCheckpoint(loaded, None)
-        source = CheckpointSource(self._directory, RUN_ID, copy.key, known_snapshots=self._known_copies)
+        source = CheckpointSource(self._directory, RUN_ID, checkpoint.key, known_snapshots=self._known_checkpoints)
         resharding = Resharding(source, loaded, self.ranks.rank, self.ranks.world_size)
         return RankCheckpoint(resharding.loaded, resharding)
 

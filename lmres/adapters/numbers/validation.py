@@ -56,13 +56,13 @@ class SnapshotValidator:
         self._suspect_steps = range(0)
         """The steps that follow the most recent unusually large update."""
 
-    def record_update(self, step: int, update: float) -> None:
+    def record_update(self, step: int, update_size: float) -> None:
         """Record the size of a step's parameter update, which is NaN if the sampled values are not finite."""
-        self._has_bad_sample = math.isnan(update)
-        is_outlier = update > OUTLIER_UPDATE_FACTOR * self._largest_update > 0
+        self._has_bad_sample = math.isnan(update_size)
+        is_outlier = update_size > OUTLIER_UPDATE_FACTOR * self._largest_update > 0
         if is_outlier and self._update_count > SUSPECT_STEPS:
             self._suspect_steps = range(step, step + SUSPECT_STEPS)
-        self._largest_update = max(self._largest_update, update)
+        self._largest_update = max(self._largest_update, update_size)
         self._update_count += 1
 
     def clear_bad_sample(self) -> None:

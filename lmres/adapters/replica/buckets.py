@@ -29,7 +29,7 @@ def bucket_orders(modules: DdpModules) -> BucketOrders:
     return orders_by_group
 
 
-def are_ordered(modules: DdpModules, *, allow_pending: bool) -> bool:
+def can_transfer_bucket_orders(modules: DdpModules, *, allow_pending: bool) -> bool:
     """Return whether a joining replica could adopt the current bucket layout of every module.
 
     Args:

@@ -145,7 +145,7 @@ class ReplicaEngine:
         return self._engine.is_protected
 
     @property
-    def may_differ(self) -> bool:
+    def replicas_may_diverge(self) -> bool:
         """Whether the program itself allows its replicas to diverge, so that their states must not be compared."""
         divergence = self._attachment.checkpointer.divergence
         divergence.check_frameworks()

@@ -65,7 +65,7 @@ class ManagerSnapshots:
         self._session = session
         self._get_state = get_state
         self._reporter = Reporter(session)
-        self._schedule = create_interval_tuner(self._settings)
+        self._interval_tuner = create_interval_tuner(self._settings)
         self._pause = WorkerPause(self._reporter, snapshot_timeout_s=lambda: self._vault.snapshot_timeout_s)
         self._copier = Copier()
         self._all_reduce_max = all_reduce_max
@@ -132,7 +132,7 @@ class ManagerSnapshots:
         if step <= self._step:
             return
         self._step = step
-        tuner = self._schedule
+        tuner = self._interval_tuner
         meter = self._meter
         get_state = functools.cache(self._get_state)
 
@@ -151,7 +151,7 @@ class ManagerSnapshots:
                 self._send_interval()
             if self._pause.is_requested(step):
                 capture = functools.partial(self._capture, step, meter, get_state)
-                self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, waits_for_copies=True))
+                self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, wait_for_replication=True))
         except VaultAway:  # the agent will start a new vault
             self._copier.release_buffers_async()
             self._is_due = True
@@ -208,7 +208,7 @@ class ManagerSnapshots:
         if not self._last_sealed_step:
             self._reporter.report_protection_on("manager", ["state_dict"], "")
         elif not self._is_due:
-            self._schedule.add_sample(span)
+            self._interval_tuner.add_sample(span)
             self._send_interval()
         self._last_sealed_step = step
         self._last_measured_step = step
@@ -216,7 +216,7 @@ class ManagerSnapshots:
         return True
 
     def _send_interval(self) -> None:
-        self._vault.report_intervals(choice=self._schedule.choice, overhead=self._schedule.overhead())
+        self._vault.report_intervals(choice=self._interval_tuner.choice, overhead=self._interval_tuner.overhead())
 
 
 def leave_state_to_manager(session: WorkerSession) -> None:

@@ -503,7 +503,7 @@ class Checkpointer(ReleasedCheckpointer):
         """Advance a forced snapshot and return whether it is done. Forced snapshots ignore the backoff."""
         self._suspended.discard(_Activity.SNAPSHOTS)
         collect = functools.partial(self._collect_if_ready, capture_point)
-        poll = functools.partial(self._writer.poll_forced, step, collect, waits_for_copies=wait_for_replication)
+        poll = functools.partial(self._writer.poll_forced, step, collect, wait_for_replication=wait_for_replication)
         return bool(self._run_guarded(poll, _Activity.SNAPSHOTS))
 
     def _run_guarded(self, work: Callable[[], object], activity: _Activity | None = None) -> object:

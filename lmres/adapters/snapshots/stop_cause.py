@@ -148,14 +148,14 @@ class LoopStopClassifier:
 
 
 def _reached_limits(
-    condition: ast.expr, enclosing: SourceFunction, clocked: ClockAnalyzer, *, is_true: bool, depth: int = 0
+    condition: ast.expr, enclosing: SourceFunction, analyzer: ClockAnalyzer, *, is_true: bool, depth: int = 0
 ) -> Iterator[list[str]]:
     """Find the comparisons that decide a condition on their own and permanently, such as ``step >= max_steps``.
 
     Args:
         condition: The exit condition, or an expression that it is computed from.
         enclosing: The function that contains the expression.
-        clocked: Resolves assignments and identifies clock-dependent values.
+        analyzer: Resolves assignments and identifies clock-dependent values.
         is_true: The truth value of the expression that ends the loop.
         depth: The current recursion depth, limited to ``MAX_DEPTH``.
 
@@ -177,22 +177,22 @@ def _reached_limits(
             subexpressions = [(left, enclosing)]
         case ast.Compare() | ast.BoolOp():
             nodes = list(ast.walk(condition))
-            frame = clocked.running_functions[enclosing]
+            frame = analyzer.running_functions[enclosing]
             has_call_or_modulo = any(isinstance(node, (ast.Call, ast.Mod)) for node in nodes)
-            if not has_call_or_modulo and not clocked.clock_dependencies(condition, enclosing):
+            if not has_call_or_modulo and not analyzer.clock_dependencies(condition, enclosing):
                 with contextlib.suppress(NameError, AttributeError, TypeError, LookupError):  # a skipped operand
                     code = compile(ast.Expression(condition), "<lmres>", "eval")
                     if bool(eval(code, frame.f_globals, scope_of(frame).variables())) is is_true:
                         yield sorted(set(filter(None, map(expression_name, nodes))))
         case _ if name := expression_name(condition):
             local_scope = enclosing if name in enclosing.code.co_varnames else None
-            subexpressions = list(clocked.assigned_values(name, local_scope))
+            subexpressions = list(analyzer.assigned_values(name, local_scope))
 
     if depth >= MAX_DEPTH:
         return
     for subexpression, function in subexpressions:
-        if function in clocked.running_functions:
-            yield from _reached_limits(subexpression, function, clocked, is_true=is_true, depth=depth + 1)
+        if function in analyzer.running_functions:
+            yield from _reached_limits(subexpression, function, analyzer, is_true=is_true, depth=depth + 1)
 
 
 # -- resetting stop flags and timers after a resume --------------------------------------------------------------------

@@ -154,7 +154,7 @@ class SnapshotWriter:
         self._reservation = _Reservation()
         self._capture: _PendingCapture | None = None
         self._sealed_steps: deque[int] = deque(maxlen=MAX_SEALED_HISTORY)
-        self._remarks = ""
+        self._compatibility_warnings = ""
 
     @property
     def state(self) -> WriterState:
@@ -205,7 +205,7 @@ class SnapshotWriter:
 
     # -- starting a capture
 
-    def poll_forced(self, step: int, collect: CollectFn, *, waits_for_copies: bool) -> bool:
+    def poll_forced(self, step: int, collect: CollectFn, *, wait_for_replication: bool) -> bool:
         """Advance a forced snapshot of ``step``. Poll until it returns True; see ``WorkerVault.poll_forced``."""
 
         def capture_and_seal() -> bool:
@@ -214,7 +214,7 @@ class SnapshotWriter:
             return self.seal(is_forced=True)
 
         self.seal()
-        return self.vault.poll_forced(step, capture_and_seal, waits_for_copies=waits_for_copies)
+        return self.vault.poll_forced(step, capture_and_seal, wait_for_replication=wait_for_replication)
 
     def capture(self, step: int, collect: CollectFn) -> bool:
         """Start copying the state of ``step`` into a buffer, requesting larger buffers if necessary.
@@ -246,7 +246,7 @@ class SnapshotWriter:
 
         roots = self._engine.objects.roots
         if not self._sealed_steps:
-            self._remarks = compatibility_warnings(roots)
+            self._compatibility_warnings = compatibility_warnings(roots)
         self._schedule.on_capture_start(step, module_count=sum(1 for root in roots for _ in root.modules()))
         blocked_s = time.perf_counter() - start_s
         self._hashes.hash_steps_after(step)
@@ -355,7 +355,7 @@ class SnapshotWriter:
             frameworks = map(framework_of, self._engine.objects.roots)
             framework = next((candidate for candidate in frameworks if candidate is not PLAIN_PYTORCH), PLAIN_PYTORCH)
             self._reporter.report_protection_on(
-                framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks
+                framework.name, ["model", "optimizer", "rng", "loader", "program"], self._compatibility_warnings
             )
         self._sealed_steps.append(capture.step)
         self._on_sealed()

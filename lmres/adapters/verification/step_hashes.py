@@ -59,7 +59,7 @@ class PendingHash:
     """
 
     samples: Sequence[AsyncRead | AsyncFingerprint]
-    number: Callable[[], int]
+    wait: Callable[[], int]
 
     @property
     def is_ready(self) -> bool:
@@ -129,7 +129,7 @@ def resolve_hash(value: HashValue) -> int:
     """Return a hash as an integer, waiting for the device if necessary."""
     if isinstance(value, int):
         return value
-    return value.number()
+    return value.wait()
 
 
 def hash_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> HashValue:

@@ -51,7 +51,7 @@ class CollectiveRecorder:
     def install(self) -> None:
         """Register the recording kernels. They stay registered until the process exits."""
         timeline_methods = (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch)
-        for function in (*timeline_methods, self._await_backward, self._record):
+        for function in (*timeline_methods, self._record_backward_wait, self._record):
             skip_compilation(function.__code__, recursive=True)
         for wrapper in (DeviceTimeline.run_in_wait_span, self._launch):
             skip_compilation(wrapper.__code__)
@@ -162,12 +162,12 @@ class CollectiveRecorder:
         try:
             if span is not None and not is_sync:
                 timeline.waiters.update((self._watch.main_thread_id, get_ident()))
-                self._await_backward()
+                self._record_backward_wait()
             return op.redispatch(*args, **kw)
         finally:
             timeline.close(span)
 
-    def _await_backward(self) -> None:
+    def _record_backward_wait(self) -> None:
         """Put a wait span around the final callbacks of the current backward pass, if one is running.
 
         DDP's reducer waits for its collectives in such a callback, in C++. It queues that callback after its last
@@ -292,8 +292,10 @@ class PipelineNeighborTracker:
         step = layout.COUNTERS.unpack_from(self._page, layout.COUNTERS_OFFSET)[0]
         if step != self._step:
             two_way = self._sent & self._received
-            if two_way and step - self._step <= layout.PARTNERS_WITHIN_STEPS:
-                layout.PARTNERS.pack_into(self._page, layout.PARTNERS_OFFSET, step, min(two_way), max(two_way))
+            if two_way and step - self._step <= layout.PIPELINE_MAX_IDLE_STEPS:
+                layout.PIPELINE_NEIGHBORS.pack_into(
+                    self._page, layout.PIPELINE_NEIGHBORS_OFFSET, step, min(two_way), max(two_way)
+                )
             self._step = step
             self._sent = set()
             self._received = set()

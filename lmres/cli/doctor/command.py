@@ -164,7 +164,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
                 resolve_rdzv_conf(arguments, os.environ).get("secret_file"), endpoint
             ),
             "etcd": lambda: check_compaction(store),
-            "host_name": lambda: host.check_host_name(is_needed=not launch.is_one_host(endpoint)),
+            "host_name": lambda: host.check_host_name(is_needed=not launch.is_loopback_endpoint(endpoint)),
             "copy_network": lambda: host.check_copy_network(policy),
             "memory": lambda: memory.check_memory(policy, arguments.total_state_gib, arguments.sharded_over or 1),
             "shared_memory": host.check_shared_memory,

@@ -121,7 +121,7 @@ def check_max_restarts(max_restarts: int | None) -> CheckResult:
     return CheckResult("ok", f"--max-restarts {max_restarts}")
 
 
-def is_one_host(endpoint: str | None) -> bool:
+def is_loopback_endpoint(endpoint: str | None) -> bool:
     """Return whether all given endpoints are on loopback, so that no other host can reach them."""
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         hosts = [parse_endpoint(part.strip())[0] for part in (endpoint or "").split(";") if part.strip()]
@@ -137,7 +137,7 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
         except ConfigError as error:
             return CheckResult("fail", str(error), "correct the file, or secret_file in --rdzv-conf")
         return CheckResult("ok", f"{file} is private")
-    if is_one_host(endpoint):
+    if is_loopback_endpoint(endpoint):
         return CheckResult("ok", "no secret, but no other host can reach this endpoint")
     return CheckResult("warn", f"--rdzv-conf has no secret_file, so {NO_SECRET_WARNING}", MAKE_SECRET_ADVICE)
 

@@ -253,7 +253,7 @@ class WorkerVault:
             self._consume_grant(grant)
             self._send(messages.Discard(grant.number))
 
-    def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
+    def poll_forced(self, step: int, capture: Callable[[], bool], *, wait_for_replication: bool) -> bool:
         """Advance a forced snapshot of ``step``. Call repeatedly, without training, until it returns True.
 
         This is the only way to guarantee a snapshot of a specific step. All ranks must force the same step. The group
@@ -263,7 +263,7 @@ class WorkerVault:
             step: The step at whose boundary the worker is waiting. No capture may be in progress.
             capture: Captures and seals the step, and returns whether it succeeded. Not called if the vault already has
                 the snapshot.
-            waits_for_copies: Whether to also wait until the vault has hashed and replicated the snapshot.
+            wait_for_replication: Whether to also wait until the vault has hashed and replicated the snapshot.
 
         Raises:
             VaultAway: If no vault is connected. A later call starts over with the replacement vault.
@@ -277,11 +277,11 @@ class WorkerVault:
 
         if forced.phase is _ForcePhase.ACCEPTED and capture():
             forced.phase = _ForcePhase.SEALED
-        if forced.phase is _ForcePhase.SEALED and waits_for_copies:
+        if forced.phase is _ForcePhase.SEALED and wait_for_replication:
             forced.phase = _ForcePhase.FLUSHING
             self._send(messages.Flush(step))
 
-        final_phase = _ForcePhase.FLUSHED if waits_for_copies else _ForcePhase.SEALED
+        final_phase = _ForcePhase.FLUSHED if wait_for_replication else _ForcePhase.SEALED
         if forced.phase < final_phase:
             return False
         self._forced = None

@@ -238,7 +238,7 @@ class Allocator:
                     urgent_failure = str(error)
                 self._schedule_recheck(_RECHECK_INTERVAL_S)
             else:
-                self._allocate(segment, request)
+                self._populate(segment, request)
 
         if urgent_failure and may_drop:
             self._handle_starvation(urgent_failure)
@@ -259,7 +259,7 @@ class Allocator:
         elif is_overdue:
             self._lower_limit(reason)
 
-    def _allocate(self, segment: Segment, request: BufferRequest) -> None:
+    def _populate(self, segment: Segment, request: BufferRequest) -> None:
         """Populate a new segment's pages in the background, and then complete the request."""
         offsets = range(0, segment.capacity, _CHUNK_BYTES)
         results: list[Exception | None] = []

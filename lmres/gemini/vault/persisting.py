@@ -117,7 +117,7 @@ class Persister:
         job = self._job
         if job is not None and (job.key != verdict.safe or any(rank.last_step > job.key.step for rank in ranks)):
             for source in self._sources:
-                source.free_buffers()
+                source.release_buffers()
 
     def build_report(
         self, ranks: Collection[LocalRank], complete: Collection[SnapshotKey], verdict: GroupVerdict
@@ -427,7 +427,7 @@ class _WriteSource:
         self._after_copy = self._switch_to_staging
         self._read_from(self._segments)
 
-    def free_buffers(self) -> None:
+    def release_buffers(self) -> None:
         """Release the buffers for new captures: now if they have been read, or else after making a staging copy."""
         self.unpin_if_read()
         if self.pinned and self.state is _SourceState.BUFFERS:

@@ -145,7 +145,7 @@ class RankMemory:
             if buffer.former_writer is worker:
                 buffer.former_writer = None
 
-    def replace_memory(self, buffer: RankBuffer) -> None:
+    def discard_unsafe_memory(self, buffer: RankBuffer) -> None:
         """Free a buffer's segments if a former worker may still write to them, so that new segments get allocated."""
         if buffer.former_writer is not None:
             buffer.former_writer = None
@@ -160,7 +160,7 @@ class RankMemory:
         if reservation.replays is not None:
             self.can_replay = reservation.replays
         for buffer in self.buffers:
-            self.replace_memory(buffer)
+            self.discard_unsafe_memory(buffer)
 
     def clear_reservation(self) -> None:
         self._reservation = None

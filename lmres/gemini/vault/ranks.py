@@ -320,7 +320,7 @@ class LocalRank:
             candidates = self.buffers
         best = max(candidates, key=priority)
 
-        self.memory.replace_memory(best)
+        self.memory.discard_unsafe_memory(best)
         best_priority = priority(best)
         if not best_priority.has_key and best_priority.matching_parts == 0:
             self.memory.clear(best)

@@ -265,7 +265,7 @@ class _WriteTask:
         is_run_directory = directory == options.durable_directory
         written_ranks = self._persisted_ranks if is_run_directory else frozenset[int]()
 
-        mode = self._write_reason(is_run_directory=is_run_directory, has_files=bool(written_ranks))
+        mode = self._write_mode(is_run_directory=is_run_directory, has_files=bool(written_ranks))
         snapshots = self._snapshots_to_write(written_ranks)
         manifest = self.copies[0] if self.copies else self.catalog.listed.get(command.key)
         job = WriteJob(
@@ -291,7 +291,7 @@ class _WriteTask:
             timeout_message = f"writing to {directory} did not finish within {command.within_s:.0f} s"
             loop.call_later(command.within_s, partial(self._on_job_failed, job, timeout_message))
 
-    def _write_reason(self, *, is_run_directory: bool, has_files: bool) -> WriteMode:
+    def _write_mode(self, *, is_run_directory: bool, has_files: bool) -> WriteMode:
         """Choose the write mode, including the marker files, for the command and the current directory."""
         command = self.command
         if not isinstance(command, SetAside):

@@ -143,26 +143,26 @@ class MessageRules:
         message = Message(key=(token, name, "waits", generation), title=title, detail=reason, event=event)
         self._delayed[("wait",)] = (now_s + STANDBY_DELAY_S, message)
 
-    def add_agents(self, usable: Collection[str], slots: int, token: str, now_s: float) -> None:
+    def add_agents(self, usable: Collection[str], num_slots: int, token: str, now_s: float) -> None:
         """Track the number of usable agents, and schedule a warning when the last standby is gone.
 
         Args:
             usable: The incarnations of the agents that are eligible to train. Empty while the run may be shutting down,
                 which defers the warning.
-            slots: The number of slots to fill.
+            num_slots: The number of slots to fill.
             token: The run's token.
             now_s: The current Unix time.
         """
         unsent_warning = self._delayed.pop(("agents",), None)
         had_standby = unsent_warning is not None or self._has_standby
         if usable:
-            self._has_standby = len(usable) > slots
+            self._has_standby = len(usable) > num_slots
         else:
             self._has_standby = had_standby
 
         if had_standby and not self._has_standby and not self._is_over:
             agents = pluralize(len(usable), "agent is", "agents are")
-            reason = f"{agents} left for {pluralize(slots, 'slot')}; start more agents"
+            reason = f"{agents} left for {pluralize(num_slots, 'slot')}; start more agents"
             event = self._make_event("no_standby", now_s, generation=0, reason=reason)
             key = (token, "agents", *sorted(usable))
             message = Message(

@@ -155,7 +155,7 @@ class EpochConnector:
 
     Attributes:
         last_committed: The number of the newest committed epoch.
-        is_last: Whether a replica had finished training when that epoch was committed.
+        is_training_finished: Whether a replica had finished training when that epoch was committed.
         is_evicted: Whether that epoch excludes this process, which keeps its state and will rejoin.
         newest: The newest connected epoch.
         entered: The epoch that this process entered last.
@@ -180,7 +180,7 @@ class EpochConnector:
         self.last_committed = 0
         self._last_awaited = 0
         self._rejoins_left = 0
-        self.is_last = False
+        self.is_training_finished = False
         self.is_evicted = False
         self.will_enter_next = False
         self._has_left = False
@@ -233,7 +233,7 @@ class EpochConnector:
         def is_settled() -> bool:
             newest = self.newest
             was_handled = self.last_committed <= max(self._last_awaited, self.entered.epoch.number)
-            if was_handled or self.is_last or self.is_evicted or self.deadline.reason:
+            if was_handled or self.is_training_finished or self.is_evicted or self.deadline.reason:
                 return True
             return (
                 newest.epoch.number >= self.last_committed
@@ -281,11 +281,11 @@ class EpochConnector:
 
             if gloo.on_wait is not None:
                 gloo.on_wait()
-            if isinstance(state, Finishing) and (self.is_last or state.limit.is_expired()):
+            if isinstance(state, Finishing) and (self.is_training_finished or state.limit.is_expired()):
                 raise TimeoutError("the other replicas have already finished")
             if self._has_left:
                 self._exit_evicted()
-            if self.is_last and isinstance(state, JoiningQuorum) and not isinstance(state, Skipping):
+            if self.is_training_finished and isinstance(state, JoiningQuorum) and not isinstance(state, Skipping):
                 self.exit_if_finished()
             if self.last_committed <= after:
                 self.membership.renew(after)
@@ -349,7 +349,7 @@ class EpochConnector:
 
         The wait is needed because a replica that failed with an exit code looks finished until its agent restarts it.
         """
-        wait_for_restart = functools.partial(self.threads.condition.wait_for, lambda: not self.is_last)
+        wait_for_restart = functools.partial(self.threads.condition.wait_for, lambda: not self.is_training_finished)
         with self.threads.condition:
             if TimeLimit(FINISH_TIMEOUT_S).wait(wait_for_restart):
                 return
@@ -427,7 +427,7 @@ class EpochConnector:
             is_last = epoch.is_training_finished
             with self.threads.condition:
                 self.last_committed = epoch.number
-                self.is_last = is_last
+                self.is_training_finished = is_last
                 self.threads.condition.notify_all()
             if self.threads.stopping.is_set() or (is_last and isinstance(self._member.state, Finishing)):
                 return

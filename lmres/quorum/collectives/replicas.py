@@ -490,7 +490,7 @@ class QuorumSession:
                 has_too_few = (
                     connector.active.is_participating
                     and len(self.slots) < self.config.min_replicas
-                    and not connector.is_last
+                    and not connector.is_training_finished
                 )
                 has_lost_replica = has_too_few and not self._saw_skipping_member
 

@@ -320,7 +320,7 @@ class LaneCorruptionDetector:
     ) -> None:
         self._engine = engine
         self._replicas = replicas
-        self._report = engine.reporter
+        self._reporter = engine.reporter
         self._policy = policy
         self._leave = leave
         self._averaged_models = averaged_models
@@ -411,7 +411,7 @@ class LaneCorruptionDetector:
 
     def _make_state_check(self, step: int) -> _Check:
         """Digest the training state. Return an empty check if that fails, or if the replicas may differ by design."""
-        if self._engine.may_differ and self._averaged_models is None:
+        if self._engine.replicas_may_diverge and self._averaged_models is None:
             return _Check()
         try:
             if self._averaged_models is not None:
@@ -421,7 +421,7 @@ class LaneCorruptionDetector:
         except Exception as error:  # training continues without this comparison
             reraise_if_from_signal(error)
             if self._mark_reported(STATE_SUBJECT, "failed"):
-                self._report.report_comparison_status(
+                self._reporter.report_comparison_status(
                     f"its state cannot be digested: {explain_error(error):.300}", armed=False
                 )
             return _Check()
@@ -484,7 +484,7 @@ class LaneCorruptionDetector:
         elif outcome.result == "program":
             if self._mark_reported(check.subject, "program"):
                 self._matched_subjects.discard(check.subject)
-                self._report.report_comparison_status(
+                self._reporter.report_comparison_status(
                     f"the program makes {check.subject} differ between replicas", armed=False
                 )
         elif outcome.result in ("majority", "tie"):
@@ -499,7 +499,7 @@ class LaneCorruptionDetector:
             self._agreed_step = check.step
             self._changes_when_equal = check.changes or ProgramChanges()
             if self._mark_reported(subject, "armed"):
-                self._report.report_comparison_status(
+                self._reporter.report_comparison_status(
                     "the state is compared with that of the other replicas", armed=True
                 )
         if self._evictions.clear(check):
@@ -565,7 +565,7 @@ class LaneCorruptionDetector:
         difference = ReplicasDiverged(
             check=kind, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves
         )
-        self._report.report_difference(difference)
+        self._reporter.report_difference(difference)
 
 
 def _hash_int64(value: object) -> int:

@@ -129,7 +129,7 @@ class HealSender(ReplicatedProgram):
         # If a replica joins as the first rank before the rebuild, all replicas get a slow bucket order. That is still
         # better than running a step with too few replicas.
         may_order_later = self._replicas.config.min_replicas > 1
-        if is_past_bucket_rebuild or buckets.are_ordered(ddp_modules(), allow_pending=may_order_later):
+        if is_past_bucket_rebuild or buckets.can_transfer_bucket_orders(ddp_modules(), allow_pending=may_order_later):
             self._replicas.on_step_boundary(step)
 
     def _publish_call_path(self, call_path: object) -> None:

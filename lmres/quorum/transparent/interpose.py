@@ -111,7 +111,7 @@ def _unpickle_ignoring_size(
     return unpickle(data, data.numel(), *args, **kwargs)
 
 
-def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
+def install(engine: ReplicaEngine, store: dist.Store, rank: int, world_size: int) -> None:
     """Install the patches, so that every new process group that spans replicas is a ``ProgramGroup``.
 
     These groups use the policy's backend. Groups within one replica keep the backend that the program requests. Call
@@ -121,9 +121,9 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
         engine: Tracks the program. Its protection is disabled if ranks run uneven steps under ``join()``.
         store: The store to which ``init_method`` is redirected.
         rank: The global rank of this process.
-        size: The world size.
+        world_size: The world size.
     """
-    _patch_rendezvous(store, rank, size)
+    _patch_rendezvous(store, rank, world_size)
     original_new_group = distributed_c10d._new_process_group_helper
     original_ddp_init = DistributedDataParallel.__init__
     group_class: type[ProgramGroup] = ProgramGroup

@@ -23,7 +23,7 @@ from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.detector import LaneCorruptionDetector
-from lmres.quorum.endpoint import RankPlacement, ReplicaSettings, join_replicas, leave_quorum
+from lmres.quorum.endpoint import RankPlacement, ReplicaSettings, create_quorum_session, leave_quorum
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
@@ -174,7 +174,7 @@ def _connect_replicas(
         uses_local_steps=uses_local_steps,
         nccl=NcclAvailability() if quorum.backend == "nccl" else None,
     )
-    return join_replicas(
+    return create_quorum_session(
         RankPlacement(slot=slot, rank=rank_in_replica, num_ranks=ranks_per_replica, local_store=local_store),
         store,
         keys,

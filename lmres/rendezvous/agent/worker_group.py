@@ -273,7 +273,7 @@ class WorkerGroup:
         """The workers' ``WorkerStatusEntry`` values, by name. Values that differ between ranks are joined."""
         values_by_name: dict[str, list[str]] = {}
         for worker in self.current:
-            for name, value in worker.reported.facts.items():
+            for name, value in worker.reported.status_entries.items():
                 values_by_name.setdefault(sanitize_text(name), []).append(sanitize_text(value))
         return {name: "; ".join(dict.fromkeys(values)) for name, values in values_by_name.items()}
 

@@ -21,7 +21,7 @@ from lmres.gemini.protocol.placement import PlacedHost, place_copies
 from lmres.gemini.protocol.restore import find_copies
 from lmres.rendezvous.protocol.groups import group_of, group_view
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
-from lmres.rendezvous.protocol.planner.preemption import choose_writers, shared_part_writers
+from lmres.rendezvous.protocol.planner.preemption import choose_shared_part_writers, choose_writers
 from lmres.rendezvous.protocol.records import Member, VaultAddress
 from lmres.rendezvous.protocol.view import StoreView
 
@@ -277,7 +277,7 @@ def build_set_aside(
         directories = directories[1:]  # the newest step in the run's directory must be that of plan.writers
     bytes_by_rank = {copy.rank: copy.shared.length + copy.own.length for copy in copies}
     estimated_bytes = sum(bytes_by_rank.values()) * len(ranks_to_write) // len(bytes_by_rank)
-    sharing = shared_part_writers(inventories, key, writers)
+    sharing = choose_shared_part_writers(inventories, key, writers)
     return SetAside(
         key=key,
         ranks=tuple(ranks_to_write),

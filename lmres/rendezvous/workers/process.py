@@ -48,8 +48,8 @@ ExitFilter = Callable[["WorkerProcess", int], bool]
 """A predicate that decides whether torch may see a worker's exit status yet. It runs in the polling thread."""
 
 MAX_SAVES = 8
-MAX_FACT_CHARS = 200
-MAX_FACTS = 16
+MAX_STATUS_ENTRY_CHARS = 200
+MAX_STATUS_ENTRIES = 16
 """Maximum number of status entries per worker. They are sent with every heartbeat, so they must be few and short."""
 
 
@@ -138,13 +138,13 @@ class ReportedState:
     """Whether the process has permanently stopped taking snapshots."""
     kept_open: frozenset[int] | None = None
     """Path checksums of the files that the process keeps open for writing. None before the first step."""
-    usual_places: frozenset[int] = frozenset()
+    step_call_sites: frozenset[int] = frozenset()
     """Checksums of the call sites that every step passes through. Empty before the third step."""
     saved_paths: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
     """The paths of the most recent user checkpoints that the program started to save."""
     loading_path: str = ""
     """The path of the last user checkpoint that the program's setup started to load."""
-    facts: dict[str, str] = field(default_factory=dict)
+    status_entries: dict[str, str] = field(default_factory=dict)
     """Entries shown by ``lmres status``. The dict is replaced rather than mutated, because another thread reads it."""
     signal: str = ""
     """The name of the last signal received. It is cleared if training subsequently runs to completion."""
@@ -183,15 +183,17 @@ class ReportedState:
             case messages.FilesKeptOpen():
                 self.kept_open = message.checksums
             case messages.StepCallSites():
-                self.usual_places = message.checksums
+                self.step_call_sites = message.checksums
             case messages.UserSaveStarted():
                 self.saved_paths.append(message.path)
             case messages.UserLoadStarted():
                 self.loading_path = message.path
             case messages.WorkerStatusEntry():
-                facts = self.facts | {message.name[:MAX_FACT_CHARS]: message.value[:MAX_FACT_CHARS]}
+                facts = self.status_entries | {
+                    message.name[:MAX_STATUS_ENTRY_CHARS]: message.value[:MAX_STATUS_ENTRY_CHARS]
+                }
                 non_empty = [(name, value) for name, value in facts.items() if value]
-                self.facts = dict(non_empty[:MAX_FACTS])
+                self.status_entries = dict(non_empty[:MAX_STATUS_ENTRIES])
             case messages.GotSignal():
                 self.signal = message.name
             case messages.SignalsSurvived():

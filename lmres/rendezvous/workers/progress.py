@@ -57,8 +57,8 @@ class PageView:
         collective_ns: The total duration of completed waits for other ranks.
         loader_ns: The total duration of completed waits for input data.
         io_ns: The total duration of completed waits for files.
-        armed: Whether phases and collectives are recorded. If false, the worker records only steps and progress marks,
-            so the phase, the durations and the groups are meaningless.
+        is_recording: Whether phases and collectives are recorded. If false, the worker records only steps and progress
+            marks, so the phase, the durations and the groups are meaningless.
         raw_reads: The last two reads of the page, newest first.
         in_loop: Whether the first forward pass has begun.
         saves: The number of calls that are currently saving a checkpoint, in any thread.
@@ -66,7 +66,7 @@ class PageView:
         in_exit_handlers: Whether the main module has returned, no thread has completed a step since, and the
             interpreter is joining the program's threads or running exit handlers.
         device: The progress of the worker's device, or None if no device work was recorded.
-        device_pace: The values of ``page.DEVICE_TIMES``. Empty unless step times are measured with device events.
+        device_times: The values of ``page.DEVICE_TIMES``. Empty unless step times are measured with device events.
         partners: The rank offsets of the worker's pipeline neighbours.
     """
 
@@ -81,14 +81,14 @@ class PageView:
     collective_ns: int
     loader_ns: int
     io_ns: int
-    armed: bool
+    is_recording: bool
     raw_reads: tuple[bytes, bytes] = field(repr=False)
     in_loop: bool = False
     saves: int = 0
     saved_ns: int = 0
     in_exit_handlers: bool = False
     device: DeviceObservation | None = None
-    device_pace: tuple[int, ...] = ()
+    device_times: tuple[int, ...] = ()
     partners: tuple[int, ...] = ()
 
     @property
@@ -249,9 +249,9 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
     device_times = page.DEVICE_TIMES.unpack_from(data, page.DEVICE_TIMES_OFFSET)
     has_device_times = device_times[0] != 0
 
-    exchange_step, *distances = page.PARTNERS.unpack_from(data, page.PARTNERS_OFFSET)
+    exchange_step, *distances = page.PIPELINE_NEIGHBORS.unpack_from(data, page.PIPELINE_NEIGHBORS_OFFSET)
     partners: tuple[int, ...] = ()
-    if step - exchange_step <= page.PARTNERS_WITHIN_STEPS:
+    if step - exchange_step <= page.PIPELINE_MAX_IDLE_STEPS:
         partners = tuple(sorted(set(distances) - {0}))
 
     has_main_returned = _read_word(data, page.MAIN_RETURNED_OFFSET) == step + 1
@@ -267,14 +267,14 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
         collective_ns=collective_ns,
         loader_ns=loader_ns,
         io_ns=io_ns,
-        armed=bool(armed),
+        is_recording=bool(armed),
         raw_reads=(data, previous_data),
         in_loop=bool(_read_word(data, page.IN_LOOP_OFFSET)),
         saves=_read_word(data, page.ACTIVE_SAVES_OFFSET),
         saved_ns=_read_word(data, page.LAST_SAVE_TIME_OFFSET),
         in_exit_handlers=has_main_returned and PHASES[phase] != "end",
         device=_decode_device(data),
-        device_pace=device_times if has_device_times else (),
+        device_times=device_times if has_device_times else (),
         partners=partners,
     )
 

@@ -340,16 +340,16 @@ def _ops_by_number(group: GroupProgress) -> list[tuple[int, dict[int, Collective
     return sorted(records.items())
 
 
-def _op_signature(mark: CollectiveRecord) -> tuple[str, str]:
+def _op_signature(record: CollectiveRecord) -> tuple[str, str]:
     """Return the operation name and shape that must match across ranks. The shape is empty where it may differ."""
-    op = short_op_name(mark.op)
+    op = short_op_name(record.op)
     if op in _VARIABLE_SHAPE_OPS:
         return op, ""
-    return op, mark.shape
+    return op, record.shape
 
 
 def _diagnose_desync(
-    graph: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, CollectiveRecord], *, compare_steps: bool
+    graph: WaitGraph, group: GroupProgress, number: int, records: Mapping[int, CollectiveRecord], *, compare_steps: bool
 ) -> HangDiagnosis:
     """Build the diagnosis for a mismatched collective, blaming the ranks that deviate from a strict majority.
 
@@ -357,11 +357,11 @@ def _diagnose_desync(
         graph: All observed ranks.
         group: The process group with the mismatch.
         number: The sequence number of the mismatched collective.
-        marks: Each rank's record of that collective.
+        records: Each rank's record of that collective.
         compare_steps: Whether to compare optimizer steps instead of operations and shapes.
     """
     signatures: dict[int, object] = {
-        rank: record.step if compare_steps else _op_signature(record) for rank, record in marks.items()
+        rank: record.step if compare_steps else _op_signature(record) for rank, record in records.items()
     }
     majority, count = Counter(signatures.values()).most_common(1)[0]
     has_majority = count * 2 > group.size
@@ -370,14 +370,14 @@ def _diagnose_desync(
     clauses = []
     for signature in sorted({repr(signatures[rank]) for rank in deviating}):
         ranks = [rank for rank in deviating if repr(signatures[rank]) == signature]
-        clauses.append(f"{rank_names(graph, ranks)} entered {operation_text(marks[ranks[0]])}")
+        clauses.append(f"{rank_names(graph, ranks)} entered {operation_text(records[ranks[0]])}")
 
     verdict: _Verdict
     if has_majority:
         verdict = "attributed"
         agreeing = [rank for rank in sorted(signatures) if signatures[rank] == majority]
         reference_rank = agreeing[0]
-        clauses.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(marks[reference_rank])}")
+        clauses.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(records[reference_rank])}")
         hints = (_describe_offset(group, rank, reference_rank, number) for rank in deviating)
         hint = next(filter(None, hints), "")
     else:

@@ -61,23 +61,23 @@ class StallHistory:
     first_step_ms: int = 0
     has_stepped: bool = False
 
-    def record_startup(self, pause_ms: int, *, phase: Phase, in_loop: bool) -> None:
+    def record_startup(self, gap_ms: int, *, phase: Phase, in_loop: bool) -> None:
         """Record a gap in progress that occurred during the setup or the first step.
 
         Args:
-            pause_ms: The length of the gap.
+            gap_ms: The length of the gap.
             phase: The worker's phase during the gap.
             in_loop: Whether the first forward pass had begun.
         """
         if in_loop or phase == "loader":
-            self.first_step_ms = max(self.first_step_ms, pause_ms)
+            self.first_step_ms = max(self.first_step_ms, gap_ms)
         else:
-            self.setup_ms = max(self.setup_ms, pause_ms)
+            self.setup_ms = max(self.setup_ms, gap_ms)
 
-    def record(self, pause_ms: int, stall_ms: int = 0) -> None:
+    def record(self, gap_ms: int, stall_ms: int = 0) -> None:
         """Record a gap in progress after the first step, during which the worker looked stuck for ``stall_ms``."""
-        self.longest_ms = max(self.longest_ms, pause_ms)
-        self.stall_ms = max(self.stall_ms, min(stall_ms, pause_ms))
+        self.longest_ms = max(self.longest_ms, gap_ms)
+        self.stall_ms = max(self.stall_ms, min(stall_ms, gap_ms))
 
 
 def counts_toward_history(phase: Phase, *, stopped: bool) -> bool:
@@ -150,8 +150,8 @@ def resume_timeout_ms(
     return max(min_timeout_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
 
 
-def _scaled_ms(pause_ms: int) -> int:
-    return min(max(AUTO_FACTOR * pause_ms, AUTO_MIN_MS), AUTO_MAX_MS)
+def _scaled_ms(gap_ms: int) -> int:
+    return min(max(AUTO_FACTOR * gap_ms, AUTO_MIN_MS), AUTO_MAX_MS)
 
 
 @dataclass(slots=True)

@@ -316,9 +316,9 @@ def rank_names(graph: WaitGraph, ranks: Sequence[int]) -> str:
     return text
 
 
-def operation_text(mark: CollectiveRecord) -> str:
-    shape = f" ({mark.shape})" if mark.shape else ""
-    return f"{short_op_name(mark.op)}{shape} after step {mark.step}"
+def operation_text(record: CollectiveRecord) -> str:
+    shape = f" ({record.shape})" if record.shape else ""
+    return f"{short_op_name(record.op)}{shape} after step {record.step}"
 
 
 def short_op_name(op: str) -> str:

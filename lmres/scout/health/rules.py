@@ -298,14 +298,14 @@ def evaluate_network(before: NetworkSample | None, after: NetworkSample) -> Read
     return Reading(check="network", summary=summary)
 
 
-def evaluate_clock(before_ms: int | None, now_ms: int) -> Reading:
+def evaluate_clock(previous_offset_ms: int | None, offset_ms: int) -> Reading:
     """Warn if the wall clock jumped, given two consecutive samples of its offset from the monotonic clock.
 
     A jump never makes the host unhealthy, because the wall clock only provides timestamps for people to read.
     """
-    if before_ms is None:
+    if previous_offset_ms is None:
         return Reading(check="clock", summary="no earlier sample to compare with yet")
-    jump_ms = now_ms - before_ms
+    jump_ms = offset_ms - previous_offset_ms
     if abs(jump_ms) > CLOCK_JUMP_MS:
         warning = f"the wall clock jumped by {jump_ms / 1000:+.1f} s"
     else:

@@ -12,7 +12,7 @@ from tests.support.messages import mentions
 def test_a_formula_with_a_total_from_the_loader_goes_on_without_a_jump(nursery: Nursery, tmp_path: Path) -> None:
     after, message = check_place(nursery, tmp_path, "epochs formula", 2, 3)
     assert after[-1].number == 50 and len(after) == 25
-    assert mentions(message, "was 8", "is 12", "36", "25", f"is {after[0].rate:.4g}", "step was 39, is 26")
+    assert mentions(message, "was 8", "is now 12", "36", "25", f"is {after[0].rate:.4g}", "step was 39, is 26")
 
 
 def test_a_cycle_ends_with_the_last_of_the_longer_epochs(nursery: Nursery, tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def test_the_worker_reports_that_it_is_watched(two: Two) -> None:
         assert said["armed"] is True
         assert said["signal"] == signal.SIGRTMAX - 3
         view = worker.view()
-        assert view.armed
+        assert view.is_recording
         assert view.pid == worker.pid
         assert group(worker).ranks == (0, 1)
 

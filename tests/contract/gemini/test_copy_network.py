@@ -54,7 +54,7 @@ def test_the_limit_holds_back_copies_but_not_a_restore_or_a_forced_step(stack: E
     until(lambda: served_at(owner), "the copy has begun")
     take_over(group, standby, 1)
     assert owner.safe_step() == -1 and owner.status()["least_copy_s"] >= SIZE / CRAWL
-    until(lambda: worker.poll_forced(1, lambda: False, waits_for_copies=True), "the step is flushed")
+    until(lambda: worker.poll_forced(1, lambda: False, wait_for_replication=True), "the step is flushed")
     group.until_safe(1)
     assert [copy.step for copy in holder.vault.snapshots()] == [1]
     capture(worker, 2)

@@ -63,7 +63,7 @@ def test_a_worker_learns_of_slow_replication_even_if_it_gets_no_grant(stack: Exi
 
 def is_flushed(worker: WorkerVault, step: int) -> bool:
     """Force a step that is sealed already."""
-    return worker.poll_forced(step, lambda: False, waits_for_copies=True)
+    return worker.poll_forced(step, lambda: False, wait_for_replication=True)
 
 
 def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: ExitStack, tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ def force(worker: WorkerVault, step: int) -> bool:
         capture(worker, step, grant=wait_grant(worker, step))
         return True
 
-    until(lambda: worker.poll_forced(step, write, waits_for_copies=False), f"rank {worker.rank} has step {step}")
+    until(lambda: worker.poll_forced(step, write, wait_for_replication=False), f"rank {worker.rank} has step {step}")
     return not captures
 
 

@@ -46,7 +46,7 @@ def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the
     kill(node)
     assert closed.wait(BOUND_S)
     with pytest.raises(VaultAway):
-        worker.poll_forced(1, bool, waits_for_copies=False)
+        worker.poll_forced(1, bool, wait_for_replication=False)
     may_notice.set()
 
 

@@ -128,7 +128,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     write(4)
     with StepHold(coordinator, None, run_id=RUN, secret=None) as hold:
         write(5)
-        assert not workers[0].poll_forced(6, lambda: False, waits_for_copies=False)
+        assert not workers[0].poll_forced(6, lambda: False, wait_for_replication=False)
         wait_grant(workers[1])
         assert "needs this memory" in hold.check_lost()
 

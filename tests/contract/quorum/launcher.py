@@ -33,7 +33,7 @@ from lmres.quorum.collectives import nccl, transport
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
 from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.endpoint import ENDPOINT_ENV, RankPlacement, join_replicas, leave_quorum
+from lmres.quorum.endpoint import ENDPOINT_ENV, RankPlacement, create_quorum_session, leave_quorum
 from lmres.quorum.healing import receiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
@@ -59,7 +59,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         distributed_c10d.is_nccl_available = lambda: True
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
         nccl.Communicator, rules = CpuCommunicator, replace(rules, nccl=nccl.NcclAvailability())
-    replicas = join_replicas(place, store, RunKeys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
+    replicas = create_quorum_session(place, store, RunKeys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
     report: Any = SimpleNamespace(requested_pause_step=lambda: 0)
     report.report_protection_off = report.report_verified = report.report_restored = print
     report.report_resume_level = report.report_cannot_seek = print

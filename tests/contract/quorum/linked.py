@@ -17,7 +17,7 @@ import torch
 from lmres.quorum.collectives import connector, gloo
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
-from lmres.quorum.endpoint import RankPlacement, join_replicas, leave_quorum
+from lmres.quorum.endpoint import RankPlacement, create_quorum_session, leave_quorum
 from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
@@ -37,7 +37,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
     store = TcpStore((addresses[STORE], PORT), client_id=uuid.uuid4().hex)
     place = RankPlacement(slot=slot, rank=0, num_ranks=1, local_store=None)
     size = len(addresses)
-    here = join_replicas(
+    here = create_quorum_session(
         place, store, RunKeys(run="test"), addresses[slot], QuorumConfig(num_slots=size), timeout_s=2.0
     )
     here.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=size))

@@ -18,7 +18,7 @@ from lmres.drill.cluster import free_port, wait_until
 from lmres.quorum.collectives import connector, gloo, torch_store, transport
 from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.endpoint import RankPlacement, join_replicas, leave_quorum
+from lmres.quorum.endpoint import RankPlacement, create_quorum_session, leave_quorum
 from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
@@ -32,7 +32,7 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     store = TcpStore((HOST, port), client_id=uuid.uuid4().hex)
     link = gloo.GlooGroup(RunStore(store.clone(), f"{ROOT}link/"), slot, 2)
     place = RankPlacement(slot=slot, rank=0, num_ranks=1, local_store=None)
-    here = join_replicas(place, store, RunKeys(run="test"), HOST, QuorumConfig(num_slots=2), timeout_s=LIMIT_S)
+    here = create_quorum_session(place, store, RunKeys(run="test"), HOST, QuorumConfig(num_slots=2), timeout_s=LIMIT_S)
     keys = RunStore(store.clone(), f"{ROOT}keys/")
     connector.CONNECT_TIMEOUT_S = transport.CHUNK_TIMEOUT_S = LIMIT_S
     torch_store._REQUEST_TIMEOUT_MS = round(LIMIT_S * 1000)

@@ -398,7 +398,7 @@ def a_fingerprint_is_that_of_the_host_and_does_not_wait():
             parameter.add_(1)
         assert not late.is_ready
         gate.set()
-        assert sample.number() != expected == late.number()
+        assert sample.compute() != expected == late.wait()
 
 
 @case
@@ -413,7 +413,7 @@ def the_hash_of_a_batch_is_that_of_the_host_and_does_not_wait():
         other = hash_batch(((batch,), {"labels": labels}))
         assert not late.is_ready and fakecuda.host_syncs() == syncs
         gate.set()
-        assert other.number() != expected == late.number()
+        assert other.wait() != expected == late.wait()
 
 
 @case

@@ -64,7 +64,7 @@ def test_the_fields_of_the_page_do_not_overlap() -> None:
     page.GROUP_TEXTS.pack_into(data, page.GROUP_TABLE_OFFSET + page.GROUP_TEXTS_OFFSET, b"name", b"0-1")
     view = progress.decode(bytes(data), bytes(data))
     assert (view.pid, view.step, view.step_ns, view.first_ns, view.event_count, view.event_ns) == (3, 4, 5, 6, 7, 8)
-    assert (view.phase, view.phase_ns, view.armed) == ("backward", 9, True)
+    assert (view.phase, view.phase_ns, view.is_recording) == ("backward", 9, True)
     assert (view.collective_ns, view.loader_ns, view.io_ns) == (10, 11, 12)
     assert [(g.name, g.ranks, g.entered, g.left) for g in view.groups] == [("name", (0, 1), 14, 13)]
     assert page.RING_OFFSET + page.RING_CAPACITY * page.OP.size <= page.GROUP_BYTES
@@ -302,7 +302,7 @@ def test_a_failed_record_stops_the_watch_once(pages: Pages) -> None:
         assert pages.watch.run_in_phase(LOADER, lambda: 5, (), {}) == 5
     assert not pages.watch.enabled
     assert pages.told == ["IndexError: list index out of range"]
-    assert not pages.view().armed
+    assert not pages.view().is_recording
 
 
 def test_an_exception_of_the_program_is_passed_on(pages: Pages) -> None:

@@ -57,7 +57,7 @@ class Restarted:
 
 
 def on_device(number: int, *, is_ready: bool = False) -> Any:
-    return SimpleNamespace(is_ready=is_ready, number=lambda: number)
+    return SimpleNamespace(is_ready=is_ready, wait=lambda: number)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from lmres.cli.main import main
 from lmres.drill.campaign import (
     BUILTIN_CAMPAIGNS,
     MIN_GAP_S,
-    FaultLine,
+    FaultEntry,
     RandomFaults,
     load_campaign,
     random_faults,
@@ -144,7 +144,7 @@ def test_a_users_policy_is_completed_and_must_fit_the_faults(
 )
 def test_what_two_replicas_can_not_show_is_refused(quorum: str, kind: str, field: str | None) -> None:
     policy = parse_policy(f"{HEAD}mode: quorum\nquorum: {quorum}\ndetection: {{hang_timeout_s: 5}}\n", source="policy")
-    campaign = replace(load_campaign("smoke"), policy=policy, faults=(FaultLine(what=kind),))
+    campaign = replace(load_campaign("smoke"), policy=policy, faults=(FaultEntry(what=kind),))
     assert [name for name, _ in campaign.problems()] == ([field] if field else [])
 
 

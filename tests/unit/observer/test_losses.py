@@ -161,7 +161,7 @@ def test_only_the_node_whose_workers_send_losses_has_the_gauges():
     lease = Lease(incarnation="", counter=0, losses=trained(None, 2, 1, 30, {30: 1.5}))
     for generation, expected in ((2, [{(): 1.5}, {(): 0.001}]), (3, [None, None])):
         inputs = CycleInputs(now_ms=1, waiting=False, workers_generation=generation, lease=lease)
-        figures.add_round(
+        figures.add_cycle(
             CycleOutcome(status="active", waiting_for="", next_cycle_ms=500, plan=plan, slot=0), inputs, 0
         )
         values = figures.values(1)

@@ -31,7 +31,7 @@ def event(name: str, **fields: Any) -> dict[str, Any]:
 def look(figures: MetricsAggregator, now_ms: int, step: int, standing: Any = "active") -> None:
     lease = Lease(incarnation="", counter=0, step=step, keeping=KEEPING)
     inputs = CycleInputs(now_ms=now_ms, waiting=False, workers_generation=2, restarts_left=3, lease=lease)
-    figures.add_round(CycleOutcome(status=standing, waiting_for="", next_cycle_ms=500, plan=PLAN, slot=0), inputs, 0)
+    figures.add_cycle(CycleOutcome(status=standing, waiting_for="", next_cycle_ms=500, plan=PLAN, slot=0), inputs, 0)
 
 
 def test_a_standby_takes_the_slot_of_a_lost_node() -> None:

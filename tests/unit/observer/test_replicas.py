@@ -68,7 +68,7 @@ def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
     def metrics(told, *facts):
         figures, lease = MetricsAggregator(), Lease(incarnation="", counter=0, step=100, participation=told)
         outcome = CycleOutcome(status="active", waiting_for="", next_cycle_ms=500, plan=run.view.newest_plan().parts[0])
-        figures.add_round(
+        figures.add_cycle(
             outcome, CycleInputs(now_ms=1, waiting=False, workers_generation=2, lease=lease, reports=facts), 1
         )
         assert figures.values(1)["lmres_mode"] == {("restart",): 0, ("quorum",): 1}

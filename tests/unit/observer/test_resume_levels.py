@@ -138,7 +138,7 @@ def test_metrics():
     inputs = CycleInputs(
         now_ms=1, waiting=False, workers_generation=3, lease=Lease(incarnation="", counter=0), reports=facts
     )
-    figures.add_round(CycleOutcome(status="active", waiting_for="", next_cycle_ms=500), inputs, 0)
+    figures.add_cycle(CycleOutcome(status="active", waiting_for="", next_cycle_ms=500), inputs, 0)
     values = figures.values(1)
     assert values["lmres_steps_lost_total"] == {(): 7} and values["lmres_unprotected"] == {(): 1}
     assert [level for level, value in values["lmres_recovery_level"].items() if value] == [("state",)]

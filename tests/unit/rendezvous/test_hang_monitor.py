@@ -117,7 +117,7 @@ def view(count: int, at_ms: int, *, phase: Phase = "user", started: bool = True,
         collective_ns=0,
         loader_ns=0,
         io_ns=0,
-        armed=True,
+        is_recording=True,
         raw_reads=(b"", b""),
     )
     return replace(made, **more)
@@ -235,7 +235,7 @@ def test_a_worker_that_is_not_watched_raises_no_alarm(scene: Scene, why: str) ->
         case "stopping":
             scene.worker_group.stopping = True
         case "unarmed":
-            second.progress.view = view(1, T0, armed=False)
+            second.progress.view = view(1, T0, is_recording=False)
         case "older":
             scene.worker_group.generation = 2
     scene.go(20_000, 0)
@@ -266,7 +266,7 @@ def test_a_program_without_torch_is_reported_once(scene: Scene) -> None:
     for worker in scene.workers:
         worker.reported.unwatched_reason = None
     for w in scene.workers:
-        w.progress.view = view(0, 0, armed=False, started=False)
+        w.progress.view = view(0, 0, is_recording=False, started=False)
     scene.go(hang_monitor.TORCH_IMPORT_TIMEOUT_MS)
     assert scene.off() == []
     scene.go(10_000)
@@ -400,7 +400,7 @@ def test_on_a_gpu_the_step_time_is_what_its_events_have_measured(scene: Scene) -
     scene.go(250, 0, 1)
     page = scene.workers[0].progress
     assert page.view is not None
-    page.view = replace(page.view, device_pace=(8, *range(1_000, 18_000, 1_000)))
+    page.view = replace(page.view, device_times=(8, *range(1_000, 18_000, 1_000)))
     scene.hang_monitor.tick(scene.now_ms + 1_000)
     device = DeviceTiming(
         kernels_us=2, stream_us=(3, 4, 5, 6, 7), host_us=(8, 9, 10, 11, 12), held_us=(13, 14, 15, 16, 17)
@@ -582,7 +582,7 @@ class Stuck(Scene):
         self.stacks: list[tuple[str, ...] | None] = []
         """What the next inspections find. The last one stays. None: the worker does not answer."""
         self.forced = 0
-        self.workers[1].reported.usual_places = checksums([("train.py", 7, "main")])
+        self.workers[1].reported.step_call_sites = checksums([("train.py", 7, "main")])
         monkeypatch.setattr(WatchedWorker, "_get_stack_reader", lambda _: self)
         monkeypatch.setattr(stall_inspector, "sample_worker", self._sample)
 

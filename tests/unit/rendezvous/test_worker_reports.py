@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from lmres.cli.status import render_status
 from lmres.link.messages import WorkerStatusEntry
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.workers.process import MAX_FACT_CHARS, MAX_FACTS, ReportedState
+from lmres.rendezvous.workers.process import MAX_STATUS_ENTRIES, MAX_STATUS_ENTRY_CHARS, ReportedState
 from tests.unit.observer.kit import RUN, Run
 
 
@@ -24,7 +24,7 @@ def test_a_node_has_the_last_value_of_each_rank():
 
 def test_a_program_cannot_fill_the_heartbeat():
     found = shown_facts([(str(number), "x" * 4000) for number in range(100)])
-    assert [len(value) for value in found.values()] == [MAX_FACT_CHARS] * MAX_FACTS
+    assert [len(value) for value in found.values()] == [MAX_STATUS_ENTRY_CHARS] * MAX_STATUS_ENTRIES
 
 
 def test_the_status_shows_a_report_once_for_the_nodes_that_share_it():

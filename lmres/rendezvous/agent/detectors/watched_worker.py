@@ -188,7 +188,7 @@ class WatchedWorker:
             # The code locations that normal steps visit are known only after the first steps.
             usual_places = None
             if self.steps >= timeout.SETTLED_STEPS:
-                usual_places = self.worker.reported.usual_places
+                usual_places = self.worker.reported.step_call_sites
             self.stall.update(
                 self._pid,
                 self._get_stack_reader(),
@@ -248,7 +248,7 @@ class WatchedWorker:
         if self._first_step_view is None or self.view is None:
             return 0
         min_steps = 1
-        if self.worker.reported.usual_places:  # Many steps may have passed before the first poll.
+        if self.worker.reported.step_call_sites:  # Many steps may have passed before the first poll.
             min_steps = timeout.SETTLED_STEPS
         return max(min_steps, self.view.step - self._first_step_view.step + 1)
 
@@ -257,7 +257,7 @@ class WatchedWorker:
         """Whether a lack of progress would count as a hang."""
         if self.has_exited or self.is_exempt or self.in_exit_handlers:
             return False
-        return self.is_stopped or (self.view is not None and self.view.armed and not self.read_error)
+        return self.is_stopped or (self.view is not None and self.view.is_recording and not self.read_error)
 
     @property
     def in_exit_handlers(self) -> bool:
@@ -283,9 +283,9 @@ class WatchedWorker:
         """The step count and timings since the first step. None before that step, or without a usable progress page."""
         first = self._first_step_view
         latest = self.view
-        if first is None or latest is None or not latest.armed:
+        if first is None or latest is None or not latest.is_recording:
             return None
-        if latest.device_pace:  # Prefer the timings from device events.
+        if latest.device_times:  # Prefer the timings from device events.
             return _pace_from_device(self.worker.identity.rank, latest)
         return _pace_from_host(self.worker.identity.rank, first, latest)
 
@@ -295,7 +295,7 @@ class WatchedWorker:
         view = self.view
         if view is None or self.read_error:
             read_error = self.read_error
-        elif view.armed:
+        elif view.is_recording:
             read_error = ""
         else:
             read_error = EMPTY_PAGE_REASON
@@ -350,7 +350,7 @@ class WatchedWorker:
 
 def _pace_from_device(rank: int, view: PageView) -> RankTiming:
     """Compute a rank's step times from the events that were recorded on its device."""
-    measured_steps, *durations_ns = view.device_pace
+    measured_steps, *durations_ns = view.device_times
     waiting_us, kernels_us, *phases_us = (ns // 1000 for ns in durations_ns)
     num_phases = len(WORK_PHASES)
     stream_us = tuple(phases_us[:num_phases])

@@ -23,8 +23,14 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, get_args
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInventory, SnapshotKey, StatePart, writer_hints
-from lmres.gemini.protocol.inventory import shared_part_writers as sharing_ranks
+from lmres.gemini.protocol.inventory import (
+    PART_NAMES,
+    SnapshotInventory,
+    SnapshotKey,
+    StatePart,
+    shared_part_writers,
+    writer_hints,
+)
 from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, ResumePoint
 from lmres.rendezvous.protocol.records import SaveResult
@@ -305,7 +311,7 @@ def with_checkpoint(
         return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {problem}")
 
     progress = f" (training reached step {steps_made})" if steps_made > key.step else ""
-    sharing = shared_part_writers(inventories, key, writers)
+    sharing = choose_shared_part_writers(inventories, key, writers)
     return replace(
         plan,
         reason=f"{plan.reason}; the state of step {key.step}{progress} will be written to {directory}",
@@ -318,7 +324,7 @@ def with_checkpoint(
     )
 
 
-def shared_part_writers(
+def choose_shared_part_writers(
     inventories: Iterable[SnapshotInventory], key: SnapshotKey, ranks: Iterable[int]
 ) -> dict[int, int]:
     """Map each rank that need not write its shared part to the lower rank that writes an identical part.
@@ -331,7 +337,7 @@ def shared_part_writers(
             if (copy.step, copy.origin) == key:
                 parts.setdefault(copy.rank, set()).add(copy.shared)
     agreed_parts = {rank: parts[rank].pop() for rank in parts.keys() & ranks if len(parts[rank]) == 1}
-    return sharing_ranks(agreed_parts)
+    return shared_part_writers(agreed_parts)
 
 
 def choose_writers(

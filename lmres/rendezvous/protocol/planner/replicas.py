@@ -486,10 +486,10 @@ def _decide_shutdown(run: _RunRules, newest: Plan) -> Decisions | None:
     pause = bool(training_groups(view)) and may_pause(run, newest, shutdown)
     if wait := wait_to_leave(run, newest, shutdown, pause=pause):
         return {None: wait}
-    return _merge_decisions(run, _last_parts(run, shutdown), pause=pause)
+    return _merge_decisions(run, _plan_group_shutdowns(run, shutdown), pause=pause)
 
 
-def _last_parts(run: _RunRules, shutdown: preemption.Shutdown) -> dict[int, Decision]:
+def _plan_group_shutdowns(run: _RunRules, shutdown: preemption.Shutdown) -> dict[int, Decision]:
     """Plan the shutdown of every replica group, and return the decisions by group number."""
     all_rules = map(run.for_group, range(len(group_views(run.view))))
     return {rules.group: plan_shutdown(rules, _newest_plan(rules.view), shutdown, pause=False) for rules in all_rules}
@@ -591,7 +591,7 @@ def _succeed(run: _RunRules, newest: Plan, groups: list[int], reason: str) -> De
 def _fail(run: _RunRules, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
     """Stop the run with an error although no worker has failed, and write its newest snapshots to files."""
     shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=code, sets_aside=True)
-    return _merge_decisions(run, _last_parts(run, shutdown))
+    return _merge_decisions(run, _plan_group_shutdowns(run, shutdown))
 
 
 def _recover(run: _RunRules, newest: Plan) -> Decisions:
@@ -610,7 +610,7 @@ def _recover(run: _RunRules, newest: Plan) -> Decisions:
             if ends_all or is_refused or len(run.for_group(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 shutdown = preemption.Shutdown(reason=f"replica {group} failed", stops_run=True, exit_code=code)
-                return _merge_decisions(run, {**_last_parts(run, shutdown), group: decision}, lead=group)
+                return _merge_decisions(run, {**_plan_group_shutdowns(run, shutdown), group: decision}, lead=group)
             # Wait for the full evidence window, because other groups may fail in the same way.
             decision = Commit(plan=_dismissal_plan(views[group], decision.plan), settle="window")
 
