@@ -17,7 +17,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import astuple, dataclass, field
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
@@ -407,7 +407,17 @@ class LaneCorruptionDetector:
         else:
             changes = check.changes.since(self._changes_when_equal)
         was_equal = check.subject in self._matched_subjects
-        return Ballot(check.kind, check.digest, was_equal, self._evictions.is_exempt(check), *astuple(changes))
+        return Ballot(
+            check.kind,
+            check.digest,
+            was_equal,
+            self._evictions.is_exempt(check),
+            writes=changes.writes,
+            large_writes=changes.large_writes,
+            rates=changes.rates,
+            updates=changes.updates,
+            rewrites=changes.rewrites,
+        )
 
     def _make_state_check(self, step: int) -> _Check:
         """Digest the training state. Return an empty check if that fails, or if the replicas may differ by design."""
