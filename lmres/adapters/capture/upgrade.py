@@ -245,7 +245,7 @@ def _upgrade_numpy_state(state: Any) -> Any:
 
 
 def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
-    """Add the notes that format 5 introduced, and record that the snapshot has no position in the training loop."""
+    """Add the resume metadata of format 5 (setup state, initial RNG states), with no position in the training loop."""
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
     setup = json.loads(as_bytes(tensors[items[_SETUP]]))

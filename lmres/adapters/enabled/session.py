@@ -366,7 +366,8 @@ class EnabledSession(Session):
         budget = measure_headroom(0, MEMORY_FRACTION)
         if not budget.fits(size):
             raise MemoryRefused(
-                f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used"
+                f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used;"
+                " free some host memory"
             )
 
     def _before_step(self, optimizer: object, *_: object) -> None:

@@ -294,7 +294,10 @@ class VaultController:
             if status is None or not status["is_rescuing"]:
                 return
             if time.monotonic() - start_s > num_directories * write_timeout_s(status["memory_bytes"]):
-                log.warning("timed out saving the newest snapshot to files before exit; that snapshot is lost")
+                log.warning(
+                    "timed out saving the newest snapshot to files before exit; that snapshot is lost."
+                    " Check whether the storage is failing or very slow"
+                )
                 return
             time.sleep(RESCUE_POLL_S)
 
