@@ -96,10 +96,10 @@ def summary_rows(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> li
             bursts_by_kind.setdefault("several at once", []).append(burst)
 
     if is_quorum:
-        time_labels = ("back s", "others stood s")
+        time_labels = ("rejoin s", "stall s")
     else:
         time_labels = ("next step s", "longest")
-    rows = [["fault", "times", "reported s", "class right", "place right", *time_labels, "steps lost", ""]]
+    rows = [["fault", "times", "reported s", "class right", "localized", *time_labels, "steps lost", ""]]
     for kind, group in bursts_by_kind.items():
         rows.append(_summary_row(kind, group, is_quorum=is_quorum))
     return rows
@@ -151,7 +151,7 @@ def format_totals(result: DrillResult) -> str:
     last_step = max((step.number for step in result.steps), default=0)
     return (
         f"faults: {num_faults}; time without a step: {pause_s:.0f} s; "
-        f"steps made again: {sum(steps_lost)} of {last_step}, at most {max(steps_lost)} at once"
+        f"steps repeated: {sum(steps_lost)} of {last_step}, at most {max(steps_lost)} at once"
     )
 
 
@@ -164,7 +164,7 @@ def render(result: DrillResult, effectiveness: Effectiveness | None, *, width: i
 
     problems = [f"{burst.faults[0].kind}: {problem}" for burst in result.bursts for problem in burst.problems]
     problems += result.problems
-    lines += _problem_lines("does not hold", problems, width)
+    lines += _problem_lines("failed checks", problems, width)
     lines += _problem_lines("not restored exactly", result.degraded, width)
 
     if result.digest is not None and not result.problems:

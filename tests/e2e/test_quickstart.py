@@ -75,5 +75,5 @@ def test_says_what_failed(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 1, done.stdout
-    assert "quickstart failed: alpha ended with 1" in done.stderr
+    assert "quickstart failed: alpha exited with code 1" in done.stderr
     assert "ImportError: planted" in done.stderr

@@ -47,9 +47,7 @@ def test_a_start_from_step_0_shows_in_the_totals() -> None:
         [InjectedFault(kind="kill_node", node="a", rank=None, at_s=40.5, burst=1)], events, steps, ScoringRules(ranks=2)
     )
     result = DrillResult(bursts=tuple(bursts), steps=tuple(steps), degraded=(), digest=None, problems=())
-    assert (
-        format_totals(result) == "faults: 1; time without a step: 7 s; steps made again: 40 of 50, at most 40 at once"
-    )
+    assert format_totals(result) == "faults: 1; time without a step: 7 s; steps repeated: 40 of 50, at most 40 at once"
 
 
 def test_the_shipped_campaigns() -> None:
