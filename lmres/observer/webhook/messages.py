@@ -114,7 +114,7 @@ class MessageRules:
                     title = f"the run {event['outcome']}"
                 self._add_final_message((token, "end"), title, event["reason"], event)
 
-    def add_wait(self, reason: str, generation: int, token: str, now_s: float) -> None:
+    def add_wait(self, reason: str, generation: int, token: str, now_s: float, *, needs_standby: bool) -> None:
         """Schedule or cancel the message that training is blocked until a node joins.
 
         Args:
@@ -122,6 +122,7 @@ class MessageRules:
             generation: The current generation.
             token: The run's token.
             now_s: The current Unix time.
+            needs_standby: Whether a standby would end the wait.
         """
         self._delayed.pop(("wait",), None)
         if not reason or self._is_over:
@@ -133,7 +134,7 @@ class MessageRules:
                 generations[delayed.event.get("replica")] = delayed.event["generation"]
         self._suppress_faults(token, generations)
 
-        if "standby" in reason:  # depends on the wording of the planner's reasons
+        if needs_standby:
             name = "no_standby"
             title = "no standby left, training waits"
         else:

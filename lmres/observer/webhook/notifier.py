@@ -75,10 +75,12 @@ class WebhookNotifier:
         if event["event"] in EVENTS:
             self._enqueue(partial(self._rules.add_event, event, token))
 
-    def add_wait(self, reason: str, generation: int, token: str) -> None:
+    def add_wait(self, reason: str, generation: int, token: str, *, needs_standby: bool) -> None:
         if (reason, generation) != self._last_wait:
             self._last_wait = reason, generation
-            self._enqueue(partial(self._rules.add_wait, reason, generation, token, time.time()))
+            self._enqueue(
+                partial(self._rules.add_wait, reason, generation, token, time.time(), needs_standby=needs_standby)
+            )
 
     def add_agents(self, usable: Collection[str], num_slots: int, token: str) -> None:
         self._enqueue(partial(self._rules.add_agents, usable, num_slots, token, time.time()))

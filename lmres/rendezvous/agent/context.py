@@ -37,8 +37,15 @@ class Notifier(Protocol):
 
     def add_event(self, event: Mapping[str, object], token: str) -> None: ...
 
-    def add_wait(self, reason: str, generation: int, token: str) -> None:
-        """Record after each control cycle why training is blocked until a node joins. Empty if it is not blocked."""
+    def add_wait(self, reason: str, generation: int, token: str, *, needs_standby: bool) -> None:
+        """Record after each control cycle whether training is blocked.
+
+        Args:
+            reason: Why training is blocked, or an empty string if it is not.
+            generation: The current generation.
+            token: The run's token.
+            needs_standby: Whether a standby would end the wait.
+        """
 
     def add_agents(self, usable: Collection[str], num_slots: int, token: str) -> None:
         """Record the incarnations of the agents that are eligible to train, and the number of slots to fill.

@@ -176,7 +176,7 @@ class AgentNode:
 
         notifier.set_peers(view.memoize("ports", peer_addresses))
         wait_reason = outcome.waiting_for if outcome.alert else ""
-        notifier.add_wait(wait_reason, view.generation, self._run_token)
+        notifier.add_wait(wait_reason, view.generation, self._run_token, needs_standby=outcome.needs_standby)
         usable = view.memoize("usable", lambda: usable_agents(view))
         if usable != self._usable_agents:
             self._usable_agents = usable

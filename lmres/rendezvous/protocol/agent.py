@@ -64,6 +64,7 @@ class _CycleState:
 
     commands: list[NodeCommand] = field(default_factory=list)
     alert: bool = False
+    needs_standby: bool = False
     due_ms: int | None = None
 
 
@@ -505,6 +506,7 @@ class Agent:
             case Wait(reason=reason):
                 self.reason = reason
                 self._cycle.alert = bool(alerts)
+                self._cycle.needs_standby = shown.for_standby or shown.needs_operator
             case Commit(plan=plan):
                 self.reason = f"deciding: {plan.reason}"
 
@@ -665,6 +667,7 @@ class Agent:
             group=self.group,
             uses_restart=slot is not None and self._charged_generation > inputs.workers_generation,
             alert=self._cycle.alert,
+            needs_standby=self._cycle.needs_standby,
             end=self.pending_exit,
             commands=(*commands, *self._worker_commands(inputs)),
             events=self.event_deriver.pop_events(),

@@ -39,6 +39,7 @@ class AgentSettings:
         store_exits_with_agent: Whether the store exits when this agent does.
         order_wait_ms: How long the first plan waits for nodes that may come earlier in the scheduler's order. In an
             elastic run, this is the last-call timeout for additional nodes.
+        substitute_wait_ms: How long the first plan waits for a node that can train instead of the store's host.
         may_overlap_previous_run: Whether a script may start this agent while the agents of its previous launch are
             still exiting.
         quorum: The quorum settings, or None in ``mode: restart``.
@@ -55,6 +56,7 @@ class AgentSettings:
     can_inspect_workers: bool = False
     store_exits_with_agent: bool = False
     order_wait_ms: int = 0
+    substitute_wait_ms: int = 0
     may_overlap_previous_run: bool = False
     quorum: Quorum | None = None
 
@@ -257,6 +259,7 @@ class CycleOutcome:
             holds.
         uses_restart: Whether restarting the local workers uses up one of ``--max-restarts``.
         alert: Whether ``waiting_for`` needs the operator's attention.
+        needs_standby: Whether the alert is about an empty slot that no standby can fill.
         end: Set if the agent must exit.
         commands: The commands to execute. Each cycle repeats a command for as long as it applies.
     """
@@ -270,6 +273,7 @@ class CycleOutcome:
     group: int | None = None
     uses_restart: bool = False
     alert: bool = False
+    needs_standby: bool = False
     end: AgentExit | None = None
     commands: tuple[NodeCommand, ...] = ()
     events: tuple[PendingEvent, ...] = ()

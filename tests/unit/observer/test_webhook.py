@@ -71,11 +71,17 @@ def test_a_fault_without_a_plan_is_posted_later() -> None:
 
 def test_the_wait_for_a_standby_is_posted() -> None:
     made = rules()
-    made.add_wait("waiting for a standby to join", 1, "token", 0)
-    made.add_wait("", 1, "token", 0.1)
+    made.add_wait("waiting for a standby to join", 1, "token", 0, needs_standby=True)
+    made.add_wait("", 1, "token", 0.1, needs_standby=False)
     assert posted(made) == []
-    made.add_wait("waiting for a standby to join", 1, "token", 0)
+    made.add_wait("waiting for a standby to join", 1, "token", 0, needs_standby=True)
     assert posted(made, fault("node_lost")) == ["no_standby"]
+
+
+def test_a_wait_for_a_node_that_is_called_standby_is_not_a_lack_of_standbys() -> None:
+    made = rules()
+    made.add_wait("waiting for the list of restorable steps: standby-1", 1, "token", 0, needs_standby=False)
+    assert posted(made) == ["waiting"]
 
 
 def test_only_a_protection_that_is_wanted_or_has_worked_is_lost() -> None:
