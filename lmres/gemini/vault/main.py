@@ -199,14 +199,16 @@ def main(argv: list[str]) -> None:
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     listener_fd, socket_path, options_json = argv[:3]
     listener = init_daemon(int(listener_fd), max_open_files=_OPEN_FILE_LIMIT)
+    exit_code = 1
     try:
         serve(msgspec.json.decode(options_json, type=VaultOptions), listener, Path(socket_path))
+        exit_code = 0
     except BaseException:
         log(traceback.format_exc())
         raise
     finally:
         # Exit without joining threads, which may be blocked on another vault or on a disk.
-        os._exit(0)
+        os._exit(exit_code)
 
 
 if __name__ == "__main__":
