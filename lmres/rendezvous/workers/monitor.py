@@ -105,8 +105,9 @@ class WorkerMonitor:
         with self._lock:
             self._generation = generation
             self._extra_env = dict(env)
+            # Read each exit code once, because another thread may reap a worker at any moment.
             reaped = [worker for worker in self._workers if worker.returncode is not None]
-            self._workers = [worker for worker in self._workers if worker.returncode is None]
+            self._workers = [worker for worker in self._workers if worker not in reaped]
         for worker in reaped:
             self._schedule(self._forget, worker)
 

@@ -204,6 +204,19 @@ def test_a_worker_gets_its_environment_generation_and_place(tmp_path: Path) -> N
         watched.close()
 
 
+def test_a_worker_that_is_reaped_while_a_generation_begins_is_closed(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = watched.launch("/bin/true")
+    watched.exit()
+    assert worker.wait(BOUND_S) == 0
+    first_read = iter([None])
+    monkeypatch.setattr(type(worker), "returncode", property(lambda _: next(first_read, 0)))
+    watched.monitor.set_generation(1, {})
+    watched.monitor.set_generation(2, {})
+    until(lambda: worker.pipe.channel.fileno() == -1, "the descriptors of the worker are given back")
+
+
 def test_an_error_in_a_callback_is_passed_to_the_owner() -> None:
     def broken(*_: Any) -> None:
         raise ZeroDivisionError("planted")
