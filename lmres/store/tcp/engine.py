@@ -3,6 +3,7 @@
 Rules:
 
 1. All limits are checked before a transaction's first write, so a transaction is applied completely or not at all.
+   Only the size of the reply is unknown until afterwards. The server calls ``roll_back`` if the reply is too large.
 2. All writes in a transaction get the same revision, one higher than the previous one. A transaction without writes
    does not increment the revision. A ``Put`` always counts as a write, even if the value is unchanged. A deletion
    counts only if it matches a key.
@@ -55,9 +56,11 @@ class StoreEngine:
         self._sorted_keys: list[str] = []
         self._deletions: deque[tuple[int, str]] = deque()  # (revision, key), oldest first
         self._compacted_revision = 0
+        self._undo_log: dict[str, StoreEntry | None] = {}  # the entries that the latest transaction replaced
 
     def apply(self, txn: Txn) -> TxnResult:
         """Apply a transaction. If it exceeds a limit, raise TxnRejected and leave the store unchanged."""
+        self._undo_log = {}
         check_txn(txn)
 
         succeeded = True
@@ -88,6 +91,25 @@ class StoreEngine:
                     reads.append(() if entry is None else (entry,))
         return TxnResult(succeeded=succeeded, revision=self.revision, reads=tuple(reads))
 
+    def roll_back(self) -> None:
+        """Undo the latest transaction, whose result no client may have seen. This rebuilds all indexes."""
+        if not self._undo_log:
+            return
+
+        entries = [entry for entry in (self._entries | self._undo_log).values() if entry is not None]
+        entries.sort(key=lambda entry: entry.mod_revision)
+        self._entries = {entry.key: entry for entry in entries}
+        self._entries_by_area = {}
+        for entry in entries:
+            self._entries_by_area.setdefault(area_of(entry.key), {})[entry.key] = entry
+        self._sorted_keys = sorted(self._entries)
+        self._used_bytes = sum(entry_bytes(entry.key, entry.value) for entry in entries)
+
+        self.revision -= 1
+        self._deletions = deque((revision, key) for revision, key in self._deletions if revision <= self.revision)
+        self._compacted_revision = min(self._compacted_revision, self.revision)
+        self._undo_log = {}
+
     def changed_since(self, prefixes: tuple[str, ...], after_revision: int) -> bool:
         """Return whether a key with one of the prefixes was written or deleted after this revision."""
         if after_revision >= self.revision:
@@ -109,6 +131,7 @@ class StoreEngine:
     def _put(self, put: Put, revision: int) -> None:
         self.revision = revision
         old_entry = self._entries.pop(put.key, None)  # reinserting the key moves it to the end
+        self._undo_log.setdefault(put.key, old_entry)
         if old_entry is None:
             insort(self._sorted_keys, put.key)
             create_revision = revision
@@ -133,6 +156,7 @@ class StoreEngine:
         del self._sorted_keys[start : start + len(keys)]
         for key in keys:
             entry = self._entries.pop(key)
+            self._undo_log.setdefault(key, entry)
             area = area_of(key)
             del self._entries_by_area[area][key]
             if not self._entries_by_area[area]:

@@ -33,7 +33,7 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import ConfigError, NotTrusted, RecordError
-from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnRejected, TxnResult, area_of, check_wait
+from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnRejected, area_of, check_wait
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
 from lmres.system import oom_score
@@ -324,12 +324,7 @@ class ClientConnection(asyncio.Protocol):
         try:
             match request:
                 case wire.TxnRequest():
-                    previous_revision = self._server.engine.revision
-                    result = self._server.engine.apply(request.txn)
-                    self._reply(request.id, result)
-                    if result.revision != previous_revision:
-                        executed_ops = request.txn.success if result.succeeded else request.txn.failure
-                        self._server.wake_waiters(previous_revision, executed_ops)
+                    self._run_transaction(request)
                 case wire.WaitRequest():
                     check_wait(request.prefixes)
                     self._start_wait(request)
@@ -341,6 +336,23 @@ class ClientConnection(asyncio.Protocol):
                     self._reply(request.id, True)
         except TxnRejected as error:
             self.transport.write(wire.encode_frame(wire.Reply(id=request.id, rejected=str(error))))
+
+    def _run_transaction(self, request: wire.TxnRequest) -> None:
+        """Apply a transaction, reply, and wake the waiting clients. After TxnRejected, the store is unchanged."""
+        engine = self._server.engine
+        previous_revision = engine.revision
+        result = engine.apply(request.txn)
+        frame = wire.encode_frame(wire.Reply(id=request.id, ok=result))
+        if len(frame) > wire.MAX_FRAME_BYTES:
+            engine.roll_back()
+            raise TxnRejected(
+                f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
+            )
+
+        self.transport.write(frame)
+        if result.revision != previous_revision:
+            executed_ops = request.txn.success if result.succeeded else request.txn.failure
+            self._server.wake_waiters(previous_revision, executed_ops)
 
     def _start_wait(self, request: wire.WaitRequest) -> None:
         """Reply immediately if a matching key has already changed. Otherwise register the wait and start its timer."""
@@ -381,12 +393,8 @@ class ClientConnection(asyncio.Protocol):
 
     # -- writing
 
-    def _reply(self, request_id: int, result: TxnResult | bool) -> None:
-        frame = wire.encode_frame(wire.Reply(id=request_id, ok=result))
-        if len(frame) > wire.MAX_FRAME_BYTES:
-            reason = f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
-            frame = wire.encode_frame(wire.Reply(id=request_id, rejected=reason))
-        self.transport.write(frame)
+    def _reply(self, request_id: int, result: bool) -> None:
+        self.transport.write(wire.encode_frame(wire.Reply(id=request_id, ok=result)))
 
     def _disconnect(self, reason: str, *, final_message: bytes = b"") -> None:
         self._server.log(f"dropped the connection from {self._peer}: {reason}")

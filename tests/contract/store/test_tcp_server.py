@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
-from lmres.store.api import Get, Put, Range, Txn, TxnRejected
+from lmres.store.api import Delete, Get, Put, Range, Txn, TxnRejected
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.system.handshake import STORE, WireProtocol
@@ -373,8 +373,17 @@ def test_a_reply_that_is_too_large_fails_only_its_request(server: RunningServer)
     store = server.client()
     for index in range(33):
         put(store, f"big/{index:02}", "x" * (1 << 20))
-    with pytest.raises(TxnRejected, match="read less"):
-        store.transact(READ_ALL, timeout_ms=LONG_MS)
+    put(store, "small/changed", "old")
+    put(store, "small/deleted", "old")
+    read_small = Txn(success=(Range(prefix="small/"), Range(prefix="small/", min_mod_revision=35)))
+    before = store.transact(read_small, timeout_ms=LONG_MS)
+    writes = (Put(key="small/changed", value="new"), Put(key="small/added", value="new"), Delete(key="small/deleted"))
+    for txn in (READ_ALL, Txn(success=(*writes, *READ_ALL.success))):
+        with pytest.raises(TxnRejected, match="read less"):
+            store.transact(txn, timeout_ms=LONG_MS)
+        assert store.transact(read_small, timeout_ms=LONG_MS) == before
+    put(store, "other", "new")
+    assert not store.wait(("small/",), after_revision=before.revision, timeout_ms=1_000)
     (entries,) = store.transact(Txn(success=(Range(prefix="big/0"),)), timeout_ms=LONG_MS).reads
     assert len(entries) == 10
 
