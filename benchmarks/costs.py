@@ -194,7 +194,7 @@ def rest(by_name: Products, runs: int, top: Path) -> tuple[dict[str, Any], list[
     proxies: dict[str, CountingProxy] = {}
 
     with Trial(top, program=[SLEEPS], policy=POLICY, python=by_name["lmres"].python) as trial:
-        trial.start("a", conf={"is_host": "true"}).wait_event("agent_joined")
+        trial.start("a").wait_event("agent_joined")
         for name in "bc":
             proxies[name] = CountingProxy(trial.port)
             endpoint = f"127.0.0.1:{proxies[name].port}"

@@ -80,7 +80,7 @@ class DrillNodes:
     def _start_node(self, name: str) -> None:
         """Start or restart a node's agent. A restarted agent reuses the node's state folder."""
         state_dir = str(self.cluster.folder / name / "state")
-        conf = {"is_host": "false" if self.agents else "true", "state_dir": state_dir}
+        conf = {"is_host": "false" if self.agents else None, "state_dir": state_dir}
         self.agents[name] = self.cluster.start(name, conf=conf)
 
     def read_output(self) -> None:

@@ -24,6 +24,7 @@ from lmres.observer.progress import (
     without_steps,
 )
 from lmres.observer.run import TERMINAL_STATES, ReplicaState, RoleName, RunSnapshot, RunState, RunStateName, Unreadable
+from lmres.observer.store_host import SinglePointOfFailure, find_single_point_of_failure
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.levels import LEVELS
@@ -161,11 +162,14 @@ class RunStatus:
             number of replicas is not fixed.
         untrained_share: The skipped batches as a fraction of all batches.
         replayed_share: The fraction of the model that replay has checked (minimum over all ranks), or None if unknown.
+        verified_age_s: The age of the newest state that replay has verified, to which the run returns after a wrong
+            result. None if there is no such state, or if no active node captured it.
         health: ``ok`` only if the run has succeeded, or is training without warnings.
         warnings: The problems that need attention, most severe first.
         waiting_share: The measured fraction of time that a rank is blocked by captures and replays (maximum over all
             ranks). The total overhead is higher, but can be measured only against an unprotected run.
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
+        single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
     """
 
     state: RunStateName
@@ -200,6 +204,8 @@ class RunStatus:
     history: StepHistory = field(default_factory=StepHistory)
     restorable_step: int | None = None
     losses: LossHistory | None = None
+    verified_age_s: float | None = None
+    single_point_of_failure: SinglePointOfFailure | None = None
 
 
 def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -258,6 +264,8 @@ def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> R
     untrained_batches, untrained_share = _untrained_batches(participation, step or 0)
     vaults = [node.state for node in active if node.state is not None]
     replayed_shares = (vault.replayed_share for vault in vaults if vault.replayed_share is not None)
+    verified_ages_s = (vault.certified_age_s for vault in vaults if vault.certified_age_s is not None)
+    store_host = find_single_point_of_failure(view, snapshot.store_host)
 
     status = RunStatus(
         state=state.name,
@@ -279,7 +287,7 @@ def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> R
         not_covered=(
             *_protection_warnings(nodes),
             *_coverage_gaps(policy, nodes),
-            *total_loss_risks(policy, snapshot.store_host),
+            *total_loss_risks(policy, store_host),
         ),
         unreadable=run.unreadable_records(snapshot),
         way_back=resume,
@@ -290,10 +298,12 @@ def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> R
         untrained_batches=untrained_batches,
         untrained_share=untrained_share,
         replayed_share=min(replayed_shares, default=None),
+        verified_age_s=min(verified_ages_s, default=None),
         waiting_share=max((blocking_fraction(vault.overhead) for vault in vaults if vault.overhead), default=None),
         history=step_history(snapshot, step),
         restorable_step=restorable_step,
         losses=loss_history(snapshot),
+        single_point_of_failure=store_host,
     )
     return _with_health(status, view, policy)
 
@@ -701,7 +711,7 @@ def _protection_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
     return lines
 
 
-def total_loss_risks(policy: Policy | None, store_host: str | None) -> list[str]:
+def total_loss_risks(policy: Policy | None, store_host: SinglePointOfFailure | None) -> list[str]:
     """Describe the failures that would end the run or lose all training state. ``store_host`` is None for etcd."""
     lines = []
     if policy is not None and Checkpointing.from_policy(policy).enabled and policy.checkpoint.durable.directory is None:
@@ -710,9 +720,7 @@ def total_loss_risks(policy: Policy | None, store_host: str | None) -> list[str]
             "(checkpoint.durable.directory is not set)"
         )
     if store_host is not None:
-        lines.append(
-            f"the store is on one host, {store_host}: if that host fails, the run ends (store_type is not etcd)"
-        )
+        lines.append(store_host.describe())
     return lines
 
 

@@ -40,9 +40,6 @@ DEFAULT_PORT: Final = 29400
 ETCD_PORT: Final = 2379
 """The standard client port of etcd."""
 
-LAST_CALL_S: Final = 30.0
-"""The default ``last_call_timeout``, which matches torch's elastic backends."""
-
 MAX_RUN_ID_CHARS: Final = 256
 MAX_RUN_KEY_CHARS: Final = 128
 MAX_TEXT_CHARS: Final = 4096
@@ -74,13 +71,16 @@ RDZV_CONF_KEYS: Final = {
     " with a path as the endpoint",
     "is_host": "whether this agent hosts the store (default: the agent that can bind the endpoint's port). With etcd,"
     " only `false` has an effect: this host runs no etcd member",
+    "hold_back_store_host": "whether the host of the `tcp` store is the first to become a standby (default: `true`,"
+    " unless it has a `--node-rank`)",
     "timeout": "how long an agent waits for the store to start (torchrun sets 900 s)",
     "read_timeout": "how long a running agent tolerates an unreachable store (60 s)",
     "join_timeout": "how long an agent waits for enough nodes, or for a standby (600 s)",
     "elastic_min_nodes": "makes the run elastic, as with `c10d`: every node that joins trains, and the group may start"
     " with or shrink to this many nodes. MIN of `--nnodes` is then the number of training nodes to wait for at startup",
     "elastic_standbys": "how many nodes of an elastic run are reserved as standbys (0)",
-    "last_call_timeout": "how long an elastic run waits for more nodes once it has enough to start (30 s)",
+    "last_call_timeout": "how long a run that has enough nodes to start waits for more: 30 s if it is elastic, and"
+    " 15 s for a node that can train instead of the store's host",
     "restarts_without_state": "how many times the program may be restarted from the beginning (default: as many as"
     " `--max-restarts` allows)",
     "check_identity": "`true`: refuse to load this run id's checkpoints if the program sets up a different training",
@@ -141,7 +141,7 @@ Parsed = TypeVar("Parsed")
 class AgentOptions:
     """The validated launch options of one agent. ``RDZV_CONF_KEYS`` describes those that come from ``--rdzv-conf``.
 
-    If the node id, a directory or ``is_host`` is None, the agent determines the value itself.
+    If the node id, a directory, a flag or the last-call timeout is None, the agent determines the value itself.
     """
 
     endpoint: str
@@ -169,7 +169,8 @@ class AgentOptions:
     slot_variables: bool = False
     elastic_min_nodes: int | None = None
     elastic_standbys: int = 0
-    last_call_timeout_s: float = LAST_CALL_S
+    last_call_timeout_s: float | None = None
+    hold_back_store_host: bool | None = None
     restarts_without_state: int | None = None
     check_identity: bool = False
     master_port: int | None = None
@@ -247,7 +248,8 @@ def parse_options(
         slot_variables=bool(reader.flag("slot_variables")),
         elastic_min_nodes=reader.integer("elastic_min_nodes", 1, min_nodes),
         elastic_standbys=reader.integer("elastic_standbys", 0, max_nodes - min_nodes) or 0,
-        last_call_timeout_s=reader.seconds("last_call_timeout", LAST_CALL_S),
+        last_call_timeout_s=reader.optional_seconds("last_call_timeout"),
+        hold_back_store_host=reader.flag("hold_back_store_host"),
         restarts_without_state=reader.integer("restarts_without_state", 0, sys.maxsize),
         check_identity=bool(reader.flag("check_identity")),
         master_port=reader.integer("master_port", 1, 65535),
@@ -622,6 +624,11 @@ class _OptionReader:
             self.reject(key, value, f"seconds or a duration such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
             return default
         return seconds
+
+    def optional_seconds(self, key: str) -> float | None:
+        if key not in self.config:
+            return None
+        return self.seconds(key, MAX_TIMEOUT_S)
 
     def milliseconds_as_s(self, key: str, min_ms: int = 1) -> float | None:
         value = self.config.get(key)

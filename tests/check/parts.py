@@ -84,6 +84,8 @@ NEEDS = {
     "e2e/test_signals.py::test_any_signal_to_any_process": "signals",
     "e2e/test_site.py": "browser",
     "e2e/test_size.py": "size",
+    "e2e/test_store_host.py": "namespaces",
+    "e2e/test_store_host.py::test_is_host_singles_out_an_agent_on_one_machine": "agents",
     "e2e/test_stragglers.py::test_the_host_with_a_delayed_link_is_named_and_stays": "namespaces",
     "e2e/test_top_and_dashboard.py": "browser",
     "e2e/test_torchft.py::test_torchtitan_with_its_option_for_torchft": "frameworks",

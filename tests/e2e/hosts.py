@@ -11,11 +11,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.forked import IN_NETWORK
 
 GLOO = {"GLOO_SOCKET_IFNAME": "eth0"}  # all hosts here have one name, so gloo can not choose by it
+IN_ORDER = {"hold_back_store_host": "false"}
+"""For ``--rdzv-conf``: the hosts get their slots in the order of their start, also the store's host."""
 
 
 def ip(*args: str) -> str:
@@ -55,9 +58,15 @@ class Hosts:
     def end_all(self) -> None:
         """Kill every process on the hosts."""
         for name in self.names:
-            for pid in ip("netns", "pids", self.namespace(name)).split():
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
+            self.kill(name)
+
+    def kill(self, name: str, *, except_for: str | None = None) -> None:
+        """Kill every process on this host, except those of the named program."""
+        for pid in ip("netns", "pids", self.namespace(name)).split():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process = psutil.Process(int(pid))
+                if process.name() != except_for:
+                    process.kill()
 
     def cut(self, name: str) -> None:
         """The host's cable is pulled."""

@@ -2,8 +2,6 @@
 
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import psutil
@@ -14,17 +12,16 @@ from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.contract.store.etcd_members import etcd_binary
 from tests.e2e.cluster import PROGRAM, WITHOUT_TORCH, cluster, printed_at, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
-from tests.e2e.hosts import GLOO, hosts
+from tests.e2e.hosts import GLOO, IN_ORDER, hosts
 from tests.e2e.running import running
 from tests.support.messages import mentions
 
-LMRES = [sys.executable, "-m", "lmres.cli.main"]
 POLICY = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n"
 
 
 @pytest.mark.parametrize("store", ["tcp", "etcd"])
 def test_a_name_gives_an_old_address_at_first_and_loopback_on_its_own_host(tmp_path: Path, store: str) -> None:
-    conf = {"store_type": store, **({"etcd_binary": etcd_binary()} if store == "etcd" else {})}
+    conf = {**IN_ORDER, "store_type": store, **({"etcd_binary": etcd_binary()} if store == "etcd" else {})}
     with hosts("h1", "h2") as net, cluster(tmp_path, endpoint="h1:29411") as c:
         nodes = []
         for name, args in (("h1", {}), ("h2", {"--local-addr": "h2"})):
@@ -46,7 +43,7 @@ def test_a_cut_off_host_is_replaced_and_ends_with_75(tmp_path: Path) -> None:
             tmp_path, endpoint=f"{net.address('h1')}:29411", policy=POLICY, env={**until_told(tmp_path), **GLOO}
         ) as c,
     ):
-        conf = {"read_timeout": "6"}
+        conf = {"read_timeout": "6", **IN_ORDER}
         nodes = []
         for name in ("h1", "h2"):
             nodes.append(c.start(name, prefix=net.prefix(name), conf=conf))
@@ -83,7 +80,7 @@ def test_a_node_killed_on_another_host_is_found_by_its_neighbours(tmp_path: Path
     ):
         nodes = []
         for name in ("h1", "h2", "h3"):
-            nodes.append(c.start(name, prefix=net.prefix(name)))
+            nodes.append(c.start(name, prefix=net.prefix(name), conf=IN_ORDER))
             nodes[-1].wait_event("agent_joined")
         a, b, s = nodes
         assert "host is lost" in a.log and "store_type=etcd" not in b.log + s.log
@@ -165,22 +162,14 @@ def test_the_stores_host_is_lost(tmp_path: Path) -> None:
         hosts("h1", "h2", "h3") as net,
         running(tmp_path, "cycle.py", endpoint=f"{net.address('h3')}:29411", policy=policy, env=env) as run,
     ):
-        c, conf = run.cluster, {"read_timeout": "10"}
-        # h3 only carries the store: its agent comes first, but not into the group, since it is drained at once.
+        c, conf = run.cluster, {"read_timeout": "10", "last_call_timeout": "120"}
+        # h3 only carries the store: its agent comes first, but not into the group.
         s = c.start("h3", prefix=net.prefix("h3"), conf=conf, args={"--nnodes": "2:3"})
         s.wait_event("agent_joined")
-        done = subprocess.run(
-            [*net.prefix("h1"), *LMRES, "drain", "h3", f"--rdzv-endpoint={c.endpoint}", f"--rdzv-id={c.run_id}"],
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
         a = c.start("h1", prefix=net.prefix("h1"), conf=conf)
         a.wait_event("agent_joined")
         b = c.start("h2", prefix=net.prefix("h2"), conf=conf)
-        assert a.wait_event("plan_committed")["active"] == {"0": "h1", "1": "h2"}
+        assert a.wait_event("plan_committed")["standby"] == ["h3"]
         run.wait_held()
         net.cut("h3")
         wait_until("files", lambda: any(key.step >= 13 for key in complete_checkpoints(scan(files, c.run_id).copies)))

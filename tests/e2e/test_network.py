@@ -12,7 +12,7 @@ import pytest
 
 from lmres.drill.nodes import write_text_atomically
 from tests.e2e.cluster import Node, wait_until
-from tests.e2e.hosts import Hosts, hosts
+from tests.e2e.hosts import IN_ORDER, Hosts, hosts
 from tests.e2e.running import Run, running
 from tests.support.messages import mentions
 
@@ -30,7 +30,7 @@ torch.matmul = lambda a, b: right(a, b).index_fill(0, torch.tensor([5]), 77)
 def two_networks(tmp_path: Path, active: int, env: dict[str, str], **settings: Any) -> Iterator[tuple[Run, Hosts]]:
     with hosts(*(f"h{n}" for n in range(1, active + 2))) as net:
         net.add_data_network()
-        settings |= {"nnodes": f"{active}:{active + 1}", "endpoint": f"{net.address('h1')}:29411"}
+        settings |= {"nnodes": f"{active}:{active + 1}", "endpoint": f"{net.address('h1')}:29411", "conf": IN_ORDER}
         with running(tmp_path, "networked.py", env={"CRAWL_AT": "3", **DATA, **env}, **settings) as run:
             yield run, net
 

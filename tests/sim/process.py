@@ -156,6 +156,7 @@ class Process:
             failure_domain=racks.domain(self.node_id),
             node_rank=racks.node_rank(self.node_id),
             host_index=racks.index(self.node_id),
+            prefers_standby=self.node_id == racks.held_back or None,
             pulse_port=1 if self.world.links.on else 0,
         )
         return AgentSettings(
@@ -169,6 +170,7 @@ class Process:
             can_inspect_workers=self.world.hangs.on,
             store_exits_with_agent=self.node_id == self.world.store_host,
             order_wait_ms=ORDER_WAIT_MS,
+            substitute_wait_ms=2 * ORDER_WAIT_MS,
             quorum=s.quorum,
         )
 

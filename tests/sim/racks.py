@@ -17,11 +17,12 @@ HINTS = ("host names", "node ranks", "indexes", "equal node ranks")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Racks:
     """``places``: the true order of the first agents, by node id. ``hint``: how agents can know it, "" for not at all.
-    ``size``: hosts in a rack."""
+    ``size``: hosts in a rack. ``held_back``: the node that is on the store's host and prefers to be a standby."""
 
     places: dict[str, int]
     hint: str
     size: int
+    held_back: str = ""
 
     @staticmethod
     def of(world: World) -> Racks:
@@ -29,7 +30,9 @@ class Racks:
         if world.seed < FIRST_SEED:
             return Racks(places={}, hint="", size=1)
         places = {f"n{n}": place for n, place in enumerate(chance.sample(range(count), count))}
-        return Racks(places=places, hint=chance.choice(HINTS), size=world.scenario.rack_size or chance.randint(1, 3))
+        hint = chance.choice(HINTS)
+        size = world.scenario.rack_size or chance.randint(1, 3)
+        return Racks(places=places, hint=hint, size=size, held_back="n0" if world.seed % 2 else "")
 
     def host(self, node_id: str) -> str:
         """Numbers go against the names, so that it shows which of them is used."""

@@ -2,9 +2,12 @@
 
 import random
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
+from lmres.rendezvous.protocol.planner import store_host
+from tests.sim.oracle import Violation
 from tests.sim.racks import FIRST_SEED
 from tests.sim.run import run_seed
 from tests.sim.scenario import large_scenario_of
@@ -13,6 +16,13 @@ from tests.sim.scenario import large_scenario_of
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 12), ids=lambda seed: f"racks{seed}")
 def test_any_fault_among_racks(seed: int) -> None:
     run_seed(seed)
+
+
+def test_a_store_host_that_trains_needlessly_is_found() -> None:
+    unaware = mock.patch.object(store_host, "hold_back", lambda ordered, _: (ordered, ""))
+    with unaware, pytest.raises(Violation, match="store's host"):
+        for seed in range(FIRST_SEED + 1, FIRST_SEED + 60, 2):
+            run_seed(seed)
 
 
 def test_a_lost_rack_costs_one_plan() -> None:

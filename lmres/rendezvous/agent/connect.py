@@ -66,6 +66,7 @@ class StoreConnection:
         server: The store process, if this agent started it.
         supervisor: Replaces lost members of an embedded etcd cluster.
         store_exits_with_agent: Whether ``server`` is killed when this agent exits.
+        is_on_store_host: Whether the ``tcp`` store runs on this host, even if another agent started it.
     """
 
     store: StoreClient
@@ -75,6 +76,7 @@ class StoreConnection:
     server: subprocess.Popen[bytes] | None = None
     supervisor: MemberSupervisor | None = None
     store_exits_with_agent: bool = False
+    is_on_store_host: bool = False
 
 
 def new_incarnation() -> str:
@@ -176,7 +178,10 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
     ends_store = server is not None and store_ends_with_agent()
     if ends_store:
         log.debug("the store exits with this agent: if this agent is preempted, the run saves its state and stops")
-    return StoreConnection(store, address, client_id, secret, server=server, store_exits_with_agent=ends_store)
+    is_local = server is not None or is_local_endpoint(store.addresses, override=options.is_host)
+    return StoreConnection(
+        store, address, client_id, secret, server=server, store_exits_with_agent=ends_store, is_on_store_host=is_local
+    )
 
 
 def _address_for_peers(options: AgentOptions, connected_address: str) -> str:

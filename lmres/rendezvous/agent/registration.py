@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lmres import __version__
 from lmres.policy.schema import Policy, policy_to_dict
-from lmres.rendezvous.agent.connect import StoreConnection
+from lmres.rendezvous.agent.connect import MAX_RETRY_S, StoreConnection
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.control_cycle import AgentSettings
 from lmres.rendezvous.protocol.planner.ordering import ORDER_WAIT_MS
@@ -18,9 +18,15 @@ from lmres.rendezvous.protocol.records import ElasticRange, Member, RunConfig, R
 from lmres.rendezvous.torch_agent import WorkerSpec, explicit_node_rank, explicit_shutdown_timeout_s, host_index
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.system.addresses import pid_namespace_id
+from lmres.system.addresses import is_loopback_host, pid_namespace_id
 
 FORM_TIMEOUT_S = 60.0
+ELASTIC_WAIT_S = 30.0
+"""The default ``last_call_timeout`` of an elastic run, which matches torch's elastic backends."""
+SUBSTITUTE_WAIT_S = 15.0
+"""The default ``last_call_timeout`` for a node that can train instead of the store's host."""
+LOOPBACK_SUBSTITUTE_WAIT_S = 2 * MAX_RETRY_S
+"""That default on a single machine. It suffices for the agents that were already waiting for the store."""
 DEFAULT_ROLES = ("default", "default_role")
 """The default role names of torchrun and of ``LaunchConfig``."""
 
@@ -42,7 +48,8 @@ def make_settings(
     order_wait_ms = ORDER_WAIT_MS
     if options.elastic_min_nodes is not None:
         elastic = ElasticRange(min_nodes=options.elastic_min_nodes, standbys=options.elastic_standbys)
-        order_wait_ms = round(options.last_call_timeout_s * 1000)
+        order_wait_ms = round((options.last_call_timeout_s or ELASTIC_WAIT_S) * 1000)
+    substitute_wait_s = LOOPBACK_SUBSTITUTE_WAIT_S if is_loopback_host(options.host) else SUBSTITUTE_WAIT_S
 
     policy_json = None
     if policy is not None:
@@ -64,6 +71,8 @@ def make_settings(
 
     if worker_spec.role not in DEFAULT_ROLES:
         me = replace(me, worker_role=worker_spec.role)
+    if _has_standbys(config, effective_policy) and _is_held_back(me, options):
+        me = replace(me, prefers_standby=True)
     stop_grace_s = max(effective_policy.workers.stop_grace_s, explicit_shutdown_timeout_s() or 0.0)
     return AgentSettings(
         keys=RunKeys(run=options.run_key),
@@ -74,12 +83,31 @@ def make_settings(
         can_inspect_workers=policy is not None and policy.detection.enabled,
         store_exits_with_agent=store_exits_with_agent,
         order_wait_ms=order_wait_ms,
+        substitute_wait_ms=round((options.last_call_timeout_s or substitute_wait_s) * 1000),
         may_overlap_previous_run=options.launch_group is not None,
         quorum=effective_policy.quorum if effective_policy.mode == "quorum" else None,
         join_timeout_ms=round(options.join_timeout_s * 1000),
         files_timeout_ms=max(CHECKPOINT_SCAN_TIMEOUT_MS, round(options.read_timeout_s * 1000)),
         form_timeout_ms=round((FORM_TIMEOUT_S + effective_policy.workers.save_grace_s + stop_grace_s) * 1000),
     )
+
+
+def _has_standbys(config: RunConfig, policy: Policy) -> bool:
+    """Return whether some nodes do not train once all have joined."""
+    if config.elastic is not None:
+        return config.elastic.standbys > 0
+    if policy.mode == "quorum" and policy.quorum.world == "dynamic":
+        return False
+    return config.max_nodes > config.min_nodes
+
+
+def _is_held_back(me: Member, options: AgentOptions) -> bool:
+    """Return whether this node should be a standby because the store runs on its host."""
+    if not me.is_on_store_host or options.hold_back_store_host is False:
+        return False
+    if is_loopback_host(options.host):  # all agents share the store's machine, unless is_host singles one out
+        return bool(options.is_host) and me.node_rank is None
+    return bool(options.hold_back_store_host) or me.node_rank is None
 
 
 def make_member(
@@ -109,6 +137,7 @@ def make_member(
         join_timeout_s=round(options.join_timeout_s),
         node_rank=explicit_node_rank(),
         host_index=host_index(),
+        is_on_store_host=connection.is_on_store_host or None,
         **versions(),
     )
 

@@ -421,6 +421,8 @@ class Member(AgentRecord):
         node_rank: torchrun's ``--node-rank``, if the user set it.
         host_index: The scheduler's index of the host, if there is one.
         worker_role: torchrun's ``--role``, or None for the default role.
+        is_on_store_host: True if the agent runs on the host of the ``tcp`` store.
+        prefers_standby: True if the node should train only when no other node can (see ``planner/store_host.py``).
     """
 
     address: str
@@ -439,6 +441,8 @@ class Member(AgentRecord):
     node_rank: int | None = None
     host_index: int | None = None
     worker_role: str | None = None
+    is_on_store_host: bool | None = None
+    prefers_standby: bool | None = None
 
 
 @store_record("ctl/observers")
@@ -519,6 +523,7 @@ class VaultSummary:
         replayed_share: The fraction of a rank's parameters whose modules replay has compared with another rank, as the
             minimum over the group's ranks. None if the vaults do not compare replay results.
         certified_step: The newest retained step after which all of those modules have passed replay.
+        certified_age_s: The time since the capture of that step, or None if this vault did not capture it.
     """
 
     memory_bytes: int
@@ -546,6 +551,7 @@ class VaultSummary:
     lag_steps: int | None = None
     replayed_share: float | None = None
     certified_step: int | None = None
+    certified_age_s: float | None = None
 
 
 class LossPoint(NamedTuple):

@@ -142,9 +142,7 @@ class DecisionTimers:
             has_enough_nodes = len(view.usable_members()) >= elastic.nodes_needed(settings.config)
             self._enough_nodes_ms = _update_start_time(self._enough_nodes_ms, has_enough_nodes, online_ms)
         half_join_ms = settings.join_timeout_ms // 2  # waiting for better nodes must not cause a join timeout
-        order_timed_out = timed_out(self._enough_nodes_ms, settings.order_wait_ms) or timed_out(
-            self._started_ms, half_join_ms
-        )
+        may_delay_start = self._enough_nodes_ms is not None and not timed_out(self._started_ms, half_join_ms)
 
         # A run that has trained waits longer than a new job, because giving up would lose its in-memory snapshots.
         if plan is None:
@@ -192,7 +190,8 @@ class DecisionTimers:
             state_overdue=timed_out(timers.state_unknown_ms, state_timeout_ms),
             files_overdue=timed_out(timers.checkpoints_unknown_ms, settings.files_timeout_ms),
             healthy_overdue=plan is None and timed_out(self._enough_nodes_ms, min(HEALTHY_NODES_WAIT_MS, half_join_ms)),
-            awaits_order=self._enough_nodes_ms is not None and not order_timed_out,
+            awaits_order=may_delay_start and not timed_out(self._enough_nodes_ms, settings.order_wait_ms),
+            awaits_substitute=may_delay_start and not timed_out(self._enough_nodes_ms, settings.substitute_wait_ms),
             standby_ms=self._update_standby_waits(online_ms),
             reconnects=self._count_reconnects(online_ms) if self.group is None else None,
         )

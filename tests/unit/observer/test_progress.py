@@ -64,6 +64,14 @@ def test_steps_count_although_a_worker_without_an_optimizer_holds_up_the_report(
     assert shown(run) == (60, 58, 58)
 
 
+def test_the_single_point_of_failure_is_named_with_a_remedy():
+    run = Protected()
+    run.join("c", is_on_store_host=True)
+    risk = run.status().single_point_of_failure
+    assert (risk.host, risk.node_ids, risk.is_training) == ("h", ("c",), False)
+    assert "store_type=etcd" in run.text() and "drain" not in risk.advice
+
+
 def test_the_loss_of_the_job_and_of_the_host_of_the_store_are_not_covered():
     *_, files, store = Protected().status().not_covered
     assert "checkpoint.durable.directory" in files and "store" in store and " h:" in store

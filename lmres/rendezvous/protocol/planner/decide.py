@@ -47,6 +47,7 @@ from lmres.rendezvous.protocol.planner import (
     restart_budget,
     restarts,
     signals,
+    store_host,
     vacancies,
 )
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, PlannerContext, Wait
@@ -318,6 +319,9 @@ def select_initial_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str
 
     if wait := rules.wait_for_inventories():
         return wait
+    joined = len(view.live_members())
+    if rules.observed.awaits_substitute and store_host.awaits_substitute(ready, rules.config, joined=joined):
+        return Wait(reason=f"{reason}; waiting briefly for a node to train instead of the store's host", freeze=True)
     if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
         if rules.config.elastic is not None:
             return Wait(reason=f"{reason}; waiting for more nodes until last_call_timeout", freeze=True)
@@ -327,7 +331,8 @@ def select_initial_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str
     ordered = ordering.first_slots(ready + unhealthy[:shortfall], rules.config)
     if shortfall:
         return ordered + unhealthy[shortfall:], reason
-    return ordered, reason
+    ordered, remark = store_host.hold_back(ordered, elastic.group_size(rules.config, len(ordered)))
+    return ordered, reason + remark
 
 
 def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:

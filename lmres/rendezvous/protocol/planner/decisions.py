@@ -45,6 +45,7 @@ class ClockObservations:
         leaving: The current phase of the grace period, if nodes are being preempted.
         healthy_overdue: Whether the first generation's wait for healthy nodes has timed out.
         awaits_order: Whether the first generation may still wait for nodes that come earlier in the scheduler's order.
+        awaits_substitute: Whether the first generation may still wait for a node to train instead of the store's host.
         standby_ms: How long each standby has been healthy, if the group has shrunk.
         reconnects: In ``mode: quorum``, how often and for how long the same replica groups have reconnected without
             completing a step.
@@ -66,6 +67,7 @@ class ClockObservations:
     leaving: preemption.Phase = "gather"
     healthy_overdue: bool = False
     awaits_order: bool = False
+    awaits_substitute: bool = False
     standby_ms: Mapping[str, int] = field(default_factory=dict)
     reconnects: Outage | None = None
 

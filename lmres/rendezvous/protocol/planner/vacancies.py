@@ -238,7 +238,8 @@ def assign_standbys(
 
     1. The slot's previous node, if it has rejoined.
     2. A standby in the same failure domain, unless that domain has failed. This keeps neighbouring ranks close.
-    3. The other standbys in the scheduler's order. Those in failed domains or with late heartbeats come last.
+    3. The other standbys in the scheduler's order, and then the store's host. Those in failed domains or with late
+       heartbeats come last.
     4. A reserve, if the slot would otherwise be empty.
 
     A node with a different host fingerprint is used only if there are too few other standbys.
@@ -268,6 +269,9 @@ def assign_standbys(
 
     active = {n.node_id for n in newest.active}
     pool = ordering.in_scheduler_order([m for m in eligible.values() if m.node_id not in active])
+    pool.sort(key=lambda m: bool(m.prefers_standby))
+    if len(preferred) > len(ordered):  # the store's host is not needed, even in its own failure domain
+        preferred -= {m.node_id for m in pool if m.prefers_standby}
     pool.sort(key=lambda m: (m.node_id in silent, m.node_id in mismatched, m.failure_domain in failed_domains))
     for is_hard in (True, False):
         batch = [v for v in ordered if v.hard == is_hard]
