@@ -19,5 +19,5 @@ COPY . .
 ENV PYTHONUNBUFFERED=1
 # Root, as in the manifests: only root gets the capability IPC_LOCK.
 USER 0:1000
-# No shell: torchrun must be the first process, or it does not get SIGTERM.
-ENTRYPOINT ["torchrun"]
+# No shell: lmres must be the first process, or it does not get SIGTERM.
+ENTRYPOINT ["lmres", "run"]

@@ -6,7 +6,7 @@ metadata:
   name: train                          # the endpoint below contains it
 spec:
   failurePolicy:                       # if the Job below fails, all pods start again together ...
-    maxRestarts: 100                   # each eviction of the first pod uses one
+    maxRestarts: 100                   # each eviction of the last pod uses one
     rules:
       - name: a_person_must_look       # ... but not after exit code 1, 64 or 76
         action: FailJobSet
@@ -16,7 +16,7 @@ spec:
       template:
         spec:
           completionMode: Indexed
-          parallelism: 5               # active pods and standbys
+          parallelism: 5               # active pods and standbys; the endpoint below names the last one
           completions: 5
           successPolicy:
             rules: [{succeededCount: 1}]   # an agent ends with 0 only if the whole run has succeeded
@@ -54,16 +54,18 @@ spec:
               containers:
                 - name: node
                   image: registry.example.com/train:1   # built from the Dockerfile
-                  # torchrun must be the first process. A shell would not pass SIGTERM on, and no state would be saved.
-                  command: [torchrun]
+                  # lmres must be the first process. A shell would not pass SIGTERM on, and no state would be saved.
+                  command: [lmres, run]
                   args:
+                    - --id=train-1             # a run with the same id continues from /checkpoints
+                    - --policy=/policy/policy.yaml
+                    - --
+                    - torchrun
                     - --nnodes=4:8             # more than the pods: an agent may outlive the removal of its pod
                     - --nproc-per-node=8
                     - --max-restarts=10
-                    - --rdzv-backend=lm_resiliency
-                    - --rdzv-endpoint=train-node-0-0.train:29400   # the first pod, by its stable name
-                    - --rdzv-id=train-1        # a run with the same id continues from /checkpoints
-                    - --rdzv-conf=lm_resiliency_worker_config=/policy/policy.yaml,secret_file=/secret/key,node_id=$(HOST)
+                    - --rdzv-endpoint=train-node-0-4.train:29400   # the store is on the last pod, which is a standby
+                    - --rdzv-conf=secret_file=/secret/key,node_id=$(HOST),last_call_timeout=120   # pods may start late
                     - train.py
                   env:
                     - name: HOST               # strikes count for the host, not for the pod

@@ -1,6 +1,6 @@
 # Kubeflow Trainer (version 2): a runtime that any TrainJob can use, and one TrainJob. The pods are those of
 # jobset.yaml, where comments explain them. Trainer sets PET_MASTER_ADDR to the stable name of the first pod,
-# and PET_NPROC_PER_NODE, so that torchrun starts a worker for each GPU.
+# and PET_NPROC_PER_NODE, so that torchrun starts a worker for each GPU. lmres run puts the store on the last pod.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
@@ -68,14 +68,16 @@ spec:
                   containers:
                     - name: node
                       image: registry.example.com/train:1   # built from the Dockerfile
-                      command: [torchrun]
+                      command: [lmres, run]
                       args:
+                        - --id=$(PET_MASTER_ADDR)
+                        - --policy=/policy/policy.yaml
+                        - --standbys=1
+                        - --
+                        - torchrun
                         - --nnodes=4:8
                         - --max-restarts=10
-                        - --rdzv-backend=lm_resiliency
-                        - --rdzv-endpoint=$(PET_MASTER_ADDR):29400
-                        - --rdzv-id=$(PET_MASTER_ADDR)
-                        - --rdzv-conf=lm_resiliency_worker_config=/policy/policy.yaml,secret_file=/secret/key,node_id=$(HOST)
+                        - --rdzv-conf=secret_file=/secret/key,node_id=$(HOST),last_call_timeout=120
                         - train.py
                       env:
                         - name: HOST

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Trains on 4 of 5 nodes; the fifth is a standby, which takes over at once when a node is lost. README.md explains it.
+# Trains on 4 of 5 nodes; the other is a standby, which takes over at once when a node is lost. README.md explains it.
 # The arguments of this script go to train.py.
 #
 #SBATCH --job-name=train --output=%x-%j.log --open-mode=append

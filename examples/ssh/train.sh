@@ -7,17 +7,18 @@
 # Ctrl-C ends only this script. The agents continue, and the next call follows them again.
 set -uo pipefail
 
-read -ra HOSTS <<<"${HOSTS:-host0 host1 host2}" # the store is on the first one, so it should be the most reliable one
+read -ra HOSTS <<<"${HOSTS:-host0 host1 host2}" # the last one is a standby and has the store: name a reliable one
 STANDBYS=1                                      # how many of them wait
 RUN=${RUN:-train}                               # another name starts from step 0
-ENDPOINT=${HOSTS[0]}:29400
+ENDPOINT=${HOSTS[${#HOSTS[@]} - 1]}:29400
 SECRET=$PWD/.lmres-$RUN-secret                  # only processes that can read it take part
 NNODES=$((${#HOSTS[@]} - STANDBYS)):${#HOSTS[@]}
 
 agent() { # runs on each host
-    torchrun --nnodes="$NNODES" --node-rank="$NODE_RANK" --nproc-per-node=gpu --max-restarts=10 \
-        --rdzv-backend=lm_resiliency --rdzv-endpoint="$ENDPOINT" --rdzv-id="$RUN" \
-        --rdzv-conf="secret_file=$SECRET,lm_resiliency_worker_config=policy.yaml" \
+    lmres run --id="$RUN" --policy=policy.yaml -- \
+        torchrun --nnodes="$NNODES" --node-rank="$NODE_RANK" --nproc-per-node=gpu --max-restarts=10 \
+        --rdzv-backend=lm_resiliency --rdzv-endpoint="$ENDPOINT" \
+        --rdzv-conf="secret_file=$SECRET,hold_back_store_host=true" \
         train.py
     echo $? >"$FILES.code"
 }
@@ -64,7 +65,7 @@ keep() { # HOST: follow its agent, and start it again if it was lost
 }
 
 if [[ ${1:-} == stop ]]; then
-    on "${HOSTS[0]}" lmres stop --wait --rdzv-endpoint="$ENDPOINT" --rdzv-id="$RUN" --rdzv-conf="secret_file=$SECRET"
+    on "${ENDPOINT%:*}" lmres stop --wait --rdzv-endpoint="$ENDPOINT" --rdzv-id="$RUN" --rdzv-conf="secret_file=$SECRET"
     exit
 fi
 for host in "${HOSTS[@]}"; do shared=$(on "$host" secret | tail -n 1) && break; done # from the first that answers

@@ -17,7 +17,7 @@ from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
 from lmres.policy.paths import escape_dollars, resolve_directory
 from lmres.prefix.command import LaunchCommand
-from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choose_size
+from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choose_size, standby_endpoint
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.run_ids import derived_id, explicit_id, has_checkpoints
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
@@ -84,6 +84,9 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
 
     size = choose_size(command, job, request.standbys, policy)
     endpoint = choose_endpoint(command, job, size.total)
+    if request.standbys and (moved := standby_endpoint(command, job, endpoint)):
+        endpoint = moved
+        command = replace(command, is_master=False)
     run_id = explicit_id(request, command)
 
     derived_conf = _store_conf(command, job, size, endpoint)
@@ -100,6 +103,10 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
     has_task_index = job.count > 1 and job.index.isdecimal()
     if not node_rank and size.total > 1 and has_task_index and not command.endpoint:
         node_rank = int(job.index)
+    # A rank from the scheduler, or one that torchrun requires, does not say which hosts should be the standbys.
+    may_choose_standbys = request.standbys > 0 or (command.node_rank is None and size.training < size.total)
+    if may_choose_standbys and node_rank is not None and "store_type" not in derived_conf:
+        derived_conf["hold_back_store_host"] = "true"
 
     return RendezvousChoice(
         size=size,

@@ -119,6 +119,30 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
     return endpoint
 
 
+def standby_endpoint(command: LaunchCommand, job: Job, endpoint: str) -> str | None:
+    """Move the ``tcp`` store of a run with standbys to the job's last host, so that the first hosts can train.
+
+    Args:
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        endpoint: The result of ``choose_endpoint``.
+
+    Returns:
+        The new endpoint. None if the user has placed the store, or the scheduler does not name its last host.
+    """
+    is_tcp = command.conf.get("store_type", "tcp") == "tcp" and not command.backend.startswith("etcd")
+    if not is_tcp or "is_host" in command.conf or len(job.hosts) != job.count:
+        return None
+
+    host, port = split_endpoint(endpoint)
+    command_host, command_port = split_endpoint(command.endpoint)
+    is_named = bool(command_host) and command_port != 0
+    is_set_by_platform = job.scheduler == "Kubeflow" and command.backend == "static"  # through PET_MASTER_ADDR
+    if job.count == 1 or host != job.hosts[0] or (is_named and not is_set_by_platform):
+        return None
+    return join_host_port(job.hosts[-1], port or DEFAULT_PORT)
+
+
 def _can_embed_etcd(command: LaunchCommand, job: Job, total: int) -> bool:
     """Return whether the run can host its own etcd cluster, and the command's store settings allow that."""
     if command.conf.get("store_type", "etcd") != "etcd" or "is_host" in command.conf:

@@ -144,7 +144,7 @@ def _detect_kubeflow(env: Mapping[str, str]) -> Job | None:
     hosts: tuple[str, ...] = (master,)
     # Kubeflow Trainer names its pods JOB-node-0-INDEX.JOB. With the older operator, only the first pod is known.
     if domain:
-        hosts = tuple(f"{prefix}-{index}{domain}" for index in range(min(3, int(max_nodes))))
+        hosts = tuple(f"{prefix}-{index}{domain}" for index in range(min(MAX_HOSTS, int(max_nodes))))
     return Job(scheduler="Kubeflow", name=master, count=int(max_nodes), hosts=hosts, index=env.get("PET_NODE_RANK", ""))
 
 

@@ -66,6 +66,7 @@ class Pods:
             (container,) = self._pod["containers"]
             env = {e["name"]: e.get("value", host) for e in container["env"]}  # the only field that is read: nodeName
             env |= {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "PYTHONPATH": str(ROOT)}
+            env["JOB_COMPLETION_INDEX"] = str(index)
             words = [*container["command"], *container["args"]]
             for name, value in env.items():
                 words = [word.replace(f"$({name})", value) for word in words]

@@ -7,15 +7,16 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-import psutil
 import pytest
 import yaml
 
 from tests.e2e.cluster import WITHOUT_TORCH, wait_until
 from tests.e2e.frameworks import BEFORE_IMPORTS, COLD, PYTHON
-from tests.e2e.hosts import Hosts, hosts, ip
+from tests.e2e.hosts import Hosts, hosts
 from tests.e2e.pods import Pods
 from tests.e2e.running import PROGRAMS, clean_end
 from tests.e2e.slurm import Slurm, slurm
@@ -80,26 +81,41 @@ def secret_of_readme(folder: Path) -> dict[str, Path]:
     return {name: folder}
 
 
-def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
-    """The pod with the store is evicted. Then the JobSet is suspended and resumed."""
+@contextmanager
+def two_pods(tmp_path: Path, nnodes: str) -> Iterator[Pods]:
+    """Scale the recipe's JobSet down to two pods with one worker each."""
     (jobset,) = yaml.safe_load_all((EXAMPLES / "kubernetes" / "jobset.yaml").read_text())
     (job,) = jobset["spec"]["replicatedJobs"]
     (container,) = job["template"]["spec"]["template"]["spec"]["containers"]
     container["env"] += [{"name": "STEP_S", "value": "0.1"}, {"name": "OMP_NUM_THREADS", "value": "1"}]
-    container["args"] = ["--nnodes=2:2", *container["args"][1:]]
-    container["args"][1] = "--nproc-per-node=1"
+    for old, new in (("=4:8", f"={nnodes}"), ("per-node=8", "per-node=1"), ("node-0-4", "node-0-1")):
+        container["args"] = [word.replace(old, new) for word in container["args"]]
     image = project(tmp_path / "image", "kubernetes")
     with (image / "policy.yaml").open("a") as policy:
         policy.write(FORKED)
     files = {"policy": image, "checkpoints": tmp_path / "checkpoints", **secret_of_readme(tmp_path / "secret")}
     files["checkpoints"].mkdir()
     with hosts("h1", "h2") as net, Pods("train", job, net, image, files, tmp_path / "pods") as pods:
+        yield pods
+
+
+def test_the_first_pod_may_be_lost(tmp_path: Path) -> None:
+    with two_pods(tmp_path, "1:4") as pods:
+        pods.start()
+        wait_until("a copy on the standby", lambda: "in memory on 2 nodes" in pods.log(), START_S)
+        pods.hosts.kill("h1")
+        wait_until("an exact resume", lambda: "level exact" in (pods.folder / "1.log").read_text(), START_S)
+
+
+def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
+    """The pod with the store is evicted. Then the JobSet is suspended and resumed."""
+    with two_pods(tmp_path, "2:2") as pods:
         last = 0
-        for deleted, code in (((0,), 75), ((0, 1), 143), ((0, 1), 143)):
+        for deleted, code in (((1,), 75), ((0, 1), 143), ((0, 1), 143)):
             pods.start()
             wait_until("three steps", lambda: steps(pods.log())[2:], START_S)
             if not last:
-                refuses_a_stranger(net, "h1", "train-1", tmp_path)
+                refuses_a_stranger(pods.hosts, "h2", "train-1", tmp_path)
             assert pods.delete(*deleted) == [code, code], pods.log()
             made = steps(pods.log())
             assert made[0] == last + 1, "no step is lost, and none is made again"
@@ -108,8 +124,8 @@ def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
 
 
 def test_an_agent_started_by_ssh_is_started_again(tmp_path: Path) -> None:
-    """The active agent of two is killed. The other takes over, and the first comes back as a standby. The hosts share
-    no folder."""
+    """All processes of the run on the first host are killed. The other host takes over, and the first comes back as a
+    standby. The hosts share no folder."""
     if shutil.which("sshd") is None:
         pytest.skip("no sshd here: apt-get install openssh-server")
     folder = tmp_path / "run"
@@ -122,18 +138,18 @@ def test_an_agent_started_by_ssh_is_started_again(tmp_path: Path) -> None:
     with hosts("h1", "h2") as net, log.open("wb") as out:
         programs = ssh_servers(tmp_path / "ssh", net, folder, {"h1": folder, "h2": second})
         env = {**os.environ, "HOSTS": "h1 h2", "PATH": f"{programs}:{PATH}"}
-        command = [*net.named("h1", folder), "bash", "train.sh"]
+        command = [*net.named("h2", folder), "bash", "train.sh"]
         try:
             run = subprocess.Popen(command, cwd=folder, env=env, stdout=out, stderr=out, start_new_session=True)
             wait_until("a standby", lambda: "this node is now a standby" in log.read_text())
             wait_until("a worker", lambda: ": generation 1 " in log.read_text())
-            refuses_a_stranger(net, "h1", "train", tmp_path)
-            (active,) = set(re.findall(r"^(h\d): generation 1 ", log.read_text(), re.MULTILINE))
-            agents = map(psutil.Process, map(int, ip("netns", "pids", net.namespace(active)).split()))
-            next(a for a in agents if "--rdzv-id=train" in a.cmdline()).kill()
-            wait_until("the agent's end", lambda: f"{active}: ended with 137" in log.read_text())
+            refuses_a_stranger(net, "h2", "train", tmp_path)
+            assert "h1: generation 1 " in log.read_text()
+            net.kill("h1", except_for="sshd")
+            wait_until("the agent's end", lambda: "h1: ended with " in log.read_text())
             before = log.read_text()
             wait_until("a new standby", lambda: "this node is now a standby" in log.read_text()[len(before) :])
+            wait_until("a worker on the other host", lambda: "h2: generation 2 " in log.read_text())
             stopped = subprocess.run([*command, "stop"], cwd=folder, env=env, timeout=90, check=False)
             assert stopped.returncode == 0
             assert run.wait(30) == 0

@@ -15,6 +15,7 @@ from lmres.prefix.scheduler import expand_hostlist
 from lmres.rendezvous.options import parse_options, split_conf
 from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES
 from lmres.rendezvous.workers.task_variables import with_task_variables
+from tests.support.kubernetes_kit import manifests
 
 SRUN = "SLURM_JOB_ID=4012 SLURM_STEP_NODELIST=g[08-11] SLURM_NODEID=1 SLURMD_NODENAME=g09 SLURM_TASKS_PER_NODE=1(x4)"
 BATCH = "SLURM_JOB_ID=7 SLURM_JOB_NODELIST=g[1-2] SLURM_PROCID=0 ENVIRONMENT=BATCH SLURM_TASKS_PER_NODE=8(x2)"
@@ -61,18 +62,18 @@ def typed(tmp_path, monkeypatch, capsys):
         ("", "-- torchrun --nnodes=3 '--rdzv-endpoint=a:1;b:1;c:1' t.py", "store_type=etcd"),
         ("", "-- torchrun --rdzv-backend=c10d --rdzv-conf=last_call_timeout=5,join_timeout=9 t.py", "join_timeout=9"),
         ("PET_NNODES=3 PET_RDZV_ENDPOINT=h:1", f"--standbys 1 {WORKER}", "=2:3 endpoint=h:1 slot_variables=true"),
-        (SRUN, f"--standbys 1 {WORKER}", "=3:4 --nproc-per-node=8 endpoint=g08:20024 -id=4012 node_id=g09"),
+        (SRUN, f"--standbys 1 {WORKER}", "=3:4 --nproc-per-node=8 endpoint=g11:20024 -id=4012 node_id=g09"),
         (f"{SRUN} ETCD=1", WORKER, "=4:4 g08:20024;g09:20024;g10:20024 store_type=etcd"),
         (f"{SRUN} ETCD=1 PET_RDZV_CONF=store_type=tcp", WORKER, "endpoint=g08:20024 store_type=tcp"),
         (f"{SRUN} ETCD=1", "-- torchrun --nnodes=4 --master-addr=g08.a.b --master-port=9 t.py", "g08:9;g09:9;g10:9"),
         (SRUN, "-- torchrun t.py", "=4:4 endpoint=g08:20024"),
         (SRUN, "-- torchrun --standalone t.py", "=1:1 endpoint=127.0.0.1: -id=4012-1"),
-        (SRUN, "--standbys 1 -- torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 t.py", "=3:4 =g08:20024"),
+        (SRUN, "--standbys 1 -- torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 t.py", "=3:4 =g11:20024"),
         (SRUN, "--standbys 1 -- torchrun --nnodes=3 --master-addr=g08 t.py", "=3:4 =g08:29500"),
         (SRUN, "-- torchrun --nnodes=2:6 --rdzv-backend=c10d --rdzv-endpoint=g08:1 t.py", "=4:6"),
         (SRUN, f"--checkpoints ck {WORKER}", "/ck,slot_variables /ck/.lmres-secret-"),
         (BATCH, WORKER, "=1:1 endpoint=127.0.0.1: -id=7"),
-        (KUBEFLOW, f"--standbys 1 {WORKER}", "=3:4 --node-rank=2 endpoint=j-node-0-0.j:29500 -id=j-node-0-0.j"),
+        (KUBEFLOW, f"--standbys 1 {WORKER}", "=3:4 --node-rank=2 endpoint=j-node-0-3.j:29500 -id=j-node-0-0.j"),
         (f"{KUBEFLOW} ETCD=1", "-- torchrun t.py", "j-node-0-0.j:29500;j-node-0-1.j:29500;j-node-0-2.j:29500"),
         (SKYPILOT, WORKER, "=2:2 endpoint=10.0.0.1:29400 -id=sky-1"),
         (SKYPILOT, "-- torchrun --nnodes=2 --rdzv-backend=c10d --rdzv-endpoint=localhost:9 t.py", "=10.0.0.1:9"),
@@ -85,6 +86,8 @@ def typed(tmp_path, monkeypatch, capsys):
         (f"{MPICH} {BATCH}", WORKER, "=2:2 --node-rank=1 endpoint=g1:20014"),
         (f"{MPICH} PET_RDZV_ENDPOINT=h:1", WORKER, "=2:2 endpoint=h:1"),
         (AZURE, WORKER, "=3:3 --node-rank=1 endpoint=10.0.0.4:6105"),
+        (AZURE, f"--standbys 1 {WORKER}", "=2:3 endpoint=10.0.0.4:6105 hold_back_store_host=true"),
+        (f"{SRUN} ETCD=1", f"--standbys 1 {WORKER}", "=3:4 g08:20024;g09:20024;g10:20024"),
         (SAGEMAKER, WORKER, "=2:2 --node-rank=1 endpoint=algo-1:7777"),
         (VERTEX, WORKER, "=3:3 --node-rank=2 endpoint=a:2222"),
         ("WORLD_SIZE=8 MASTER_ADDR=localhost", "-- torchrun t.py", "=1:1"),
@@ -124,6 +127,19 @@ def test_only_the_same_command_continues_from_a_directory(typed, tmp_path, varia
     before = chosen("t.py --config=c.yaml").split()[3]
     (tmp_path / "c.yaml").write_text("rate: 1")
     assert chosen("t.py --config=c.yaml").split()[3] != before
+
+
+@pytest.mark.parametrize("manifest", ["jobset.yaml", "trainer.yaml"])
+def test_the_kubernetes_recipes_put_the_store_on_the_last_pod(typed, manifest):
+    found = manifests(manifest)
+    jobset = found.get("JobSet") or found["TrainingRuntime"]["spec"]["template"]
+    (container,) = jobset["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]["containers"]
+    line = shlex.join(word for word in container["args"] if not word.startswith("--policy"))
+    variables = "JOB_COMPLETION_INDEX=0"
+    if manifest == "trainer.yaml":
+        variables += " PET_NNODES=5 PET_NODE_RANK=0 PET_MASTER_ADDR=train-node-0-0.train PET_MASTER_PORT=29500"
+    _, command, _ = typed(variables, line)
+    assert "--nnodes=4:8" in command and "endpoint=train-node-0-4.train:" in command and "is_host" not in command
 
 
 def test_a_generated_rendezvous_id_does_not_name_the_training(typed):

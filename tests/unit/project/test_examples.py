@@ -99,7 +99,8 @@ def test_the_pods_of_lost_hosts_are_found() -> None:
 @pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
 def test_there_is_room_for_an_agent_whose_pod_was_removed(name: str) -> None:
     pod, _ = pod_and_job(jobset_of(name))
-    least, most = map(int, pod["containers"][0]["args"][0].removeprefix("--nnodes=").split(":"))
+    (nnodes,) = (word for word in pod["containers"][0]["args"] if word.startswith("--nnodes="))
+    least, most = map(int, nnodes.removeprefix("--nnodes=").split(":"))
     assert least < pod_and_job(jobset_of("jobset.yaml"))[1]["parallelism"] < most
 
 
