@@ -20,7 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-import psutil
 import xxhash
 
 from lmres.errors import VaultError
@@ -28,6 +27,7 @@ from lmres.gemini.madvise import DONTNEED, POPULATE_WRITE, REMOVE, advise
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.system import cgroups, linux
+from lmres.system.process_memory import host_available_bytes
 
 PAGE_BYTES = mmap.PAGESIZE
 _POPULATE_CHUNK_BYTES = 64 << 20
@@ -210,7 +210,7 @@ def measure_headroom(held_bytes: int, fraction: float, peak_gaps: Collection[int
         fraction: The fraction of the available and held memory that the caller may use.
         peak_gaps: For each worker, the bytes that it has released since its peak and may need again.
     """
-    free_bytes = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
+    free_bytes = [host_available_bytes(), *(group.free for group in cgroups.memory_groups())]
     headroom = VaultHeadroom(available=max(0, min(free_bytes)), held=held_bytes, fraction=fraction)
     return headroom.with_peak_reserve(peak_gaps)
 

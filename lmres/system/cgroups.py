@@ -4,14 +4,19 @@ The limits of all parent groups apply too. Inside a container, ``/proc/self/cgro
 does not exist; the root of the mount is then the container's own group. Files that cannot be read are skipped.
 """
 
+import functools
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
+
+from lmres.system.linux import read_kernel_file
 
 MEMBERSHIP = Path("/proc/self/cgroup")
 ROOT = Path("/sys/fs/cgroup")
 
 _NO_LIMIT = 1 << 60  # version 1 shows "no limit" as a very large number
+_MEMORY_FILES = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes"), 2: ("memory.max", "memory.current")}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,15 +39,11 @@ class MemoryGroup:
 def memory_groups(membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[MemoryGroup]:
     """Yield this process's cgroups that have a memory limit, innermost first."""
     for folder, version in cgroup_dirs("memory", membership, root):
-        if version == 2:
-            limit = read_counter(folder / "memory.max")
-            used = read_counter(folder / "memory.current") or 0
-        else:
-            limit = read_counter(folder / "memory.limit_in_bytes")
-            used = read_counter(folder / "memory.usage_in_bytes") or 0
-
+        limit_file, usage_file = _MEMORY_FILES[version]
+        limit = read_counter(f"{folder}/{limit_file}")
         if limit is not None and limit < _NO_LIMIT:
-            stats = read_counters(folder / "memory.stat")
+            used = read_counter(f"{folder}/{usage_file}") or 0
+            stats = read_counters(f"{folder}/memory.stat")
             cached = stats.get("inactive_file", 0) + stats.get("active_file", 0)
             yield MemoryGroup(limit=limit, used=used, cached=min(cached, used))
 
@@ -89,15 +90,21 @@ def limit_hits(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
     return sum(hit_counts) if hit_counts else None
 
 
-def cgroup_dirs(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[tuple[Path, int]]:
-    """Yield the directory and version of each cgroup that contains this process, innermost first.
+def cgroup_dirs(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> tuple[tuple[Path, int], ...]:
+    """Return the directory and version of each cgroup that contains this process, innermost first.
 
     Args:
         controller: The cgroup controller, such as "memory" or "cpu".
         membership: The file that lists this process's cgroups.
         root: The mount point of the cgroup file system.
     """
-    for line in _read_text(membership).splitlines():
+    return _parse_membership(controller, _read_text(membership), root)
+
+
+@functools.lru_cache(maxsize=8)  # periodic checks call this, and a process rarely moves to another cgroup
+def _parse_membership(controller: str, text: str, root: Path) -> tuple[tuple[Path, int], ...]:
+    folders: list[tuple[Path, int]] = []
+    for line in text.splitlines():
         hierarchy, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if hierarchy == "0" and not controllers:
@@ -112,17 +119,17 @@ def cgroup_dirs(controller: str, membership: Path = MEMBERSHIP, root: Path = ROO
             continue
 
         group = PurePosixPath(path)
-        for level in dict.fromkeys((group, *group.parents)):
-            yield base / str(level).lstrip("/"), version
+        folders += [(base / str(level).lstrip("/"), version) for level in dict.fromkeys((group, *group.parents))]
+    return tuple(folders)
 
 
-def read_counter(path: Path) -> int | None:
+def read_counter(path: Path | str) -> int | None:
     """Read a file that contains one integer. Returns None if the file is unreadable or contains anything else."""
     text = _read_text(path).strip()
     return int(text) if text.isdecimal() else None
 
 
-def read_counters(path: Path) -> dict[str, int]:
+def read_counters(path: Path | str) -> dict[str, int]:
     """Parse a file of ``NAME VALUE`` lines, such as ``memory.stat``."""
     counters = {}
     for line in _read_text(path).splitlines():
@@ -132,8 +139,8 @@ def read_counters(path: Path) -> dict[str, int]:
     return counters
 
 
-def _read_text(path: Path) -> str:
+def _read_text(path: Path | str) -> str:
     try:
-        return path.read_text()
+        return os.fsdecode(read_kernel_file(path))
     except OSError:
         return ""

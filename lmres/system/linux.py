@@ -41,6 +41,7 @@ _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "loongarch64": 2
 _FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE
 _POLL_S = 0.001
 _MAX_POLLS = 100
+_READ_BYTES = 8192
 
 
 def memfd_create(name: str, *, allow_sealing: bool = False) -> int:
@@ -84,6 +85,18 @@ def copy_descriptor(pid: int, descriptor: int) -> int:
 def tgkill(pid: int, thread_id: int, signum: int) -> None:
     """Send a signal to one thread of a process. Raises OSError."""
     _syscall(_TGKILL.get(os.uname().machine, -1), pid, thread_id, signum)
+
+
+def read_kernel_file(path: str | os.PathLike[str]) -> bytes:
+    """Read a file in ``/proc`` or ``/sys``, with half the system calls of ``open``. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        data = b""
+        while chunk := os.read(fd, _READ_BYTES):
+            data += chunk
+        return data
+    finally:
+        os.close(fd)
 
 
 def thread_cpu_ns(thread_id: int) -> int | None:

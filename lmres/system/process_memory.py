@@ -1,20 +1,35 @@
-"""Read a process's memory usage from ``/proc``. All sizes are 0 for a process that has exited or is inaccessible."""
+"""Read memory usage from ``/proc``. All sizes are 0 for a process that has exited or is inaccessible."""
 
 import contextlib
 from pathlib import Path
 
+from lmres.system.linux import read_kernel_file
+
 _BLOCK_BYTES = 512
+
+
+def host_available_bytes() -> int:
+    """Return the memory that the host can provide without swapping."""
+    total, available = _read_sizes("/proc/meminfo", b"MemTotal", b"MemAvailable")
+    if 0 < available <= total:
+        return available
+
+    # Some kernels and containers report no usable value. psutil estimates one, but is slower to import and to call.
+    import psutil
+
+    return int(psutil.virtual_memory().available)
 
 
 def below_peak_bytes(pid: int) -> int:
     """Return the difference between a process's peak and current resident memory."""
-    sizes = _read_sizes(pid)
-    return max(0, sizes.get("VmHWM", 0) - sizes.get("VmRSS", 0))
+    peak, resident = _read_sizes(f"/proc/{pid}/status", b"VmHWM", b"VmRSS")
+    return max(0, peak - resident)
 
 
 def anonymous_bytes(pid: int) -> int:
     """Return a process's resident memory, excluding file-backed pages and shared memory."""
-    return _read_sizes(pid).get("RssAnon", 0)
+    (anonymous,) = _read_sizes(f"/proc/{pid}/status", b"RssAnon")
+    return anonymous
 
 
 def segment_bytes(pid: int) -> int:
@@ -29,16 +44,15 @@ def segment_bytes(pid: int) -> int:
     return sum(segments.values())
 
 
-def _read_sizes(pid: int) -> dict[str, int]:
-    """Return the sizes in the status file of a process, in bytes."""
+def _read_sizes(path: str, *names: bytes) -> list[int]:
+    """Return the named sizes of a file with lines such as ``VmRSS: 12 kB``, in bytes. A missing size is 0."""
     try:
-        lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
+        text = b"\n" + read_kernel_file(path)
     except OSError:
-        return {}
-    sizes = {}
-    for line in lines:
-        name, _, value = line.partition(":")
-        number = value.removesuffix(" kB").strip()
-        if value.endswith(" kB") and number.isdecimal():
-            sizes[name] = int(number) * 1024
+        text = b""
+    sizes = []
+    for name in names:
+        _, _, rest = text.partition(b"\n%b:" % name)
+        kibibytes, _, _ = rest.partition(b" kB")
+        sizes.append(int(kibibytes or 0) * 1024)
     return sizes

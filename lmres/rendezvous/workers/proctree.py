@@ -56,8 +56,7 @@ class ProcessInfo:
 def read_process(pid: int) -> ProcessInfo | None:
     """Read the current process table entry for ``pid``, or return None if there is no such process."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            line = file.read()
+        line = linux.read_kernel_file(f"/proc/{pid}/stat")
         # The command name is in parentheses, and may contain any character, including parentheses.
         fields_start = line.rindex(b")") + 2
         return ProcessInfo(pid, line[fields_start:].split())

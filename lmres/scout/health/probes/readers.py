@@ -46,8 +46,12 @@ def read_disk(path: Path) -> DiskSample:
 
 
 def read_cpu(now_ms: int, cpus: Path = CPUS) -> CpuSample:
+    cores = []
+    with suppress(OSError):
+        cores = [name for name in os.listdir(cpus) if name.removeprefix("cpu").isdecimal()]  # noqa: PTH208 (faster)
+
     def max_over_cores(name: str) -> int | None:
-        counts = map(cgroups.read_counter, cpus.glob(f"cpu[0-9]*/thermal_throttle/core_throttle_{name}"))
+        counts = (cgroups.read_counter(f"{cpus}/{core}/thermal_throttle/core_throttle_{name}") for core in cores)
         return max((count for count in counts if count is not None), default=None)
 
     quota_wait_us = cgroups.cpu_throttled_us()
@@ -69,9 +73,7 @@ def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> Networ
         raise CannotRead(f"{folder} does not exist")
 
     def read_counter(name: str) -> int:
-        return sum(
-            cgroups.read_counter(folder / "statistics" / f"{direction}_{name}") or 0 for direction in ("rx", "tx")
-        )
+        return sum(cgroups.read_counter(f"{folder}/statistics/{direction}_{name}") or 0 for direction in ("rx", "tx"))
 
     is_up = True
     with suppress(OSError, ValueError):
