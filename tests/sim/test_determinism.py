@@ -10,9 +10,11 @@ from unittest import mock
 
 import pytest
 
+from lmres.rendezvous.protocol.agent import Agent
 from tests.sim.cluster import Cluster
 from tests.sim.findings import Findings
 from tests.sim.hangs import Hangs
+from tests.sim.quorum import run as quorum
 from tests.sim.run import run_seed
 from tests.sim.world import World
 
@@ -47,6 +49,19 @@ def test_a_part_that_is_off_changes_nothing(part: type) -> None:
     absent = dataclasses.replace(_drawn(part, World(seed)), chance=None)
     with mock.patch.object(part, "of", lambda world: dataclasses.replace(absent, world=world)):
         assert run_seed(seed).digest() == before
+
+
+def test_reusing_the_outcome_of_idle_cycles_changes_nothing() -> None:
+    def play() -> tuple[list[str], int]:
+        with mock.patch.object(Agent, "_run_protocol", autospec=True, side_effect=Agent._run_protocol) as full_cycle:
+            logs = [run(seed).digest() for run in (run_seed, quorum.run_seed) for seed in range(2)]
+        return logs, full_cycle.call_count
+
+    logs, full_cycles = play()
+    with mock.patch.object(Agent, "_would_repeat", lambda *_: False):
+        expected_logs, all_cycles = play()
+    assert logs == expected_logs
+    assert full_cycles < all_cycles
 
 
 def _drawn(part: type, world: World) -> Any:

@@ -8,7 +8,7 @@ run again.
 A cycle has no side effects on the node. It returns commands in a ``CycleOutcome`` (see ``control_cycle.py``).
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
@@ -49,6 +49,8 @@ from lmres.scout.failures import failure_traits
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import Txn, TxnResult
 
+MIN_IDLE_CYCLES = 2
+"""The number of equal idle cycles after which their outcome is reused. The first may still change the agent's state."""
 READY_POLL_MS = 100
 """How often slot 0 polls for ``Ready`` records if it is not a decider. Reports wake up only the deciders."""
 _vault_identity = attrgetter("incarnation", "address", "port", "group")
@@ -60,12 +62,31 @@ class _CycleState:
 
     Attributes:
         due_ms: An additional upper bound on the delay before the next cycle.
+        is_steady: Whether this agent has run the planner, and the decision depends on no clock and no lease.
     """
 
     commands: list[NodeCommand] = field(default_factory=list)
     alert: bool = False
     needs_standby: bool = False
     due_ms: int | None = None
+    is_steady: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _IdleCycle:
+    """A control cycle with a steady decision, in which no record changed.
+
+    Attributes:
+        version: The ``StoreView.version`` throughout the cycle.
+        inputs: The cycle's inputs, without the clock and the lease.
+    """
+
+    version: object
+    inputs: object
+    outcome: CycleOutcome
+
+
+_stable_inputs = attrgetter(*(name for name in CycleInputs.__dataclass_fields__ if name not in ("now_ms", "lease")))
 
 
 class Agent:
@@ -94,6 +115,8 @@ class Agent:
         self.pending_exit: AgentExit | None = None
         self.reason = "joining"
         self._cycle = _CycleState()
+        self._idle_cycles: list[_IdleCycle] = []
+        """The latest complete cycles, for as long as they were idle and equal."""
         self._has_left = False
         self._freeze_generation: int | None = None
         """The generation for which the latest cycle issued ``FreezeVault``, or None if it unfroze the vault."""
@@ -164,10 +187,18 @@ class Agent:
         self.decider.commit_in_ms = None
         self.decider.timing(None).record_start(inputs.now_ms)
 
+        version = self.view.version
+        idle_cycles = self._idle_cycles
+        self._idle_cycles = []  # stays empty if this cycle is abandoned
+
         if inputs.leave is not None:
             yield from self._leave(inputs, inputs.leave)
         elif self.pending_exit is None:
             try:
+                yield from self.cache.refresh(inputs)
+                if len(idle_cycles) >= MIN_IDLE_CYCLES and self._would_repeat(idle_cycles[-1], inputs):
+                    self._idle_cycles = idle_cycles
+                    return idle_cycles[-1].outcome
                 yield from self._run_protocol(inputs)
             except StoreReset:
                 self._request_exit(
@@ -176,11 +207,24 @@ class Agent:
                 )
             except RegistrationLost:
                 self._on_registration_lost()
-        return self._build_outcome(inputs)
+
+        outcome = self._build_outcome(inputs)
+        is_exiting = inputs.notice is not None or outcome.end is not None
+        if self._cycle.is_steady and self.view.version is version and self.joiner.is_admitted and not is_exiting:
+            cycle = _IdleCycle(version, _stable_inputs(inputs), outcome)
+            self._idle_cycles = [cycle, *(earlier for earlier in idle_cycles if earlier == cycle)][:MIN_IDLE_CYCLES]
+        return outcome
+
+    def _would_repeat(self, cycle: _IdleCycle, inputs: CycleInputs) -> bool:
+        """Return whether the rest of this cycle, after its heartbeat, would only arrive at the outcome of ``cycle``."""
+        if self.view.version is not cycle.version or _stable_inputs(inputs) != cycle.inputs:
+            return False
+        if next(self._lost_members(inputs.now_ms), None) is not None:
+            return False
+        return self._next_cycle_ms(inputs.now_ms) == cycle.outcome.next_cycle_ms
 
     def _run_protocol(self, inputs: CycleInputs) -> StoreRequests:
         cache = self.cache
-        yield from cache.refresh(inputs)
         yield from self.removal.sync_view()
         for timing in self.decider.timings():
             timing.record_evidence(inputs.now_ms)
@@ -335,14 +379,18 @@ class Agent:
 
     def _detect_lost_members(self, inputs: CycleInputs) -> StoreRequests:
         """Declare each watched member lost whose lease has expired or whose death is confirmed by witnesses."""
+        for member, witnesses in self._lost_members(inputs.now_ms):
+            yield from self.cache.declare_silent_lost(member, inputs.now_ms, witnesses)
+
+    def _lost_members(self, now_ms: int) -> Iterator[tuple[Member, tuple[str, ...]]]:
+        """Yield each member that must be declared lost, with its witnesses."""
         leases = self.cache.leases
-        now_ms = inputs.now_ms
         self.peer_losses.observe(self.view, leases, now_ms)
         for member in self.cache.watched_members():
             if leases.is_expired(member.node_id, now_ms):
-                yield from self.cache.declare_silent_lost(member, now_ms)
+                yield member, ()
             elif witnesses := self.peer_losses.witnesses_if_lost(self.view, leases, member, now_ms):
-                yield from self.cache.declare_silent_lost(member, now_ms, witnesses)
+                yield member, witnesses
 
     # -- group formation ----------------------------------------------------------------------------------------------
 
@@ -457,6 +505,7 @@ class Agent:
 
         decisions = decider.decide(now_ms)
         run_decision = decisions[None]
+        self._cycle.is_steady = isinstance(run_decision, Wait) and run_decision.is_steady
         needs_files = self.view.newest_plan() is None or (isinstance(run_decision, Wait) and run_decision.for_state)
         should_inspect = any(self.me.node_id in decider.timing(group).pending_inspections for group in decisions)
         self._issue_commands(inspect=should_inspect, list_all_ranks=needs_files and self.cache.decider_index() == 0)

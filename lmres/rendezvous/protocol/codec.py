@@ -69,14 +69,14 @@ def decode(cls: type[T], text: str) -> T:
     """
     expected = f"expected a {tag_of(cls)} record"
     try:
-        body = _JSON_DECODER.decode(text)
+        body = _parse_json(text)
         if isinstance(body, dict) and isinstance(body.get(_COMPRESSED_KEY), str):
             compressed = base64.b64decode(body[_COMPRESSED_KEY], validate=True)
             decompressor = zlib.decompressobj()
             data = decompressor.decompress(compressed, _MAX_DECOMPRESSED_BYTES)
             if not decompressor.eof:
                 raise ValueError("the compressed record is truncated or too large")
-            body = _JSON_DECODER.decode(data.decode())
+            body = _parse_json(data.decode())
     except (ValueError, RecursionError, zlib.error) as error:
         raise RecordError(f"{expected}, found text that is not JSON: {text[:80]!r}") from error
 
@@ -92,6 +92,13 @@ def to_plain(record: object) -> dict[str, Any]:
     """Return the record as plain JSON values."""
     plain: dict[str, Any] = msgspec.to_builtins(record)
     return plain
+
+
+def _parse_json(text: str) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except (ValueError, msgspec.DecodeError):  # the slower parser also accepts the surrogates of undecodable file names
+        return _JSON_DECODER.decode(text)
 
 
 def _parse_finite(text: str) -> float:
