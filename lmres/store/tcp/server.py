@@ -48,6 +48,7 @@ _TICK_S = 0.05
 _STEADY_TICK_S = 0.8
 """The tick interval while all agents are connected. It is longer because each tick takes CPU time from training."""
 _SUSPEND_THRESHOLD_S = 1.0
+_RECEIVE_BYTES = 256 << 10
 _HELLO_TIMEOUT_MS = 5_000
 _MAX_WAIT_MS = 24 * 60 * 60 * 1000
 SHUTDOWN_GRACE_MS = 100
@@ -146,7 +147,9 @@ class StoreServer:
         self.connections: set[ClientConnection] = set()
         self.waiters_by_area: dict[str, set[ClientConnection]] = {}
         """The connections with a pending wait, by the areas they wait on. Prefixes outside any area use the key ""."""
-        self._agent_left = asyncio.Event()
+        self.receive_buffer = memoryview(bytearray(_RECEIVE_BYTES))
+        """Shared by all connections. Without it, asyncio maps and unmaps a buffer of this size for each request."""
+        self._tick_due = asyncio.Event()
         self._last_tick_s = 0.0
         self._stop_requested = False
 
@@ -162,9 +165,10 @@ class StoreServer:
         self._last_tick_s = loop.time()
         while not (self.lifetime.should_exit or self._stop_requested):
             tick_s = _STEADY_TICK_S if self.lifetime.is_steady else _TICK_S
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._agent_left.wait(), tick_s)
-            self._agent_left.clear()
+            timer = loop.call_later(tick_s, self._tick_due.set)  # wait_for would create and cancel a task
+            await self._tick_due.wait()
+            timer.cancel()
+            self._tick_due.clear()
             self._advance_time()
 
         server.close()
@@ -174,7 +178,7 @@ class StoreServer:
 
     def stop(self) -> None:
         self._stop_requested = True
-        self._agent_left.set()
+        self._tick_due.set()
 
     def _advance_time(self) -> None:
         """Advance the timeouts of the server and of all connections by the running time since the last call."""
@@ -195,7 +199,7 @@ class StoreServer:
         """Record that one of an agent's connections closed, and wake the main loop."""
         self._advance_time()  # so that earlier time does not count against this agent
         self.lifetime.on_disconnect(client_id)
-        self._agent_left.set()
+        self._tick_due.set()
 
     def wake_waiters(self, previous_revision: int, ops: tuple[Op, ...]) -> None:
         """Complete the pending waits affected by operations that were applied after ``previous_revision``."""
@@ -211,7 +215,7 @@ class StoreServer:
             connection.wake_if_changed(previous_revision)
 
 
-class ClientConnection(asyncio.Protocol):
+class ClientConnection(asyncio.BufferedProtocol):
     """The server side of a client connection. After the handshake and hello, it handles one request at a time."""
 
     transport: asyncio.Transport
@@ -230,7 +234,7 @@ class ClientConnection(asyncio.Protocol):
         self._unread_bytes = 0
         self._stalled_ms = 0
 
-    # -- asyncio.Protocol
+    # -- asyncio.BufferedProtocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -253,7 +257,11 @@ class ClientConnection(asyncio.Protocol):
         if self._agent_id:
             self._server.on_agent_disconnect(self._agent_id)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._server.receive_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = bytes(self._server.receive_buffer[:nbytes])
         if not self._handshake.is_done:
             try:
                 data = self._handshake.feed(data)
