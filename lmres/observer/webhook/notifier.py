@@ -76,6 +76,14 @@ class WebhookNotifier:
             self._enqueue(partial(self._rules.add_event, event, token))
 
     def add_wait(self, reason: str, generation: int, token: str, *, needs_standby: bool) -> None:
+        """Pass a wait to the message rules, if it has changed.
+
+        Args:
+            reason: Why training is blocked, or an empty string if it is not.
+            generation: The current generation.
+            token: The run's token.
+            needs_standby: Whether a standby would end the wait.
+        """
         if (reason, generation) != self._last_wait:
             self._last_wait = reason, generation
             self._enqueue(
