@@ -82,5 +82,6 @@ def test_a_late_standby_stops_no_worker_and_the_advice_of_the_status_works(tmp_p
 def test_is_host_singles_out_an_agent_on_one_machine(tmp_path: Path) -> None:
     with cluster(tmp_path, nnodes="1:2", policy=WITHOUT_TORCH, program=CLOCK, conf=PATIENT) as agents:
         host = agents.start("a", conf={"is_host": "true"})
+        host.wait_event("agent_joined")
         agents.start("b", conf={"is_host": "false"})
         assert host.wait_event("plan_committed")["standby"] == ["a"]
