@@ -25,6 +25,7 @@ from lmres.drill.score import (
 )
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress
+from lmres.observer.events import EventFields
 from lmres.observer.requests import stop_run
 from lmres.policy.schema import AUTO, Policy, policy_to_yaml
 
@@ -57,6 +58,7 @@ class DrillResult:
         digest: The digest of the final state, or None if the program printed none.
         problems: The failed checks that do not belong to a burst.
         is_quorum: Whether the run used quorum mode.
+        events: The events of all agents on which the scores are based.
     """
 
     bursts: tuple[BurstScore, ...]
@@ -65,6 +67,7 @@ class DrillResult:
     digest: str | None
     problems: tuple[str, ...]
     is_quorum: bool = False
+    events: tuple[EventFields, ...] = ()
 
     @property
     def passed(self) -> bool:
@@ -171,7 +174,9 @@ class CampaignRunner:
         if scheduled.wait_for != "nothing":
             self._wait_for_recovery()
         if scheduled.wait_for == "complete":
-            target_step = max(self.nodes.steps[-1].number + STEPS_BETWEEN_FAULTS, scheduled.step)
+            # Repeated steps do not count, because a run that fails again and again without a new step ends.
+            highest_step = max(step.number for step in self.nodes.steps)
+            target_step = max(highest_step + STEPS_BETWEEN_FAULTS, scheduled.step)
             self._poll_until(
                 "all nodes to be in use again", self.nodes.all_ready, READY_TIMEOUT_S, raise_on_timeout=False
             )
@@ -285,7 +290,12 @@ def _run_without_faults(cluster: Cluster, ranks: int, last_step: int) -> set[str
 
 
 def run_campaign(
-    campaign: Campaign, schedule: Iterable[ScheduledFaults], folder: Path, report_progress: Callable[[str], None]
+    campaign: Campaign,
+    schedule: Iterable[ScheduledFaults],
+    folder: Path,
+    report_progress: Callable[[str], None],
+    *,
+    step_s: float = STEP_S,
 ) -> DrillResult:
     """Run a campaign and score it. All its processes are terminated before this function returns or raises.
 
@@ -294,6 +304,7 @@ def run_campaign(
         schedule: The faults to inject, usually from ``schedule_faults``.
         folder: The folder for logs and state. It is created if necessary.
         report_progress: A callback that receives progress messages.
+        step_s: The simulated compute time per step of the built-in program.
     """
     size = campaign.cluster
     ranks = campaign.cluster.active * campaign.cluster.workers
@@ -306,7 +317,7 @@ def run_campaign(
         max_restarts=100_000,
         policy=policy_to_yaml(drill_policy(campaign, folder)),
         program=campaign.program or (str(shutil.copy(PROGRAM, folder)),),
-        env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S), "DRILL_MODE": campaign.policy.mode},
+        env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(step_s), "DRILL_MODE": campaign.policy.mode},
     )
     observer = Observer(RunAddress(cluster.endpoint, cluster.run_id))
     rng = random.Random(campaign.seed)
@@ -345,4 +356,5 @@ def run_campaign(
         digest=digest,
         problems=tuple(problems),
         is_quorum=campaign.policy.mode == "quorum",
+        events=tuple(nodes.events),
     )

@@ -11,6 +11,7 @@ optimizer state and the RNG state. The drill controls the script through files i
 """
 
 import hashlib
+import math
 import os
 import time
 from pathlib import Path
@@ -23,6 +24,8 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 FOLDER = Path(os.environ["DRILL_FOLDER"])
 STEP_S = float(os.environ["DRILL_STEP_S"])
+SLEEPS_PER_STEP = math.ceil(STEP_S / 0.03)
+"""A sleep elapses even while the process is stopped, so throttling a worker slows it only if its sleeps are short."""
 IS_QUORUM = os.environ.get("DRILL_MODE") == "quorum"
 HANG_S = 3600
 
@@ -67,7 +70,8 @@ class Net(nn.Module):  # type: ignore[misc]
         self.outer = nn.Linear(64, 4)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        time.sleep(STEP_S)
+        for _ in range(SLEEPS_PER_STEP):
+            time.sleep(STEP_S / SLEEPS_PER_STEP)
         return self.outer(self.drop(self.inner(x).relu()))
 
 
@@ -98,7 +102,7 @@ def inject_requested_faults(model: nn.Module, optimizer: torch.optim.Optimizer) 
     if should_inject("hang_in_c"):
         sum(range(10**15))
     if should_inject("hang_in_save"):
-        pipe = FOLDER / "pipe"
+        pipe = FOLDER / f"pipe-{os.getpid()}"
         os.mkfifo(pipe)
         torch.save(model.state_dict(), pipe)  # no process reads the pipe, so this blocks
     if should_inject("flip_bit"):
