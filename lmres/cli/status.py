@@ -19,7 +19,7 @@ from lmres.cli.text import (
     wrap_item,
 )
 from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
-from lmres.gemini.protocol.interval import IntervalReason, replay_interval
+from lmres.gemini.protocol.interval import IntervalReason
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.history import LossHistory, StepHistory, format_lost_steps
@@ -164,6 +164,8 @@ def _format_replay_coverage(status: RunStatus, coverage: float) -> str:
     certified_steps = [vault.certified_step for vault in _active_vaults(status) if vault.certified_step]
     if certified_steps:
         text += f"; step {max(certified_steps)} is verified and kept"
+        if status.verified_age_s is not None:
+            text += f" ({format_duration(status.verified_age_s)} old)"
     elif coverage:
         text += "; no step is verified yet"
     return text
@@ -420,12 +422,13 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
     has_comparisons = status.replayed_share or any(vault.verified_step for vault in vaults)
     if status.replayed_share is not None and interval.replay_steps and has_comparisons:
         replay_steps = max(choice.replay_steps for choice in choices)
-        if budget is not None:
-            replay_steps = replay_interval(interval.steps, replay_steps)
         notes.append(
             "replicas are compared at each snapshot, "
             f"and a layer is replayed every {_format_step_interval(replay_steps)}"
         )
+        pass_steps = replay_steps * max(choice.replay_parts for choice in choices)
+        if pass_steps:
+            notes.append(f"replaying the whole model takes {format_duration(pass_steps * interval.step_s)}")
 
     lines = [
         "",

@@ -53,6 +53,8 @@ class ResumeSettings:
     """Multiples of this step number are captured regardless of the snapshot interval. 0 disables that."""
     steps_made: int = 0
     """The number of steps that the run had completed, if the program restarts without lmres restoring them."""
+    reached_step: int = 0
+    """The step that the run had reached before this restart."""
     hands_off: bool = False
     """Whether to end protection once the program has resumed."""
     adapter: str | None = None

@@ -77,7 +77,7 @@ def final_checkpoint_step(view: StoreView) -> int | None:
 
 def without_steps(vault: VaultSummary) -> VaultSummary:
     """Return a copy of the summary that reports no in-memory snapshots."""
-    return replace(vault, safe_step=None, verified_step=None, certified_step=None, copies=0)
+    return replace(vault, safe_step=None, verified_step=None, certified_step=None, certified_age_s=None, copies=0)
 
 
 def current_vault_summary(
@@ -101,7 +101,7 @@ def current_vault_summary(
     is_deciding = run_state.name == "recovering" and view.formed(plan.generation) is not None
     # In these cases, the vault no longer tracks the run's progress.
     if is_deciding or role not in ("active", "standby"):
-        return replace(vault, safe_step=None, verified_step=None, certified_step=None)
+        return replace(vault, safe_step=None, verified_step=None, certified_step=None, certified_age_s=None)
 
     run_step = step or 0
     is_outdated = vault.safe_step < plan.recovery_step
@@ -114,4 +114,10 @@ def current_vault_summary(
         verified_step = vault.verified_step
     else:
         verified_step = None
-    return replace(vault, safe_step=plan.recovery_step or None, verified_step=verified_step, certified_step=None)
+    return replace(
+        vault,
+        safe_step=plan.recovery_step or None,
+        verified_step=verified_step,
+        certified_step=None,
+        certified_age_s=None,
+    )

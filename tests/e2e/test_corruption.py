@@ -161,3 +161,24 @@ def test_two_nodes_that_compute_differently_without_a_standby(tmp_path: Path) ->
         assert fault["verdict"] == "inconclusive", fault
         plan = run.plan(2)
         assert plan["action"] == "restart" and plan["quarantined"] == [] and 0 < plan["recovery_step"] < 30, plan
+
+
+@pytest.mark.parametrize("interval", ["auto, overhead_budget: 0.5", "40"], ids=["budget", "rare snapshots"])
+def test_replay_keeps_its_own_pace_and_verifies_a_state_again_after_a_restart(tmp_path: Path, interval: str) -> None:
+    """With the fixed interval, the fault begins after the last snapshot, so the verdict must not wait for one."""
+    policy = POLICY.replace("interval_steps: 4", "interval_steps: 2") + f"checkpoint: {{interval_steps: {interval}}}\n"
+    program = (PROGRAM, "--steps", "119")
+    fault = ("--layer", "b", "--at", "82", "--once", "--marks", "FOLDER")
+    with running(tmp_path, *program, *fault, nnodes="2:2", policy=policy, env={"HOLD_AT": "55"}) as run:
+        run.reference = program
+        run.cluster.form("a", "b")
+        run.wait_held()
+        age_s = wait_until("a verified state", lambda: value_of(run.cluster, "status")["verified_age_s"])
+        wait_until("a higher age", lambda: value_of(run.cluster, "status")["verified_age_s"] > age_s)
+        assert mentions(" ".join(lmres(run.cluster, "status").split()), "is verified and kept", "old)")
+
+        run.kill_worker(random.Random(1))
+        run.assert_bitwise()
+        (found,) = corruptions(run)
+        plan = run.plan(3)
+        assert plan["trust"] == "verified" and 40 <= plan["recovery_step"] <= 82, (found, plan)

@@ -38,6 +38,11 @@ from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of
 from lmres.adapters.spi.side_effects import is_compiled
 
 MAX_PARAMETER_FRACTION = 0.25
+MAX_SEPARATE_PARTS = 88
+"""In a model with more parts, identical modules share a replay.
+
+With steps of 1 s and the default interval, two passes over this many parts take just under half an hour.
+"""
 COMPILED = "it is compiled"
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})
 # The torch packages whose modules are replayed. Torch's other module classes are wrappers that act on their children.
@@ -84,7 +89,7 @@ class ReplayPart:
         parameter_fraction: The fraction of this rank's parameters for which this is the smallest covered part.
         initial_labels: The module's integer and string attributes at its first replay.
         stand_in_factory: Builds ``stand_in``. None if a copy of the module itself is replayed.
-        equivalent_modules: Other modules with an identical stand-in, which this part also represents.
+        equivalent_modules: Other modules that are identical except for their values, which this part also represents.
         has_inferred_input: Whether the input shape was derived from the module's weight instead of being recorded.
         is_compiled: Whether the module runs in compiled code, and therefore must not get a hook.
     """
@@ -189,6 +194,25 @@ class ReplayCatalog:
         """The parts that can be replayed and whose inputs are known."""
         return [part for part in self.all if not part.skip_reason and part.inputs is not None]
 
+    def merge_identical_parts(self) -> None:
+        """Let the first of several identical modules represent the rest, if the model has too many parts.
+
+        A faulty device affects all of these modules. A fault that depends on one module's values does not, so a small
+        model keeps a replay for each module. Call this after the inputs are recorded.
+        """
+        if len(self.covered) <= MAX_SEPARATE_PARTS:
+            return
+
+        representatives: dict[Hashable, ReplayPart] = {}
+        merged: set[ReplayPart] = set()
+        for part in self.covered:
+            if part.stand_in_factory is None and part.framework is PLAIN_PYTORCH:
+                representative = representatives.setdefault(_computation_key(part), part)
+                if representative is not part:
+                    representative.equivalent_modules.append(part.module)
+                    merged.add(part)
+        self.all = [part for part in self.all if part not in merged]
+
     def skip_reason(self, part: ReplayPart) -> str:
         """Return why a part is not covered."""
         if part.skip_reason:
@@ -279,6 +303,24 @@ class ReplayCatalog:
 
         part.batch_size = self.current_batch_size
         _set_inputs(part, specs, tree, size)
+
+
+def _computation_key(part: ReplayPart) -> Hashable:
+    """Return a key that is equal for parts that run the same code on tensors of the same shapes.
+
+    The first dimension of the inputs is left out, because all ranks must merge the same parts, and each rank sends
+    different numbers of tokens to its experts.
+    """
+    assert part.inputs is not None
+    inputs = [
+        replace(leaf, shape=leaf.shape[1:]) if isinstance(leaf, TensorSpec) else leaf for leaf in part.inputs.leaves
+    ]
+    structure = []
+    for name, module in part.module.named_modules():
+        tables = module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks
+        hooks = tuple(tuple(map(id, table.values())) for table in tables)
+        structure.append((name, signature(module), hooks))
+    return part.autocast, str(part.inputs.tree), *inputs, *structure
 
 
 def _set_inputs(part: ReplayPart, specs: list[InputSpec], tree: pytree.TreeSpec, size: int) -> None:

@@ -14,11 +14,13 @@ import contextlib
 import functools
 import math
 import random
+import statistics
 import sys
+import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import InitVar, dataclass, replace
 from typing import Literal, TypeVar
 
 import torch
@@ -36,10 +38,13 @@ from lmres.adapters.replay.stand_ins import Arguments
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.forms import TensorSpec
 from lmres.adapters.spi.replay_copy import ReplayGuard
+from lmres.gemini.protocol.replay_pace import ReplayLoad, ReplayPace
 from lmres.system.torch_support import explain_error
 
 MAX_BATCH_SIZE = 8
 MAX_REASONS = 3
+MIN_COST_SAMPLES = 8
+"""The cost of a replay is averaged over whole passes that contain at least this many replays."""
 RUNS = 2
 CONFIRMATION_RUNS = 4
 """Number of runs on a GPU in a part's first replay, and after two of its results have differed."""
@@ -55,7 +60,7 @@ class _PendingReplay:
     Attributes:
         index: The part's position in the rotation.
         description: The result of ``_describe_computation``.
-        buffers_digest: The digest of the module's buffers and tensor attributes.
+        tensors_digest: The result of ``_digest_tensors``.
         results: One digest of the outputs and gradients per run.
         timing_events: The CUDA events before and after the runs.
         retry_of: The earlier replay whose differing results caused this retry, if any.
@@ -64,7 +69,7 @@ class _PendingReplay:
     step: int
     index: int
     description: str
-    buffers_digest: AsyncDigest
+    tensors_digest: AsyncDigest
     results: list[AsyncDigest]
     timing_events: list[torch.cuda.Event]
     retry_of: _PendingReplay | None = None
@@ -72,7 +77,7 @@ class _PendingReplay:
     @property
     def is_ready(self) -> bool:
         _, end_event = self.timing_events
-        return all(digest.is_ready for digest in (self.buffers_digest, *self.results)) and bool(end_event.query())
+        return all(digest.is_ready for digest in (self.tensors_digest, *self.results)) and bool(end_event.query())
 
 
 @dataclass(eq=False)
@@ -80,20 +85,21 @@ class Replayer:
     """Replays the parts of the program's models in rotation, and reports the results.
 
     Args:
-        interval_steps: The number of steps between two replays. It may change, but only on all ranks at the same step.
+        interval_steps: The number of steps between two replays, until the caller sets ``pace``.
         on_result: Called for each result, with the keyword arguments of ``WorkerVault.report_replay``.
         on_coverage: Called with the number of covered modules, the total number, and the reasons for skipping the rest.
-        calibrates: Begin by replaying every part once, one per step, to learn which ranks compute equal results.
-        calibrates_stand_ins: Calibrate at least if all parts are stand-ins, of which there are few.
+        calibrates_from: The earliest step for the calibration, or None to skip it. The calibration replays every part
+            once, one per step, to learn which ranks compute equal results and to certify a first snapshot.
     """
 
-    interval_steps: int
+    interval_steps: InitVar[int]
     on_result: Callable[..., None]
     on_coverage: Callable[[int, int, str], None]
-    calibrates: bool = True
-    calibrates_stand_ins: bool = False
+    calibrates_from: int | None = 0
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, interval_steps: int) -> None:
+        self.pace = ReplayPace(interval_steps)
+        """The steps at which the parts are due. Only ranks with the same pace are compared."""
         self.devices: set[torch.device] = set()
         """The CUDA devices on which parts are replayed."""
         self.model_count = 0
@@ -106,6 +112,9 @@ class Replayer:
         self._pending: deque[_PendingReplay] = deque()
         self._headroom = MemoryHeadroom()
         self._device_s = 0.0
+        self._costs_s: deque[float] = deque()
+        self._unassigned_s = 0.0  # the cost since the last entry of ``_costs_s``
+        self._has_replayed = False
 
     def reset(self) -> None:
         """Discard the parts after the program's models have changed. The next step boundary finds the new parts."""
@@ -125,6 +134,11 @@ class Replayer:
         seconds = self._device_s
         self._device_s = 0.0
         return seconds
+
+    @property
+    def load(self) -> ReplayLoad:
+        """The number of parts, and the mean host and device time of the recent replays."""
+        return ReplayLoad(len(self._rotation), statistics.fmean(self._costs_s or [0.0]))
 
     @property
     def has_parts(self) -> bool:
@@ -164,6 +178,8 @@ class Replayer:
         if self._stage == "recording":
             self._finish_recording(step, roots)
 
+        start_s = time.perf_counter()
+        start_cpu_s = time.process_time()
         while self._pending and self._pending[0].is_ready:
             self._on_replay_completed(self._pending.popleft(), roots)
 
@@ -174,10 +190,21 @@ class Replayer:
         if next_index is not None:
             self._record_inputs([self._rotation[next_index]], arguments)
 
+        # The CPU time excludes a stall of the host, which would otherwise slow down a whole pass.
+        self._unassigned_s += min(time.perf_counter() - start_s, time.process_time() - start_cpu_s)
+        if index is not None:
+            if self._has_replayed:  # the first replay also loads code
+                self._costs_s.append(self._unassigned_s)
+            self._has_replayed = True
+            self._unassigned_s = 0.0
+
     def _finish_recording(self, step: int, roots: list[Module]) -> None:
         """Schedule the parts whose inputs were recorded, and report the coverage."""
         self._stage = "playing"
+        self._catalog.merge_identical_parts()
         self._rotation = self._catalog.covered
+        pass_length = max(1, len(self._rotation))
+        self._costs_s = deque(maxlen=pass_length * math.ceil(MIN_COST_SAMPLES / pass_length))
         self._catalog.assign_parameter_fractions(roots)
 
         uncovered = [part for part in self._catalog.all if part not in self._rotation]
@@ -187,10 +214,9 @@ class Replayer:
             summary += f"; and {len(reasons) - MAX_REASONS} more"
         self.on_coverage(_count_modules(self._rotation), _count_modules(self._catalog.all), summary)
 
-        if self.calibrates or (self.calibrates_stand_ins and all(part.stand_in_factory for part in self._rotation)):
-            self._calibration_steps = range(step, step + len(self._rotation))
-        else:
-            self._calibration_steps = range(0)
+        if self.calibrates_from is not None:
+            first_step = max(step, self.calibrates_from)
+            self._calibration_steps = range(first_step, first_step + len(self._rotation))
         self.devices = {part.device for part in self._rotation} - {None}
 
     def _scheduled_index(self, step: int) -> int | None:
@@ -199,9 +225,8 @@ class Replayer:
             return None
         if step in self._calibration_steps:
             return self._calibration_steps.index(step)
-        if step % self.interval_steps == 0:
-            return step // self.interval_steps % len(self._rotation)
-        return None
+        turn = self.pace.turn_at(step)
+        return None if turn is None else turn % len(self._rotation)
 
     def _record_inputs(self, parts: list[ReplayPart], arguments: Arguments) -> None:
         """Install hooks that record the parts' inputs in the coming step, and take its batch size from
@@ -213,8 +238,9 @@ class Replayer:
 
         for part in parts:
             if not part.skip_reason and not part.is_compiled:
-                # Any of the equivalent modules may receive the largest inputs.
-                modules = [part.module] if part.has_inferred_input else part.modules
+                # Stand-ins are merged regardless of their inputs, so any of the modules may receive the largest ones.
+                inputs_may_differ = part.stand_in_factory is not None and not part.has_inferred_input
+                modules = part.modules if inputs_may_differ else [part.module]
                 for module in modules:
                     self._hooks.add(module, functools.partial(self._catalog.record, part))
 
@@ -328,7 +354,7 @@ class Replayer:
             if module is None:
                 return None
 
-            buffers_digest = _digest_buffers(module)
+            tensors_digest = _digest_tensors(module)
             inputs, first = _run_with_batch_fallback(
                 part, part.batch_size, lambda leaves: self._run_on_device(part, module, leaves, step, memory_limit)
             )
@@ -340,7 +366,7 @@ class Replayer:
             step=step,
             index=index,
             description=_describe_computation(part, module, inputs),
-            buffers_digest=buffers_digest,
+            tensors_digest=tensors_digest,
             results=results,
             timing_events=[start_event, end_event],
         )
@@ -376,12 +402,14 @@ class Replayer:
         part = self._rotation[queued.index]
         original = queued.retry_of or queued
         start_event, end_event = queued.timing_events
-        self._device_s += start_event.elapsed_time(end_event) / 1000
+        device_s = start_event.elapsed_time(end_event) / 1000
+        self._device_s += device_s
+        self._unassigned_s += device_s
 
         distinct_digests = set(map(str, queued.results))
         if len(distinct_digests) == 1:
             part.is_reproducible = True
-            description = f"{original.description}{original.buffers_digest}"
+            description = f"{original.description}{original.tensors_digest}"
             self._report(
                 original.step, original.index, description, str(original.results[-1]), steady=queued is original
             )
@@ -416,7 +444,7 @@ class Replayer:
                 part.skip_reason = NONDETERMINISTIC
                 return "", "", True
             digest = fourth
-        return f"{_describe_computation(part, module, inputs)}{_digest_buffers(module)}", digest, steady
+        return f"{_describe_computation(part, module, inputs)}{_digest_tensors(module)}", digest, steady
 
     def _run_on_cpu(self, part: ReplayPart, module: Module, leaves: list[InputSpec], step: int) -> str:
         """Run one forward and backward pass on the CPU, and return the digest of the results.
@@ -600,16 +628,15 @@ def _label_attributes(module: Module) -> dict[str, str]:
 def _describe_computation(part: ReplayPart, module: Module, leaves: list[InputSpec]) -> str:
     """Return a string that identifies the module, its input shapes, its configuration and the machine.
 
-    Ranks are compared only if both this string and the result of ``_digest_buffers`` match.
+    Ranks are compared only if both this string and the result of ``_digest_tensors`` match.
     """
     specs = [leaf for leaf in leaves if isinstance(leaf, TensorSpec)]
     shapes = ", ".join(f"{'x'.join(map(str, spec.shape))} {str(spec.dtype).removeprefix('torch.')}" for spec in specs)
     enabled, dtype = part.autocast
     plain_arguments = [leaf for leaf in leaves if not isinstance(leaf, TensorSpec)]
     attributes = [(name, "" if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _numeric_attributes(module)]
-    parameter_specs = [
-        (tuple(param.shape), param.dtype, param.requires_grad) for param in module.parameters() if param.is_meta
-    ]
+    parameter_specs = [(tuple(param.shape), param.dtype, param.requires_grad) for param in module.parameters()]
+    modes = [submodule.training for submodule in module.modules()]
 
     labels = _label_attributes(module)
     if part.initial_labels is None:
@@ -617,18 +644,20 @@ def _describe_computation(part: ReplayPart, module: Module, leaves: list[InputSp
     attributes += [(name, text) for name, text in labels.items() if part.initial_labels.get(name) != text]
 
     autocast = str(dtype) if enabled else "False"
-    config = repr((plain_arguments, module.training, autocast, attributes, parameter_specs))
+    config = repr((plain_arguments, modes, autocast, attributes, parameter_specs))
     config_digest = xxhash.xxh3_64_hexdigest(f"{config} {machine.signature()}".encode())
     return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{config_digest}"
 
 
-def _digest_buffers(module: Module) -> AsyncDigest:
-    """Return the digest of the buffers and tensor attributes that affect a module's result.
+def _digest_tensors(module: Module) -> AsyncDigest:
+    """Return the digest of the parameters, buffers and tensor attributes that affect a module's result.
+
+    Replicas need not be equal between two snapshots, so each result must identify the parameters that produced it.
 
     The running statistics of normalization layers in training mode are excluded. They differ between ranks, but do not
     affect the result.
     """
-    tensors: list[torch.Tensor | None] = []
+    tensors: list[torch.Tensor | None] = [parameter for parameter in module.parameters() if not parameter.is_meta]
     for submodule in module.modules():
         is_training_norm = submodule.training and isinstance(submodule, torch.nn.modules.batchnorm._NormBase)
         if not is_training_norm:

@@ -11,8 +11,8 @@ from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.bootstrap.install import open_vault
 from lmres.adapters.program.engine import ForwardArguments
+from lmres.adapters.replay.player import Replayer
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
-from lmres.adapters.replica.checks import TimedReplayer
 from lmres.adapters.replica.joining import Donors, JoiningReplica
 from lmres.adapters.replica.rank_local_variables import RankLocalVariables, VariableStore
 from lmres.adapters.resume.resumer import Resumer
@@ -241,10 +241,10 @@ class ReplicaEngine:
         if self.is_protected:
             self._attachment.checkpointer.before_step(range(after + 1, self._engine.steps + 1))
 
-    def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> TimedReplayer:
+    def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> Replayer:
         """Replay a model part every ``interval_steps`` steps, passing the ``ReplayResult`` fields to ``on_result``."""
-        replayer = TimedReplayer(
-            interval_steps, calibrates=False, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
+        replayer = Replayer(
+            interval_steps, calibrates_from=None, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
         )
         self._attachment.checkpointer.replays.set_player(replayer)
         return replayer

@@ -108,7 +108,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._verifier = verifier
 
         self.replays = ReplayRunner(engine, settings, vault, reporter)
-        self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
+        self._schedule = SnapshotSchedule(settings, vault, replay_load=self.replays.load)
         self._collector = Collector()
         self.numerics = NumericsMonitor(engine, settings, reporter, on_masks_changed=self._collector.clear_cache)
         self.divergence = DivergenceDetector(engine.objects.roots, self._report_divergence)

@@ -11,7 +11,7 @@ from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import VaultError
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.interval import replay_interval
+from lmres.gemini.protocol.replay_pace import ReplayLoad
 from lmres.link.settings import ResumeSettings
 from lmres.system.torch_support import explain_error
 
@@ -22,7 +22,7 @@ class ReplayRunner:
     Args:
         engine: Tracks the program's models and steps.
         settings: Provides the minimum replay interval. No replayer is created if ``replay_every`` is 0.
-        vault: Receives the replay results.
+        vault: Receives the replay results, and provides the group's pace.
         reporter: Tells the agent how much of the model the replays cover.
     """
 
@@ -30,31 +30,30 @@ class ReplayRunner:
         self._engine = engine
         self._vault = vault
         self._reporter = reporter
-        self._min_interval = settings.replay_every
         self._replayed_step = -1
         self.player: Replayer | None = None
         if settings.replay_every:
+            # Under an overhead budget, a restarted worker first makes up for the lost steps.
+            calibrates_from = 0 if settings.interval_steps else settings.reached_step + 1
             self.player = Replayer(
                 settings.replay_every,
-                calibrates=settings.interval_steps > 0,
-                calibrates_stand_ins=True,
+                calibrates_from=calibrates_from,
                 on_result=vault.report_replay,
                 on_coverage=self._report_coverage,
             )
 
     def set_player(self, player: Replayer) -> None:
-        """Replace the replayer. The caller becomes responsible for setting its interval and comparing its results."""
+        """Replace the replayer. The caller becomes responsible for setting its pace and comparing its results."""
         self.player = player
-        self._min_interval = 0
 
-    def set_intervals(self, snapshot_steps: int, replay_steps: int) -> None:
-        """Adopt the group's replay interval, aligned so that replays fall on steps that have a snapshot."""
-        if self.player is not None and self._min_interval:
-            self.player.interval_steps = replay_interval(snapshot_steps, max(self._min_interval, replay_steps))
+    def load(self) -> ReplayLoad:
+        """Return the measured work of a replay pass, from which this rank requests its replay interval."""
+        return ReplayLoad() if self.player is None else self.player.load
 
     def on_forward(self, player: Replayer, arguments: ForwardArguments) -> float:
         """Run a replay if it is due at this step's first forward pass. Return its cost in seconds."""
         step = self._engine.steps
+        player.pace = self._vault.agreed_steps.replays or player.pace
         if player.is_recording_inputs:
             self._run_guarded(player.stop_recording_inputs)
         if not step or not player.is_due(step) or step == self._replayed_step:

@@ -15,6 +15,7 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
 from lmres.gemini.protocol.interval import BufferShortage, IntervalConfig, IntervalTuner
 from lmres.gemini.protocol.messages import CaptureMissed, CaptureOverdue
+from lmres.gemini.protocol.replay_pace import ReplayLoad
 from lmres.link.settings import ResumeSettings
 
 OVERHEAD_REPORT_INTERVAL_S = 10.0
@@ -53,19 +54,18 @@ class SnapshotSchedule:
     Args:
         settings: The worker's snapshot and resume settings.
         vault: Carries this rank's requests to the coordinator, and provides the group's agreed schedule.
-        on_intervals: Called with the snapshot interval and the replay interval, in steps, when the group has agreed on
-            them. Only used if the snapshot interval is adaptive.
+        replay_load: Returns the measured work of a replay pass, which shares the overhead budget with snapshots.
     """
 
     def __init__(
-        self, settings: ResumeSettings, vault: WorkerVault, *, on_intervals: Callable[[int, int], None]
+        self, settings: ResumeSettings, vault: WorkerVault, *, replay_load: Callable[[], ReplayLoad] = ReplayLoad
     ) -> None:
         self.tuner = create_interval_tuner(settings)
         self.meter = OverheadMeter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self.user_saves = ranks.SaveAnnouncer()
         self._settings = settings
         self._vault = vault
-        self._on_intervals = on_intervals
+        self._replay_load = replay_load
         self._agreed: GroupSchedule | None = None
         self._is_requested = False
         self._requested_step = 0
@@ -86,8 +86,6 @@ class SnapshotSchedule:
         if agreed is not self._agreed:
             self._agreed = agreed
             self.tuner.set_group_interval(agreed.interval)
-            if self.tuner.is_adaptive:
-                self._on_intervals(self.tuner.interval, agreed.replay_interval)
 
         if self.is_forced(step):
             if self._may_force:
@@ -209,7 +207,8 @@ class SnapshotSchedule:
         )
 
     def report_interval(self) -> None:
-        """Send this rank's preferred interval and its measured overhead to the vault."""
+        """Send this rank's preferred intervals and its measured overhead to the vault."""
+        self.tuner.set_replay_load(self._replay_load())
         meter = self.meter
         self._last_report_s = self.meter.elapsed_s
         overhead = self.tuner.overhead(self._last_report_s, meter.capture_s, meter.replay_s)

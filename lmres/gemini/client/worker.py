@@ -512,8 +512,8 @@ class WorkerVault:
                 self.snapshot_timeout_s = max(self.snapshot_timeout_s, message.round_s)
             case messages.Schedule(steps=steps):  # keep the old intervals while a restarted vault reports none
                 interval = steps.interval or self.agreed_steps.interval
-                replay_interval = steps.replay_interval or self.agreed_steps.replay_interval
-                self.agreed_steps = replace(steps, interval=interval, replay_interval=replay_interval)
+                replays = steps.replays or self.agreed_steps.replays
+                self.agreed_steps = replace(steps, interval=interval, replays=replays)
             case messages.ForceAccepted():
                 if forced is not None and forced == _ForcedSnapshot(message.step, _ForcePhase.REQUESTED):
                     forced.phase = _ForcePhase.SEALED if message.is_sealed else _ForcePhase.ACCEPTED

@@ -46,6 +46,8 @@ CheckKind = Literal["state", "replay", "once", "again", "cleared"]
 NOT_FINITE = "not finite"
 _MAX_KEYS = 16
 _MAX_PENDING_REPLAYS = 3
+_MAX_STORED_REPLAYS = 256
+"""The number of replay steps that can wait for the first snapshot, which shows which ranks are replicas."""
 _PASSES_TO_CLEAR = 2
 _PROGRAM_CAUSE = "which points to the program rather than a hardware fault"
 _ReplicaSets: TypeAlias = tuple[frozenset[int], ...]
@@ -79,8 +81,8 @@ class ReplayResult:
         step: The step after which the replay ran.
         part: The index of the model part.
         parts: The number of model parts on this rank.
-        what: Describes the module, the shapes and the machine type. Only results with equal descriptions are compared.
-            Empty if this rank cannot recompute the model part.
+        what: Describes the module, its parameters, the shapes and the machine type. Only results with equal
+            descriptions are compared. Empty if this rank cannot recompute the model part.
         digest: The digest of the computed result.
         steady: Whether two runs gave the same result.
         share: The fraction of the rank's parameters that the model part represents.
@@ -296,7 +298,7 @@ class Certifier:
         for rank, replayed in replays:
             if replayed.step > self.replays.last_compared_step:
                 self.replays.pending.setdefault(replayed.step, {}).setdefault(rank, replayed)
-        self.replays.pending = dict(sorted(self.replays.pending.items())[-_MAX_KEYS:])
+        self.replays.pending = dict(sorted(self.replays.pending.items())[-_MAX_STORED_REPLAYS:])
 
     def check_key(self, key: SnapshotKey, safe: SnapshotKey | None, persisting: Collection[SnapshotKey] = ()) -> bool:
         """Compare the replicas at a complete key, and return whether the key may become safe.
@@ -350,7 +352,7 @@ class Certifier:
             return
         awaits_replica_sets = self.is_replacement and states.replica_sets is None  # the next key reveals them
         if not states.mismatches and not awaits_replica_sets:
-            self.replays.compare(safe, states.replica_sets or ())
+            self.replays.compare(safe, states.replica_sets)
         states.digests = {key: digests for key, digests in states.digests.items() if key >= safe or key == self.base}
 
     def export_history(self) -> CheckHistory:
@@ -680,11 +682,11 @@ class _ReplayCheck:
         if self.candidate not in uncertified:
             self.candidate = max(uncertified) if uncertified and self.passed_steps else None
 
-    def compare(self, safe: SnapshotKey, replica_sets: _ReplicaSets) -> None:
-        """Compare the pending replays up to the safe key, the newest step at which the states are known to agree.
+    def compare(self, safe: SnapshotKey, replica_sets: _ReplicaSets | None) -> None:
+        """Compare the replays that all ranks have reported, without waiting for the next snapshot.
 
-        Later replays must wait, because a flipped bit in the state would look like a faulty computation. Replays with
-        generated parameters do not depend on the state, so they need not wait.
+        ``ReplayResult.what`` includes a digest of the module's parameters, so a difference in the state cannot look
+        like a faulty computation. Replays with trained parameters only wait until the replica sets are known.
         """
         all_ranks = self._group.ranks
         has_all_reported = self._group.members <= self._group.ranks_by_node.keys()
@@ -694,12 +696,13 @@ class _ReplayCheck:
         for step in sorted(self.pending):
             is_incomplete = step > newest_complete
             results = self.pending[step].values()
-            if step > safe.step and (is_incomplete or not all(result.is_generated for result in results)):
+            awaits_replica_sets = replica_sets is None and not all(result.is_generated for result in results)
+            if step > safe.step and (is_incomplete or awaits_replica_sets):
                 return
             if is_incomplete and len(self.pending) <= _MAX_PENDING_REPLAYS:
                 return  # the missing ranks may still report
             self.last_compared_step = step
-            self._compare_step(step, self.pending.pop(step), replica_sets)
+            self._compare_step(step, self.pending.pop(step), replica_sets or ())
 
     def _compare_step(self, step: int, replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets) -> None:
         """Compare the replay results of one step within each group of comparable ranks.

@@ -22,6 +22,7 @@ from lmres.gemini.protocol.certify import Certifier, ReplayResult, StateDigest
 from lmres.gemini.protocol.durable import CheckpointScheduler, SharedPartWriters, WriteStatus, is_due
 from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.pre_spike import PreSpikeKeys
+from lmres.gemini.protocol.replay_pace import ReplayPace
 from lmres.gemini.protocol.retention import Retention, is_permanent_step
 
 MAX_MARGIN = 4096
@@ -88,17 +89,17 @@ class VaultReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupSchedule:
-    """The steps at which all ranks capture a snapshot. Each vault forwards the schedule to its workers.
+    """The steps at which all ranks capture a snapshot or replay. Each vault forwards the schedule to its workers.
 
     Attributes:
         interval: The longest snapshot interval that any rank requests, or 0 before the first request.
-        replay_interval: The same for the number of steps between two replays.
+        replays: The pace for the longest replay interval that any rank requests, or None before the first request.
         not_before: The earliest step that may be captured.
         extra_step: An additional step to capture because a rank has missed a capture, or 0.
     """
 
     interval: int = 0
-    replay_interval: int = 0
+    replays: ReplayPace | None = None
     not_before: int = 0
     extra_step: int = 0
 
@@ -257,6 +258,8 @@ class Coordinator:
         self._restored = self.safe
         self._member_states: dict[str, _MemberState] = {}
         self._scheduler = _StepScheduler(newest_step=self._safe_step)
+        self._replay_pace: ReplayPace | None = None
+        self._replayed_step = self._safe_step  # the newest step at which any rank has replayed
         self._seen: set[SnapshotKey] = set()
         self._unstored: set[SnapshotKey] = set()
         self._aborted: set[SnapshotKey] = set()
@@ -339,7 +342,7 @@ class Coordinator:
             aborted_up_to=self._aborted_up_to,
             steps=GroupSchedule(
                 interval=max((member.interval for member in self._member_states.values()), default=0),
-                replay_interval=max((member.replay_interval for member in self._member_states.values()), default=0),
+                replays=self._replay_pace,
                 not_before=self._scheduler.not_before,
                 extra_step=self._scheduler.extra_step,
             ),
@@ -398,6 +401,7 @@ class Coordinator:
         member.is_spike_free = report.is_calm
         if report.not_finite is not None:
             member.nonfinite_step = report.not_finite
+        self._replayed_step = max([self._replayed_step, *(result.step for _, result in report.replays)])
 
         self.checkpoints.add_report(node_id, report.durable, report.writing)
         if self.certifier is not None:
@@ -423,7 +427,7 @@ class Coordinator:
         return not is_aborted and (self.safe is None or key > self.safe)
 
     def _decide(self) -> None:
-        """Update the safe key, the retained keys, the checkpoint schedule and the aborted keys."""
+        """Update the safe key, the retained keys, the checkpoint schedule, the aborted keys and the replay pace."""
         members = [self._member_states[node_id] for node_id in self.members]
         self._advance_safe_key(set.intersection(*(member.complete for member in members)))
         self._check_unstored(members)
@@ -447,6 +451,16 @@ class Coordinator:
                 files.is_write_due = True  # replay has no checkpoint to certify
 
         self._abort_missed(members)
+        self._pace_replays(max(member.replay_interval for member in members))
+
+    def _pace_replays(self, interval: int) -> None:
+        """Continue the rotation of replays with the requested interval. 0 means that no rank has requested one."""
+        if not interval:
+            return
+        if self._replay_pace is None:
+            self._replay_pace = ReplayPace(interval)
+        else:
+            self._replay_pace = self._replay_pace.with_interval(interval, after_step=self._replayed_step)
 
     def _abort_missed(self, members: list[_MemberState]) -> None:
         """Abort the keys that some vault has moved past without completing them."""

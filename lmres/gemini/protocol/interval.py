@@ -8,7 +8,7 @@ order of priority:
 2. Protection stays within the overhead budget, after subtracting the costs that do not depend on the interval.
 3. The interval does not exceed the policy's ``max_interval_s``.
 
-The replay interval is chosen in the same way, from a smaller share of the budget.
+Replay gets a share of the same budget, and has its own interval (see ``replay_pace``).
 
 Ranks measure different costs but must capture the same steps. Each rank therefore only requests an interval, and the
 coordinator picks the longest request. Every computed interval is a power of two, so its steps are also steps of every
@@ -25,6 +25,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
+from lmres.gemini.protocol.replay_pace import RESERVED_SHARE, TARGET_PASS_S, ReplayLoad, choose_replay_interval
 from lmres.gemini.protocol.retention import is_permanent_step
 
 INITIAL_MTBF_S = 600.0
@@ -42,12 +43,9 @@ PROPAGATION_DELAY_S = 0.25
 """The time for a message to reach all ranks. A snapshot that is safe this soon has no transfer cost."""
 MIN_BUDGET_SHARE = 0.75
 """The share of the overhead budget that captures and replays get even if fixed costs exhaust the budget."""
-REPLAY_SHARE = 0.25
-"""The share that replays get of the budget that remains after fixed costs."""
 SAMPLE_WINDOW = 5
 HYSTERESIS = 1.2
 """The interval is not halved for a change in the measurements of less than this factor."""
-REPLAY_COST_DECAY = 0.9
 OVERHEAD_DECAY_S = 30.0
 """The time constant of the exponential moving average of the reported overhead."""
 
@@ -140,6 +138,7 @@ class IntervalChoice:
     Attributes:
         steps: The requested snapshot interval, or 0 for no request.
         replay_steps: The requested number of steps between two replays, or 0 for no request.
+        replay_parts: The number of replays in one replay pass, or 0 until it is known.
         reason: The constraint that determined ``steps``.
         step_s: The typical duration of a step, or 0 until it is measured.
         cost_s: The cost of a snapshot, or 0 until it is measured.
@@ -148,6 +147,7 @@ class IntervalChoice:
 
     steps: int = 0
     replay_steps: int = 0
+    replay_parts: int = 0
     reason: IntervalReason = "unmeasured"
     step_s: float = 0.0
     cost_s: float = 0.0
@@ -194,7 +194,7 @@ class IntervalTuner:
         self.is_adaptive = rules.interval_steps == 0
         self.choice = IntervalChoice(reason="unmeasured" if self.is_adaptive else "fixed")
         self._samples: deque[CostSample] = deque(maxlen=SAMPLE_WINDOW)
-        self._replay_s = 0.0
+        self._budget = rules.overhead_budget  # the part that remains after fixed costs
         self._uptime_s = 0.0
         self._wall_s = 0.0
         self._spent_s: dict[str, float] = {}
@@ -238,27 +238,40 @@ class IntervalTuner:
         cost_s = costs_s[len(spans) // SAMPLE_WINDOW]  # take a low sample: unrelated load only inflates the cost
 
         steps = rules.interval_steps
-        replay_steps = 0
         reason: IntervalReason = "fixed"
         if self.is_adaptive:
             fixed_overhead = min((recent.agent_s + recent.patches_s) / recent.wall_s for recent in spans)
-            remaining_budget = max(rules.overhead_budget - fixed_overhead, MIN_BUDGET_SHARE * rules.overhead_budget)
-            steps, reason = self._snapshot_interval(cost_s, (1 - REPLAY_SHARE) * remaining_budget, step_s)
-            replay_steps, _ = self._optimal_interval(self._replay_s, REPLAY_SHARE * remaining_budget, step_s)
+            self._budget = max(rules.overhead_budget - fixed_overhead, MIN_BUDGET_SHARE * rules.overhead_budget)
+            steps, reason = self._snapshot_interval(cost_s, (1 - RESERVED_SHARE) * self._budget, step_s)
             late_s = max(2 * steps * step_s, INITIAL_INTERVAL_S)
             self._late_after_s = min(late_s, rules.max_interval_s or math.inf)
         if rules.max_interval_s is not None and steps * step_s > rules.max_interval_s:
             steps = _floor_power_of_two(rules.max_interval_s / step_s)
             reason = "bound"
 
-        self.choice = IntervalChoice(
+        self.choice = replace(
+            self.choice,
             steps=steps,
-            replay_steps=max(rules.replay_steps, replay_steps) if rules.replay_steps else 0,
             reason=reason,
             step_s=round(step_s, 6),
             cost_s=round(cost_s, 6),
             between_failures_s=round(rules.expected_mtbf_s(self._uptime_s)),
         )
+
+    def set_replay_load(self, load: ReplayLoad) -> None:
+        """Recompute the replay interval in ``choice``. With a fixed snapshot interval, it is the policy's minimum."""
+        choice = self.choice
+        steps = self.rules.replay_steps
+        if steps and self.is_adaptive and choice.step_s:
+            wanted = choose_replay_interval(
+                load,
+                step_s=choice.step_s,
+                budget=self._budget,
+                snapshot_overhead=choice.cost_s / (choice.steps * choice.step_s),
+                previous=choice.replay_steps,
+            )
+            steps = max(steps, wanted)
+        self.choice = replace(choice, replay_steps=steps, replay_parts=load.parts)
 
     def _snapshot_interval(self, cost_s: float, share: float, step_s: float) -> tuple[int, IntervalReason]:
         """Return the optimal interval, adjusted for hysteresis, the device's copy time and the initial growth limit."""
@@ -283,8 +296,6 @@ class IntervalTuner:
     def _accumulate(self, sample: CostSample) -> None:
         self._samples.append(sample)
         self._uptime_s += sample.wall_s
-        # Use a decaying maximum, because most periods contain no replay.
-        self._replay_s = max(sample.replay_s, REPLAY_COST_DECAY * self._replay_s)
 
         background_s = sample.background_s + sample.agent_s
         weight = math.exp(-sample.wall_s / OVERHEAD_DECAY_S)
@@ -298,17 +309,23 @@ class IntervalTuner:
         self._wall_s = weight * self._wall_s + sample.wall_s
 
     def _optimal_interval(self, cost_s: float, share: float, step_s: float) -> tuple[int, IntervalReason]:
-        """Return the best interval in steps for a recurring operation, and the constraint that determined it.
+        """Return the best snapshot interval in steps, and the constraint that determined it.
 
         Args:
-            cost_s: The cost of one capture or replay.
-            share: The fraction of the run time that the operation may take.
+            cost_s: The cost of one snapshot.
+            share: The fraction of the run time that snapshots may take.
             step_s: The duration of a step.
         """
         rules = self.rules
+        max_interval_s = MAX_INTERVAL_S
+        pass_s = self.choice.replay_parts * self.choice.replay_steps * step_s
+        if rules.checkpoint_interval_s and pass_s > TARGET_PASS_S:
+            # Replay certifies checkpoints, which are up to one interval old when written. Make up for the slow pass.
+            max_interval_s /= 2
+
         upper_bounds: dict[IntervalReason, float] = {
             "failures": young_interval_s(cost_s, rules.expected_mtbf_s(self._uptime_s)) / step_s,
-            "corruption": MAX_INTERVAL_S / step_s,
+            "corruption": max_interval_s / step_s,
             "files": min(
                 (rules.checkpoint_interval_s or math.inf) / step_s, rules.checkpoint_interval_steps or math.inf
             ),
@@ -367,11 +384,6 @@ class IntervalTuner:
 def young_interval_s(cost_s: float, mtbf_s: float) -> float:
     """Return Young's optimal time between snapshots, given the cost of a snapshot and the MTBF."""
     return math.sqrt(2 * cost_s * mtbf_s)
-
-
-def replay_interval(snapshot_interval: int, wanted: int) -> int:
-    """Round the wanted replay interval up, so that replays fall on steps that have a snapshot."""
-    return snapshot_interval * math.ceil(wanted / snapshot_interval)
 
 
 def blocking_fraction(overhead: Mapping[str, float]) -> float:

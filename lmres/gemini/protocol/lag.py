@@ -1,4 +1,4 @@
-"""Measure how far the newest safe step lags behind the training.
+"""Measure how far the newest safe step and the anchor lag behind the training.
 
     capture 8       8 is safe       capture 16      16 is safe
     ────┼───────────────┼───────────────┼───────────────┼────▶ time
@@ -12,8 +12,12 @@ results are maxima over the last ``WINDOW_S`` seconds. The caller passes timesta
 from collections import deque
 from dataclasses import dataclass
 
+from lmres.gemini.protocol.coordinator import GroupVerdict
+from lmres.gemini.protocol.inventory import SnapshotKey
+
 WINDOW_S = 60.0
 _MAX_PENDING = 64
+_MAX_CHECKPOINTS = 64
 _MAX_SAMPLES = 4096
 
 
@@ -86,3 +90,30 @@ class LagMeter:
             lag_s=round(max(now_s - captured_s, *(sample.lag_s for sample in samples)), 3),
             lag_steps=max(sample.lag_steps for sample in samples),
         )
+
+
+class CaptureTimes:
+    """Remembers when a vault captured the keys that may become the anchor, across generations."""
+
+    def __init__(self) -> None:
+        self._captured_s: dict[SnapshotKey, float] = {}
+        self._checkpoints: deque[SnapshotKey] = deque(maxlen=_MAX_CHECKPOINTS)
+
+    def record(self, key: SnapshotKey, began_s: float) -> None:
+        self._captured_s.setdefault(key, began_s)
+
+    def prune(self, verdict: GroupVerdict) -> None:
+        """Forget the keys that are neither in memory nor among the recent checkpoints."""
+        for key in (*verdict.persist, *verdict.kept_files):
+            if key in self._checkpoints:
+                self._checkpoints.remove(key)
+            self._checkpoints.append(key)
+        for key in self._captured_s.keys() - self._checkpoints:
+            if verdict.is_reusable(key):
+                del self._captured_s[key]
+
+    def age_s(self, key: SnapshotKey | None, now_s: float) -> float | None:
+        """Return the time since the capture of a key, or None if this vault did not capture it."""
+        if key is None or key not in self._captured_s:
+            return None
+        return round(now_s - self._captured_s[key], 1)

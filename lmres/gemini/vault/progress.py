@@ -6,7 +6,7 @@ from collections.abc import Collection
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.gemini.protocol.lag import LagMeter
+from lmres.gemini.protocol.lag import CaptureTimes, LagMeter
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import VaultServices
 
@@ -20,6 +20,7 @@ class SnapshotProgress:
         self.ever_had_state = False
         """Whether this vault ever saw a safe key, a restore or a checkpoint (``inventory.SnapshotInventory.ever``)."""
         self.lag = LagMeter()
+        self.capture_times = CaptureTimes()
         self._emit = services.emit
         self._has_reported_safe = False
         self._last_certified_event_s = -_CERTIFIED_EVENT_INTERVAL_S
@@ -28,6 +29,7 @@ class SnapshotProgress:
 
     def on_verdict(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
         """Emit the events for certified snapshots, a new anchor, and the first or a forced safe snapshot."""
+        self.capture_times.prune(verdict)
         newest = max(verdict.verified, default=None)
         now_s = time.monotonic()
         if newest is not None and self._last_certified_event_s + _CERTIFIED_EVENT_INTERVAL_S <= now_s:

@@ -369,6 +369,7 @@ def build_status(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
         "lag": None if lag is None else asdict(lag),
         "verified": max(verdict.verified, default=None),
         "anchor": verdict.anchor,
+        "anchor_age_s": core.progress.capture_times.age_s(verdict.anchor, time.monotonic()),
         "replayed_share": verdict.replayed_share,
         "coordinator_connected": core.coordinator.connected,
         "ranks": {

@@ -76,7 +76,9 @@ class WorkerLink:
         match message:
             case messages.Seal():
                 rank.seal(message)
-                core.progress.lag.record_capture(message.step, time.monotonic() - message.blocking_ms / 1000)
+                began_s = time.monotonic() - message.blocking_ms / 1000
+                core.progress.lag.record_capture(message.step, began_s)
+                core.progress.capture_times.record(SnapshotKey(message.step, core.generation), began_s)
             case messages.Discard():
                 rank.memory.clear(rank.memory.buffer_for(message))
             case messages.StepNotFinite():

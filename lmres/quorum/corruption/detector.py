@@ -24,12 +24,14 @@ from typing import Any, Literal, NamedTuple
 import torch
 import xxhash
 
-from lmres.adapters.replica.checks import TimedReplayer, digest_state
+from lmres.adapters.replay.player import Replayer
+from lmres.adapters.replica.checks import digest_state
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.gemini.protocol.certify import ReplayResult, part_name
-from lmres.gemini.protocol.interval import REPLAY_COST_DECAY, SAMPLE_WINDOW
+from lmres.gemini.protocol.interval import SAMPLE_WINDOW
 from lmres.gemini.protocol.program_changes import ProgramChanges
+from lmres.gemini.protocol.replay_pace import ReplayPace
 from lmres.link.messages import ReplicasDiverged
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, call_as_peer_wait
@@ -200,9 +202,8 @@ class _CheckSchedule:
         self._fixed_interval = fixed_interval
         self._sync_every = replicas.config.sync_every
         self._min_interval = math.ceil(policy.detection.corruption.interval_steps / self._sync_every)
-        self._replayer: TimedReplayer | None = None
+        self._replayer: Replayer | None = None
         self.compare_times_s: deque[float] = deque(maxlen=SAMPLE_WINDOW)
-        self._replay_s = 0.0
         self._last_timing: tuple[int, float] | None = None
         """The step and the time of the last boundary that was timed."""
 
@@ -230,8 +231,7 @@ class _CheckSchedule:
         self._last_timing = step, now_s
         if previous_step == step:
             return 0, 0
-        if self._replayer is not None:  # keep a decaying maximum, because most intervals contain no replay
-            self._replay_s = max(self._replayer.take_elapsed_s(), REPLAY_COST_DECAY * self._replay_s)
+        replay_s = 0.0 if self._replayer is None else self._replayer.load.cost_s
         step_s = (now_s - previous_s) / (step - previous_step)
         sync_period_s = step_s * self._sync_every
 
@@ -243,7 +243,7 @@ class _CheckSchedule:
             compare_s, sync_period_s, STATE_BUDGET_SHARE * self._budget, min_interval
         )
         replay_interval = interval_within_budget(
-            self._replay_s, sync_period_s, REPLAY_BUDGET_SHARE * self._budget, self._min_interval
+            replay_s, sync_period_s, REPLAY_BUDGET_SHARE * self._budget, self._min_interval
         )
         return compare_interval, replay_interval
 
@@ -255,7 +255,7 @@ class _CheckSchedule:
         self._replicas.set_compare_interval(compare_interval)
         replay_interval = min((row.replay_interval for row in headers if row.replay_interval), default=0)
         if replay_interval and self._replayer is not None:
-            self._replayer.set_interval(max(replay_interval, compare_interval) * self._sync_every)
+            self._replayer.pace = ReplayPace(max(replay_interval, compare_interval) * self._sync_every)
 
 
 class _EvictionHistory:

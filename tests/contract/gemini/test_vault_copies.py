@@ -216,7 +216,7 @@ def test_the_group_agrees_on_one_interval_and_reports_the_overhead(stack: ExitSt
         worker.report_intervals(choice=IntervalChoice(steps=wanted, replay_steps=512), overhead={"captures": 0.01})
     for worker in workers:
         until(lambda worker=worker: worker.agreed_steps.interval == 256, f"the interval of rank {worker.rank}")
-        assert worker.agreed_steps.replay_interval == 512
+        assert worker.agreed_steps.replays.interval == 512
     assert group.nodes[0].status()["ranks"]["0"]["overhead"] == {"captures": 0.01}
     assert group.nodes[0].status()["ranks"]["0"]["interval"] == 256
     workers[1].report_intervals(choice=IntervalChoice(steps=2, replay_steps=2), overhead={})

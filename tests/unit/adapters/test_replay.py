@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from lmres.adapters.replay.parts import ReplayCatalog
+from lmres.adapters.replay.parts import MAX_SEPARATE_PARTS, ReplayCatalog
 from lmres.adapters.spi import replay_copy, side_effects
 from tests.unit.adapters.replay_kit import TRACE, Rank, Traces, differing
 
@@ -104,6 +104,33 @@ def test_a_wrong_gradient_is_found() -> None:
     model.last.register_full_backward_hook(lambda module, given, got: (given[0] * 1.01,))
     wrong = Rank(model).train(9)
     assert differing(right, wrong) == {"last"}
+
+
+def test_ranks_whose_parameters_differ_between_two_snapshots_are_not_compared_in_them() -> None:
+    model = seeded()
+    model.first.weight.data[0, 0] += 1
+    pairs = zip(Rank(seeded()).train(9), Rank(model).train(9), strict=True)
+    changed = [(one, other) for one, other in pairs if one != other]
+    assert changed and all(one["what"] != other["what"] for one, other in changed)
+
+
+def deep(layers: int) -> nn.Sequential:
+    return nn.Sequential(nn.Embedding(11, 4), *(nn.Linear(4, 4) for _ in range(layers)))
+
+
+def test_identical_modules_share_a_replay_only_in_a_large_model() -> None:
+    assert Rank(deep(MAX_SEPARATE_PARTS - 1)).train(2)[0]["parts"] == MAX_SEPARATE_PARTS
+    rank = Rank(deep(MAX_SEPARATE_PARTS))
+    results = rank.train(3)
+    assert results[0]["parts"] == 2 and sum(result["share"] for result in results) == pytest.approx(1)
+    assert rank.covered == [(MAX_SEPARATE_PARTS + 1, MAX_SEPARATE_PARTS + 1, "")]
+
+
+def test_a_module_with_another_hook_setting_or_input_keeps_its_own_replay() -> None:
+    model = deep(100).extend([nn.ELU(1.0), nn.ELU(1.0), nn.ELU(2.0), nn.Linear(4, 6), nn.ELU(1.0)])
+    model[50].register_forward_hook(lambda module, args, output: output * 2)
+    names = {int(result["what"].split()[0]) for result in Rank(model).train(9)}
+    assert names == {0, 1, 50, 101, 103, 104, 105}
 
 
 def test_nothing_is_left_behind() -> None:

@@ -27,7 +27,7 @@ RARE = ResumeSettings(
 def schedule_of(agreed: GroupSchedule | None = None, **settings: int) -> SnapshotSchedule:
     vault = NoVault()
     vault.agreed_steps = agreed or vault.agreed_steps
-    return SnapshotSchedule(replace(RARE, **settings), vault, on_intervals=lambda *_: None)
+    return SnapshotSchedule(replace(RARE, **settings), vault)
 
 
 def steps(schedule: SnapshotSchedule, urgency: Urgency = Urgency.BEST_EFFORT) -> list[int]:
@@ -66,7 +66,7 @@ def test_kept_steps_are_forced_but_not_again_after_a_wait_in_vain() -> None:
 
 def test_a_snapshot_that_has_died_with_its_vault_counts_as_missed() -> None:
     vault = NoVault()
-    schedule = SnapshotSchedule(RARE, vault, on_intervals=lambda *_: None)
+    schedule = SnapshotSchedule(RARE, vault)
     schedule.on_capture_start(1000, module_count=1)
     schedule.on_sealed(blocking_s=0.0, background_s=0.0)
     assert schedule.last_missed_step(1010, start_step=0) == 0
@@ -80,7 +80,7 @@ def test_a_snapshot_that_has_died_with_its_vault_counts_as_missed() -> None:
 def test_a_rank_that_lengthens_the_interval_keeps_its_step_due_for_slower_ranks():
     vault = NoVault()
     vault.report = Mock()
-    schedule = SnapshotSchedule(replace(RARE, interval_steps=0), vault, on_intervals=lambda *_: None)
+    schedule = SnapshotSchedule(replace(RARE, interval_steps=0), vault)
     schedule.on_capture_start(2, module_count=1)
     schedule.on_sealed(blocking_s=60.0, background_s=0.0)
     schedule.on_capture_start(3, module_count=1)
@@ -92,7 +92,7 @@ def test_a_rank_that_lengthens_the_interval_keeps_its_step_due_for_slower_ranks(
 def test_a_snapshot_follows_a_save_that_no_rank_has_noticed():
     vault = NoVault()
     vault.report = Mock()
-    SnapshotSchedule(RARE, vault, on_intervals=lambda *_: None).on_user_save(8)
+    SnapshotSchedule(RARE, vault).on_user_save(8)
     assert steps(schedule_of(GroupSchedule(extra_step=vault.report.call_args.args[0].extra_step))) == [9]
 
 

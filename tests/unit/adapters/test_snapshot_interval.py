@@ -104,13 +104,6 @@ def test_what_is_paid_anyway_takes_at_most_a_quarter_of_the_budget():
         assert pace.choice.steps == steps
 
 
-def test_replays_may_be_rarer_than_captures():
-    pace = IntervalTuner(IntervalConfig(replay_steps=10))
-    for replay_s in (0.1, 0.0001, 0.0001):
-        pace.add_sample(CostSample(steps=100, wall_s=10 + replay_s, replay_s=replay_s))
-    assert (pace.choice.steps, pace.choice.replay_steps) == (1, 512)
-
-
 def test_neither_the_first_capture_nor_one_costly_one_sets_the_interval():
     pace, chosen = IntervalTuner(IntervalConfig()), []
     for cost_s in (5, 0.003, 0.003, 5, 0.003):

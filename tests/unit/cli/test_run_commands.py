@@ -158,14 +158,15 @@ def test_usage_errors_are_one_json_value_too(capsys: Captured) -> None:
 def test_status_shows_the_interval_with_its_reason_and_what_a_failure_costs(reason: str, why: str) -> None:
     run = Run("a", "b", policy='{"checkpoint": {"interval_steps": "auto", "overhead_budget": 0.01}}')
     longest = IntervalChoice(
-        steps=64, replay_steps=100, reason=reason, step_s=9, cost_s=0.4, between_failures_s=259_200
+        steps=64, replay_steps=100, replay_parts=3, reason=reason, step_s=9, cost_s=0.4, between_failures_s=259_200
     )
     for node, captures, choice in (("a", 0.004, longest), ("b", 0.02, IntervalChoice(steps=32))):
         overhead = {"steps": 0.001, "captures": captures, "replays": 0.003, "beside": 0.7}
         kept = replace(KEPT, safe_step=1, interval_choice=choice, overhead=overhead, replayed_share=0.5)
         run.renews(node, keeping=kept)
     text = " ".join(run.text().split())
-    assert mentions(text, "every 64 steps (10 minutes)", "400.0 ms", why, "5 minutes of work", "every 128 steps")
+    assert mentions(text, "every 64 steps (10 minutes)", "400.0 ms", why, "5 minutes of work", "every 100 steps")
+    assert mentions(text, "whole model takes 45 minutes")
     assert mentions(text, "waits 2.3%", "not measured")
 
 
