@@ -12,7 +12,6 @@ import contextlib
 import ctypes
 import math
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -64,15 +63,36 @@ _memory_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize
 _READ_ONLY = 0x100
 
 
-@contextlib.contextmanager
-def plain_tensor_ops() -> Iterator[None]:
-    """Disable autograd, ``__torch_function__`` and dispatch modes, to hide the block's operations from the program."""
-    with torch._C.DisableTorchFunction(), torch.no_grad():
-        if not torch._C._len_torch_dispatch_stack():  # the usual case, and much faster
-            yield
-            return
-        with _disable_current_modes():
-            yield
+class plain_tensor_ops:
+    """Disable autograd, ``__torch_function__`` and dispatch modes, to hide the block's operations from the program.
+
+    This runs in every step, where a generator around ``torch.no_grad`` would cost more than most blocks.
+    """
+
+    __slots__ = ("_dispatch_guard", "_function_guard", "_was_grad_enabled")
+
+    def __enter__(self) -> None:
+        self._was_grad_enabled = torch.is_grad_enabled()
+        self._dispatch_guard: contextlib.AbstractContextManager[object] | None = None
+        self._function_guard = torch._C.DisableTorchFunction()
+        try:
+            self._function_guard.__enter__()
+            torch._C._set_grad_enabled(False)
+            if torch._C._len_torch_dispatch_stack():
+                dispatch_guard = _disable_current_modes()
+                dispatch_guard.__enter__()
+                self._dispatch_guard = dispatch_guard
+        except BaseException:  # for example from the program's signal handler
+            self.__exit__()
+            raise
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            torch._C._set_grad_enabled(self._was_grad_enabled)
+            if self._dispatch_guard is not None:
+                self._dispatch_guard.__exit__(None, None, None)
+        finally:
+            self._function_guard.__exit__(None, None, None)
 
 
 def scalar(tensor: torch.Tensor) -> Any:
@@ -152,7 +172,7 @@ def to_local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         raise UnsupportedState(f"{where} is sparse ({tensor.layout}); only dense tensors can be captured")
     if tensor.dtype not in DTYPE_NAMES:
         raise UnsupportedState(f"{where} has the type {tensor.dtype}, which cannot be captured")
-    if tensor.device.type not in ("cpu", "cuda"):
+    if not (tensor.is_cpu or tensor.is_cuda):
         raise CaptureError(f"{where} is on the device '{tensor.device}'; only tensors on cpu and cuda can be captured")
     if is_freed(tensor):
         raise CaptureError(

@@ -24,7 +24,7 @@ SPIKE_DETECTOR_KEY = "the level of the loss"
 """The key of the spike detector's state in ``ProgramEngine.learned``."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class StepMetrics:
     """The measurements of one training step.
 

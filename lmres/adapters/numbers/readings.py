@@ -1,6 +1,5 @@
 """Read each loss, and a parameter sample after each update, without synchronizing with the device."""
 
-import contextlib
 import functools
 import math
 from collections import deque
@@ -12,12 +11,46 @@ from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.capture.tensors import plain_tensor_ops, scalar, to_local
 from lmres.adapters.numbers.inspection import iter_parameters, running_variances
 from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 
 SAMPLED_TENSORS = 4
 SAMPLED_ELEMENTS = 64
 """The number of elements per sampled tensor. Contiguous slices of a few tensors are gathered in one fast operation."""
+
+
+class _ParameterSample:
+    """The elements that are read after each update. Use it only inside ``plain_tensor_ops``.
+
+    Args:
+        shards: The local shards of the sampled parameters, all on one device.
+        variances: One running variance per model. A NaN batch corrupts it even if the program skips the update.
+    """
+
+    def __init__(self, shards: list[torch.Tensor], variances: list[torch.Tensor]) -> None:
+        self.variances = variances
+        self._shards = shards
+        self._addresses = [shard.data_ptr() for shard in shards]
+        self._views = list(variances)
+        for shard in shards:
+            middle = shard.numel() // 2
+            self._views.append(shard.view(-1)[middle : middle + SAMPLED_ELEMENTS])
+
+    def is_current(self) -> bool:
+        """Return whether the sample has parameters, and none of them has moved to other memory."""
+        return bool(self._shards) and [shard.data_ptr() for shard in self._shards] == self._addresses
+
+    def read(self) -> AsyncRead | list[float]:
+        """Return the variances followed by the parameters' elements, or their pending copy from the GPU."""
+        if not self._shards:
+            return [0.0]
+        if self._shards[0].is_cuda:
+            return AsyncRead(torch.cat(self._views))
+        values: list[float] = []
+        for view in self._views:
+            values += view.tolist()
+        return values
 
 
 class AsyncMetricReader:
@@ -31,29 +64,27 @@ class AsyncMetricReader:
     def __init__(self, objects: ProgramObjects, is_accepted: Callable[[torch.Tensor], bool]) -> None:
         self._objects = objects
         self._is_accepted = is_accepted
-        self._pending: deque[tuple[AsyncRead | torch.Tensor, Callable[[torch.Tensor], None]]] = deque()
-        self._sample: list[tuple[torch.Tensor, int, torch.Tensor]] = []
-        """For each sampled parameter: its local shard, the shard's data pointer, and a view of the sampled elements."""
+        self._pending: deque[tuple[AsyncRead | list[float], Callable[[list[float]], None]]] = deque()
+        self._sample: _ParameterSample | None = None
         self._previous_values: list[float] = []
-        self._variances: list[torch.Tensor] = []
-        """One running variance per model. A NaN batch corrupts it even if the program skips the update."""
+        self._may_scale_loss = True
+        """False once the frameworks of all models are known to have no loss scale."""
 
     def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> None:
         """Read a scalar loss asynchronously, and pass it to ``callback`` with any loss scaling removed."""
-        with plain_tensor_ops(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
-            loss = to_local(tensor, "the loss")
-            scales = [getattr(scaler, "_scale", None) for scaler in self._objects.scalers]
-            scales = [candidate for candidate in scales if candidate is not None and candidate.device == loss.device]
-            scales += [framework_of(root).loss_scale(root) for root in self._objects.roots]
-            scale = next((candidate for candidate in scales if candidate is not None), None)
+        with plain_tensor_ops():
+            try:
+                loss = to_local(tensor, "the loss")
+            except CaptureError:  # a tensor without values, or of an unknown class
+                return
 
-            if scale is None:
-                self._enqueue([loss], lambda value: callback(scalar(value)))
-            elif isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
-                self._enqueue([loss, scale], lambda values: callback(scalar(values[0] / values[1])))
+            scale = self._find_scale(loss)
+            if isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
+                self._enqueue(AsyncRead(loss, scale), lambda values: callback(_unscale(*values)))
             else:
                 factor = float(scale)
-                self._enqueue([loss], lambda value: callback(scalar(value / factor)))
+                reading = AsyncRead(loss) if loss.is_cuda else [scalar(loss)]
+                self._enqueue(reading, lambda values: callback(_unscale(values[0], factor)))
 
     def read_update(self, callback: Callable[[float], None]) -> None:
         """Read the RMS change of the sampled parameters since the previous call, and pass it to ``callback``.
@@ -61,40 +92,58 @@ class AsyncMetricReader:
         The value is 0 if the change is unknown, and NaN if the sample is not finite.
         """
         with plain_tensor_ops():
-            if not self._sample or any(shard.data_ptr() != address for shard, address, _ in self._sample):
-                self._choose_sample()
-            views = [view for _, _, view in self._sample]
-            if views:
-                values = torch.cat(self._variances + views)
-            else:
-                values = torch.zeros(1, device="cpu")
-            self._enqueue([values], functools.partial(self._on_sample, callback, len(self._variances)))
+            sample = self._sample
+            if sample is None or not sample.is_current():
+                sample = self._choose_sample()
+                self._sample = sample
+            self._enqueue(sample.read(), functools.partial(self._on_sample, callback, len(sample.variances)))
 
     def poll(self, *, block: bool = False) -> None:
         """Run the callbacks of the finished reads. If ``block`` is true, wait for all pending reads."""
         while self._pending:
-            value, callback = self._pending[0]
-            if not block and isinstance(value, AsyncRead) and not value.is_ready:
+            reading, callback = self._pending[0]
+            if not block and isinstance(reading, AsyncRead) and not reading.is_ready:
                 return
             self._pending.popleft()
-            callback(value.wait() if isinstance(value, AsyncRead) else value)
+            if isinstance(reading, AsyncRead):
+                with plain_tensor_ops():
+                    values = reading.wait().flatten().tolist()
+            else:
+                values = reading
+            callback(values)
 
     def drop_references(self) -> None:
-        """Release the references to the program's tensors. May be called from any thread."""
-        self._sample = []
+        """Release the references to the program's tensors, because its models have changed. Thread-safe."""
+        self._sample = None
         self._previous_values = []
-        self._variances = []
+        self._may_scale_loss = True
 
-    def _enqueue(self, tensors: list[torch.Tensor], callback: Callable[[torch.Tensor], None]) -> None:
-        """Queue a read of one tensor, or of the concatenation of several tensors on the same GPU."""
-        first = tensors[0]
-        value = AsyncRead(*tensors) if first.is_cuda else first
-        self._pending.append((value, callback))
-        self.poll()
+    def _find_scale(self, loss: torch.Tensor) -> torch.Tensor | float:
+        """Return the factor by which a gradient scaler or a framework has multiplied the loss."""
+        for scaler in self._objects.scalers:
+            scale = getattr(scaler, "_scale", None)
+            if scale is not None and scale.device == loss.device:
+                return scale
 
-    def _on_sample(self, callback: Callable[[float], None], variance_count: int, values: torch.Tensor) -> None:
+        if self._may_scale_loss:
+            managed = [(framework_of(root), root) for root in self._objects.roots]
+            self._may_scale_loss = any(type(owner).loss_scale is not Framework.loss_scale for owner, _ in managed)
+            for framework, root in managed:
+                scale = framework.loss_scale(root)
+                if scale is not None:
+                    return scale
+        return 1.0
+
+    def _enqueue(self, reading: AsyncRead | list[float], callback: Callable[[list[float]], None]) -> None:
+        """Pass values to ``callback`` once they and the values of all earlier reads are on the host."""
+        if self._pending or isinstance(reading, AsyncRead):
+            self._pending.append((reading, callback))
+            self.poll()
+        else:
+            callback(reading)
+
+    def _on_sample(self, callback: Callable[[float], None], variance_count: int, elements: list[float]) -> None:
         """Compute the update size from a sample whose first ``variance_count`` values are running variances."""
-        elements = values.tolist()
         previous = self._previous_values
         current = elements[variance_count:]
         if len(previous) != len(current):
@@ -109,7 +158,7 @@ class AsyncMetricReader:
         else:
             callback(distance / math.sqrt(len(current)))
 
-    def _choose_sample(self) -> None:
+    def _choose_sample(self) -> _ParameterSample:
         trained = [(tensor, shard) for _, tensor, shard in iter_parameters(self._objects) if tensor.requires_grad]
         shards = [shard for tensor, shard in trained if shard.is_floating_point() and not self._is_accepted(tensor)]
         shards = [shard for shard in shards if shard.numel() and shard.element_size() > 1 and shard.is_contiguous()]
@@ -117,15 +166,14 @@ class AsyncMetricReader:
 
         stride = max(1, len(shards) // SAMPLED_TENSORS)
         chosen = shards[::-stride][:SAMPLED_TENSORS]  # start at the end: most embedding rows do not change in a step
-        sample = []
-        for shard in chosen:
-            middle = shard.numel() // 2
-            sample.append((shard, shard.data_ptr(), shard.view(-1)[middle : middle + SAMPLED_ELEMENTS]))
-        self._sample = sample
-
         variances = []
         for root in self._objects.roots:
             for _, variance in running_variances(root)[-1:]:
                 if not self._is_accepted(variance) and chosen and variance.device == chosen[0].device:
                     variances.append(variance.detach()[:1])
-        self._variances = variances
+        return _ParameterSample(chosen, variances)
+
+
+def _unscale(loss: float, scale: float) -> float:
+    """Divide a loss by its scale, which a gradient scaler may have reduced to zero."""
+    return loss / scale if scale else math.nan

@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any, Protocol, TypeVar
 
 import torch
+from torch.autograd import profiler
 
 from lmres.adapters.interpose import training_thread
 from lmres.adapters.program.boundaries import (
@@ -39,7 +40,6 @@ from lmres.adapters.program.setup_loops import would_handle_errors
 from lmres.adapters.program.skips import SkippedSteps
 from lmres.adapters.runtime import cuda_graphs, device_waits, peer_errors
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.steps import MultiOptimizerCounter
 from lmres.adapters.spi.engine import Phase
 from lmres.adapters.spi.released import ReleasedEngine
@@ -383,8 +383,9 @@ class ProgramEngine(ReleasedEngine):
             self.end_listener.on_forward(sys._getframe(1))
 
         roots = self.objects.roots
-        is_new_root = module not in roots and not roots.has_submodule(module)
-        if is_new_root or module in roots:
+        is_known_root = module in roots
+        is_new_root = not is_known_root and not roots.has_submodule(module)
+        if is_known_root or is_new_root:
             roots.record_use(module, self.steps)
         if is_new_root and self.checkpointer is not None:
             for parameter in module.parameters():
@@ -586,8 +587,11 @@ class ProgramEngine(ReleasedEngine):
 
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
         """Run a function as internal code, under the time limit."""
-        with self.ours.limit, self.ours, profiled("lmres"):
-            return call(*arguments)
+        with self.ours.limit, self.ours:
+            if not profiler._is_profiler_enabled:  # saves three calls, eight times in each step
+                return call(*arguments)
+            with profiler.record_function("lmres"):
+                return call(*arguments)
 
     def run_or_give_up(self, failure_message: str, call: Callable[..., _R], *arguments: object) -> _R | None:
         """Run a function like ``guarded``. On any error but ``ResumeError``, end protection and return None."""

@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
-from torch.compiler import is_compiling
+from torch.compiler import is_compiling, is_dynamo_compiling
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.interpose import compiled_steps, patches, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import DISABLED_DEPTH, ProgramEngine
@@ -57,6 +58,7 @@ class ForwardPatch:
         self._is_in_forward = False
         self._outer_call: _OuterCall | None = None
         self._submodule_ids: dict[int, frozenset[int]] = {}
+        self._trainable_owners: dict[int, weakref.ref[torch.nn.Module]] = {}
         self._self_contained = WeakRegistry()
         """Models that called no other model in their first forward. Calls inside them are not inspected."""
         patch = self
@@ -64,7 +66,8 @@ class ForwardPatch:
         # When it records stacks, torch.profiler assumes without checking that this function's ``self`` is the module.
         @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
         def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-            if is_compiling() or (engine.inside and patch._outer_call is None):
+            # Most calls are of submodules, so only the cheapest check that hides the state from Dynamo precedes theirs.
+            if is_dynamo_compiling() or (engine.inside and patch._outer_call is None) or is_compiling():
                 return original(self, *args, **kwargs)
             if active_transform() is not None or not patch._is_outermost(self):
                 return original(self, *args, **kwargs)
@@ -145,8 +148,27 @@ class ForwardPatch:
             or self._engine.step_state.eval_is_training
             or any(child.training for child in module.children())
         )
-        if is_training and (module._modules or module._parameters) and any(map(_is_trainable, module.parameters())):
+        if is_training and (module._modules or module._parameters) and self._has_trainable(module):
             self._engine.on_forward(module, (args, kwargs))
+
+    def _has_trainable(self, module: torch.nn.Module) -> bool:
+        """Return whether a module has a trainable parameter.
+
+        The submodule that had one in the last call is checked first. A search takes time in every step, and more if
+        the model begins with frozen layers.
+        """
+        owner_ref = self._trainable_owners.get(id(module))
+        owner = owner_ref() if owner_ref is not None else None
+        if owner is not None and _owns_trainable(owner):
+            return True
+        if not any(map(_is_trainable, module.parameters())):
+            return False
+
+        owner = next((submodule for _, submodule in walk_modules(module) if _owns_trainable(submodule)), module)
+        self._trainable_owners[id(module)] = weakref.ref(owner)
+        if owner_ref is None:
+            weakref.finalize(module, self._trainable_owners.pop, id(module), None)
+        return True
 
     def end(self, module: torch.nn.Module, result: object) -> None:
         """Hook the outputs of a forward, to detect a backward pass that crosses a step boundary.
@@ -178,6 +200,14 @@ def _is_trainable(parameter: torch.Tensor) -> bool:
     Programs also run models on meta or fake tensors, to count operations or estimate memory.
     """
     return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
+
+
+def _owns_trainable(module: torch.nn.Module) -> bool:
+    """Return whether a module has a trainable parameter outside its submodules."""
+    for parameter in module._parameters.values():  # noqa: SIM110 (a generator is slower)
+        if parameter is not None and _is_trainable(parameter):
+            return True
+    return False
 
 
 def _output_tensors(output: object) -> Iterator[torch.Tensor]:
@@ -302,11 +332,7 @@ def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None
         if is_compiling() or not engine.outside():
             return original(*args, **kwargs)
 
-        caller = sys._getframe(1)
-        while caller.f_back is not None and module_of(caller).startswith(("torch.", "lmres.")):
-            caller = caller.f_back
-        site = id(caller.f_code), caller.f_lasti
-        if site in sites_with_step:
+        if sites_with_step and _calling_site() in sites_with_step:
             engine.before_step()
 
         engine.on_backward(args[0], accumulates_grad=bool(kwargs.get("accumulate_grad")))
@@ -317,7 +343,7 @@ def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None
         step_state.optimizer = None
 
         if stepped_optimizer is not None:
-            sites_with_step.add(site)
+            sites_with_step.add(_calling_site())
         if stepped_optimizer is not None or not (engine.objects.optimizers or args[_CREATE_GRAPH_INDEX]):
             engine.before_step()
             engine.attempted(stepped_optimizer)
@@ -329,6 +355,14 @@ def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None
         if step_state.is_compiled:
             engine.before_step()
         return result
+
+
+def _calling_site() -> tuple[int, int]:
+    """Return the code id and the offset of the innermost call from outside torch and lmres."""
+    caller = sys._getframe(1)
+    while caller.f_back is not None and module_of(caller).startswith(("torch.", "lmres.")):
+        caller = caller.f_back
+    return id(caller.f_code), caller.f_lasti
 
 
 def _is_user_function(function: object) -> bool:

@@ -69,7 +69,12 @@ class WeakRegistry:
         return len(self._references)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter([instance for _, _, instance in self.entries()])
+        instances = []
+        for reference in self._references.copy().values():  # a garbage collection may drop an object meanwhile
+            instance = reference()
+            if instance is not None:
+                instances.append(instance)
+        return iter(instances)
 
     def entries(self) -> list[tuple[int, int, Any]]:
         """Return (number, step of last use, object) for each live object, in order of registration."""

@@ -29,7 +29,7 @@ class SkippedSteps:
         return bool(self._ranges)
 
     def __contains__(self, step: int) -> bool:
-        return any(step in step_range for step_range in self._ranges)
+        return bool(self._ranges) and any(step in step_range for step_range in self._ranges)
 
     def on_forward(self, steps: int) -> None:
         """Back up the module buffers before a forward that may belong to a skipped step.

@@ -92,6 +92,8 @@ class SignalDeferrer:
         """
         self._session = session
         self._natively_handled: set[int] = set()
+        self._settled_actions: list[SignalAction] = []
+        """The actions of the watched signals that needed no interception when they were last examined."""
         self._deferred: dict[int, SignalAction] = {}
         self._deferred_since_s = 0.0
         self._deferred_delivery_id = 0
@@ -199,16 +201,26 @@ class SignalDeferrer:
         if self._program is None or not self._program.is_protected:
             if self.has_expired:
                 self.clear_received()
-        elif threading.current_thread() is threading.main_thread() and self._session.attached:
-            for number in _WATCHED_SIGNALS:
-                action = _getsignal(number)
-                is_default = (
-                    action == signal.SIG_DFL and number in TERMINATION_SIGNALS and number not in self._natively_handled
-                )
-                if is_default and is_in_kernel_mask(number, b"SigCgt"):  # caught by faulthandler or a C library
-                    self._natively_handled.add(number)
-                elif type(action) is not _Holder and (callable(action) or is_default):
-                    self._intercept(number, action)
+        elif list(map(_getsignal, _WATCHED_SIGNALS)) != self._settled_actions:
+            self._intercept_new_actions()
+
+    def _intercept_new_actions(self) -> None:
+        """Intercept each signal whose handler or fatal default action is not intercepted yet."""
+        if threading.current_thread() is not threading.main_thread() or not self._session.attached:
+            return
+        settled_actions = []
+        for number in _WATCHED_SIGNALS:
+            action = _getsignal(number)
+            is_default = (
+                action == signal.SIG_DFL and number in TERMINATION_SIGNALS and number not in self._natively_handled
+            )
+            if is_default and is_in_kernel_mask(number, b"SigCgt"):  # caught by faulthandler or a C library
+                self._natively_handled.add(number)
+            elif type(action) is not _Holder and (callable(action) or is_default):
+                self._intercept(number, action)
+            else:
+                settled_actions.append(action)
+        self._settled_actions = settled_actions
 
     def _intercept(self, number: int, action: SignalAction) -> None:
         """Replace a signal's current action with a ``_Holder``."""

@@ -72,9 +72,9 @@ class ChangeCounter:
         self._versions = _version_counters(self._watched or ())
         self._rewrites.after_update()
         if isinstance(optimizer, torch.optim.Optimizer):
-            rates = (group.get("lr") for group in optimizer.param_groups)
-            plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # tensor rates may need a GPU sync
-            self._learning_rate_hash = (self._learning_rate_hash + hash(plain_rates)) % RATES_MODULUS
+            # Rates that are tensors are left out, because reading them may wait for the GPU.
+            rates = [group["lr"] for group in optimizer.param_groups if isinstance(group.get("lr"), float)]
+            self._learning_rate_hash = (self._learning_rate_hash + hash(tuple(rates))) % RATES_MODULUS
             self._updates += 1
 
     def after_step(self) -> None:
@@ -100,7 +100,8 @@ class ChangeCounter:
         self._rewrites.before_update()
         if self._versions is not None:
             written = self._written_indices()
-            self._totals = self._totals_including(written)
+            if written:
+                self._totals = self._totals_including(written)
             self._previously_written = written
             self._versions = None
 

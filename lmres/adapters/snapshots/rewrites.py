@@ -4,7 +4,8 @@ Writes through ``.data`` or NumPy do not increment a tensor's version counter. H
 parameters between optimizer steps, and a memory fault affects a single location. If several parameters change in that
 gap, the program must have written them.
 
-Samples on a GPU are copied asynchronously and compared once they reach the host.
+Samples on a GPU are copied asynchronously and compared once they reach the host. Samples on the CPU are read
+directly from memory, which is several times faster than a torch operation for each parameter.
 """
 
 from __future__ import annotations
@@ -12,17 +13,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 import torch
 
 from lmres.adapters.capture.async_reads import AsyncRead
-from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops
+from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops, readonly_view
 
 SAMPLED_TENSORS = 8
 SAMPLED_ELEMENTS = 64
+_WORD_FORMATS: dict[int, Literal["B", "H", "I", "Q"]] = {1: "B", 2: "H", 4: "I", 8: "Q", 16: "Q"}
+"""The ``memoryview`` format in which the elements of each size are read."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Sample:
     """Sampled elements of several parameters.
 
@@ -31,7 +35,7 @@ class _Sample:
         sizes: The number of bytes in ``values`` that belong to each parameter.
     """
 
-    values: torch.Tensor | AsyncRead
+    values: bytes | AsyncRead
     sizes: list[int]
 
     @property
@@ -39,8 +43,10 @@ class _Sample:
         return not isinstance(self.values, AsyncRead) or self.values.is_ready
 
     def read(self) -> bytes:
+        if isinstance(self.values, bytes):
+            return self.values
         with torch._C.DisableTorchFunction():
-            return as_bytes(self.values.wait() if isinstance(self.values, AsyncRead) else self.values)
+            return as_bytes(self.values.wait())
 
 
 class RewriteCounter:
@@ -51,6 +57,10 @@ class RewriteCounter:
         self._post_update_sample: _Sample | None = None
         self._pending: deque[tuple[_Sample, _Sample]] = deque()
         self._count = 0
+        self._host_views: list[memoryview] = []
+        """Views of the sampled elements on the CPU. They do not own their memory, so check ``_host_extents`` first."""
+        self._host_extents: list[tuple[int, int]] = []
+        """The address and the size of each parameter when ``_host_views`` was built."""
 
     def watch(self, parameters: Sequence[torch.Tensor]) -> None:
         """Replace the sampled parameters with an evenly spaced subset of ``parameters``."""
@@ -68,8 +78,12 @@ class RewriteCounter:
     def before_update(self) -> None:
         self._pending.extend(self._sample_current_gap())
         self._post_update_sample = None
-        while self._pending and all(sample.is_ready for sample in self._pending[0]):
-            if _is_rewritten(*self._pending.popleft()):
+        while self._pending:
+            before, after = self._pending[0]
+            if not (before.is_ready and after.is_ready):
+                return
+            self._pending.popleft()
+            if _is_rewritten(before, after):
                 self._count += 1
 
     def deferred_count(self) -> Callable[[], int]:
@@ -79,34 +93,60 @@ class RewriteCounter:
         return lambda: count + sum(1 for gap in gaps if _is_rewritten(*gap))
 
     def _sample_current_gap(self) -> list[tuple[_Sample, _Sample]]:
-        """Return ``[(sample after the last update, new sample)]``, or an empty list if either sample is unavailable."""
+        """Return ``[(sample after the last update, new sample)]``, or an empty list if there is nothing to compare."""
         before = self._post_update_sample
         if before is None:
             return []
         current = self._take_sample()
-        if current is None:
+        if current is None or current.values == before.values:
             return []
         return [(before, current)]
 
     def _take_sample(self) -> _Sample | None:
         """Copy a few elements of each watched parameter. Return None if they cannot be sampled.
 
-        The views are not cached, because a program that replaces ``.data`` expects the old memory to be freed.
+        No tensor view is cached, because a program that replaces ``.data`` expects the old memory to be freed.
         """
         parameters = self._parameters
         if len(parameters) < 2:
             return None
 
-        with plain_tensor_ops():
-            try:
-                views = [_strided_sample(parameter) for parameter in parameters]
-                values = torch.cat(views)
-            except RuntimeError:  # the program has freed parameters, or has them on several devices
-                return None
-            sizes = [view.numel() * values.element_size() for view in views]
-            if values.is_cuda:
-                return _Sample(AsyncRead(values), sizes)
-            return _Sample(values, sizes) if values.is_cpu else None
+        try:
+            with torch._C.DisableTorchFunction():
+                extents = [(parameter.data_ptr(), parameter.nbytes) for parameter in parameters if parameter.is_cpu]
+            if len(extents) < len(parameters):
+                return _sample_on_device(parameters)
+            if extents != self._host_extents:
+                with plain_tensor_ops():
+                    self._host_views = [_host_view(parameter) for parameter in parameters]
+                self._host_extents = extents
+        except RuntimeError:  # the program has freed parameters, or has them on several devices
+            return None
+
+        pieces = list(map(memoryview.tobytes, self._host_views))
+        return _Sample(b"".join(pieces), list(map(len, pieces)))
+
+
+def _sample_on_device(parameters: Sequence[torch.Tensor]) -> _Sample | None:
+    """Start copying a sample of the parameters to the host. Return None if their device is not a GPU."""
+    with plain_tensor_ops():
+        views = [_strided_sample(parameter) for parameter in parameters]
+        values = torch.cat(views)
+        if not values.is_cuda:
+            return None
+        return _Sample(AsyncRead(values), [view.numel() * values.element_size() for view in views])
+
+
+def _host_view(parameter: torch.Tensor) -> memoryview:
+    """Return a view like ``_strided_sample`` that does not keep the parameter's memory alive.
+
+    Raises:
+        RuntimeError: The parameter's storage is too small, because the program has freed it.
+    """
+    flat = parameter.as_strided((parameter.numel(),), (1,))
+    words = readonly_view(flat).cast(_WORD_FORMATS[flat.element_size()])
+    stride = max(1, len(words) // SAMPLED_ELEMENTS)
+    return words[::stride][:SAMPLED_ELEMENTS]
 
 
 def _can_sample(parameter: torch.Tensor) -> bool:

@@ -202,6 +202,12 @@ def _read_word(address: int) -> int:
 
 def read_pointer(address: int) -> Any:
     """Return the object referenced by the pointer at an address, or ``MISSING`` for a null pointer."""
+    if not _BORROWED_TAG:  # without tags, one read is enough
+        try:
+            return ctypes.py_object.from_address(address).value
+        except ValueError:
+            return MISSING
+
     word = _read_word(address)
     if word & _INTEGER_TAG == _INTEGER_TAG:
         return ctypes.c_ssize_t(word).value >> _INTEGER_TAG.bit_length()

@@ -16,7 +16,7 @@ from functools import partial
 from threading import get_ident
 
 import torch
-from torch.compiler import is_compiling
+from torch.compiler import is_compiling, is_dynamo_compiling
 from torch.utils.data import dataloader
 
 from lmres.adapters.interpose import checkpoints, patches, table
@@ -130,7 +130,9 @@ def _wrap_module_call(watch: WorkerWatch, original: Callable[..., object]) -> Ca
     main_thread = watch.main_thread_id
 
     def call(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-        if is_compiling() or not watch.enabled or phase_stack[-1] in (FORWARD, BACKWARD) or get_ident() != main_thread:
+        if is_dynamo_compiling() or phase_stack[-1] in (FORWARD, BACKWARD):  # the fast path, for submodules
+            return original(self, *args, **kwargs)
+        if is_compiling() or not watch.enabled or get_ident() != main_thread:
             return original(self, *args, **kwargs)
         return watch.run_in_phase(FORWARD, original, (self, *args), kwargs)
 

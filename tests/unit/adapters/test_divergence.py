@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.snapshots.checkpointer import Checkpointer
@@ -122,6 +123,22 @@ def test_parameters_whose_memory_is_freed_between_steps_are_not_read():
     for parameter in model.parameters():
         parameter.untyped_storage().resize_(0)
     assert counter.totals().rewrites == 0
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.complex128])
+def test_replaced_data_is_freed_and_its_replacement_is_sampled(dtype):
+    model = torch.nn.Conv2d(8, 8, 3, dtype=dtype).to(memory_format=torch.channels_last)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    counter = ChangeCounter([model])
+    counter.watch(optimizer)
+    counter.after_update(optimizer)
+    storage = StorageWeakRef(model.weight.untyped_storage())
+
+    rewrites_the_same_values(1, model, optimizer)
+    assert storage.expired()
+    assert counter.totals().rewrites == 0
+    decays_through_data_in_each_step(1, model, optimizer)
+    assert counter.totals().rewrites == 1
 
 
 @pytest.mark.parametrize(("ranks", "compares", "updates"), [(1, True, 0), (2, False, 0), (2, True, 1)])
