@@ -21,6 +21,7 @@ import builtins
 import contextlib
 import functools
 import io
+import operator
 import os
 import queue
 import re
@@ -182,7 +183,8 @@ class Sandbox:
             when_imported(module, wrap, "the program's setup may overwrite a checkpoint that its training loop wrote")
         for method in (Sandbox._call_guarded, Sandbox._call_exempt, Sandbox._on_audit, Sandbox._on_profile):
             skip_compilation(method.__code__)
-        sys.addaudithook(functools.partial(Sandbox._on_audit, self))
+        self._audit_hook: Any = functools.partial(Sandbox._on_audit, self)
+        sys.addaudithook(self._audit_hook)
 
     @property
     def is_guarding(self) -> bool:
@@ -304,6 +306,8 @@ class Sandbox:
         """
         self.watch_c_calls(enabled=False)
         self._stage = "ended"
+        # An audit hook cannot be removed, and even ``id()`` calls it. Make it a C function without any effect.
+        self._audit_hook.__setstate__((operator.is_, (), None, None))
         patches.remove(table.SOCKET_SENDS)
         patches.remove(table.HIDDEN_CHECKPOINTS)
         patches.remove(table.SANDBOX)
