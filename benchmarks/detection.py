@@ -116,7 +116,6 @@ class Tally:
             self.detect_s.append(fault.reported_s)
         if fault.place_right:
             self.blamed_right += 1
-        self.healthy_blamed += burst.false_verdicts
         self.problems += [f"{fault.kind} on {fault.node}: {problem}" for problem in burst.problems]
 
         running_plan = first_events(events, "plan_committed", until_s=burst.at_s)[-1]
@@ -127,6 +126,8 @@ class Tally:
         # A fault that ends a generation also breaks the other ranks, so it explains all reports about that generation.
         planted_class = FAULT_KINDS[fault.kind].failure_class
         for report in first_events(events, "fault_detected", burst.at_s, until_s):
+            if any(suspect["node_id"] != fault.node for suspect in report["suspects"]):
+                self.healthy_blamed.append(report["detail"])
             is_related = burst.step_s is not None or report["failure_class"] == planted_class
             if not is_related or report["generation"] > running_plan["generation"]:
                 self.false_alarms.append(report["detail"])

@@ -83,6 +83,10 @@ def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, objec
     }
 
 
+def _is_desync(diagnosis: HangDiagnosis) -> bool:
+    return diagnosis.failure_class == "collective_desync" and not diagnosis.tolerated
+
+
 def make_plan_event(plan: Plan) -> PendingEvent:
     """Build a ``plan_committed`` event.
 
@@ -278,7 +282,8 @@ class EventDeriver:
         """Queue events for a generation's evidence and for the diagnosis of its hang reports.
 
         Hang reports are evaluated once all nodes have published one, or once the next plan is committed. The event for
-        an unexplained abort is deferred until then, because NCCL's watchdog also aborts healthy ranks.
+        an unexplained abort is deferred until then, because NCCL's watchdog also aborts healthy ranks, and so does Gloo
+        after a desync.
         """
         plan = view.get(Plan, generation) if self.can_inspect_workers else None
         if plan is not None and (plan.action == "stop" or not hang_reports.min_report_revision(view, plan)):
@@ -286,10 +291,12 @@ class EventDeriver:
 
         awaits_reports = False
         timeout = None
+        is_desync = False
         if plan is not None:
             awaits_reports = not view.plans_after(generation) and bool(hang_reports.nodes_without_report(view, plan))
             if not awaits_reports:
                 timeout = hang_reports.diagnose_timeout(view, plan)
+                is_desync = _is_desync(hang_reports.diagnose(view, plan))
 
         for evidence in view.evidence(generation):
             cause = evidence.cause
@@ -301,6 +308,8 @@ class EventDeriver:
             else:
                 key = f"evidence {generation} {evidence.reporter} {cause.pid} {cause.node_id} {evidence.at_ms}"
             attributed = evidence.attributed and (timeout is None or evidence.reaction != "recover")
+            if is_desync and evidence.weight == "ambiguous":
+                attributed = False
             event = make_fault_event(
                 cause, evidence.weight, evidence.reporter, generation, attributed=attributed, reaction=evidence.reaction
             )
@@ -312,7 +321,7 @@ class EventDeriver:
     def _collect_hang_reports(self, view: StoreView, plan: Plan, timeout: HangDiagnosis | None) -> None:
         """Queue an event for the diagnosis of a hang alarm, a collective desync or a backend ``timeout``."""
         diagnosis = hang_reports.diagnose(view, plan)
-        is_desync = diagnosis.failure_class == "collective_desync" and not diagnosis.tolerated
+        is_desync = _is_desync(diagnosis)
         if timeout is not None and not is_desync:
             diagnosis = timeout
         elif diagnosis.tolerated or (hang_reports.first_alarm_revision(view, plan) is None and not is_desync):
