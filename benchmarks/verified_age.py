@@ -7,7 +7,7 @@ small, and the program SLEEPS for most of each step, so that the 45 minutes can 
 therefore holds only for models whose replay fits into the overhead budget at the default interval, and says nothing
 about the cost for large modules (see ``benchmarks.replay``). The cases run at the same time:
 
-- ``default``: the default policy. A young run takes a snapshot every few seconds.
+- ``default``: the default policy. In a young run, snapshots are seconds or a few minutes apart.
 - ``rare``: a snapshot every 512 steps, as in a large run after days without a failure.
 - ``files``: the default policy with a checkpoint directory, in which the verified state is then kept.
 
