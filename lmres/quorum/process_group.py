@@ -400,7 +400,9 @@ class ProcessGroupGloo(ProcessGroup):
             **more: See ``ProcessGroup.configure``.
         """
         self.shutdown()
-        timeout = more.get("timeout", self.timeout)
+        timeout = more.get("timeout")
+        if timeout is None:
+            timeout = self.timeout
         try:
             group = self._connect(
                 create_store_client(store_addr, timeout), rank, world_size, 5 * timeout.total_seconds()

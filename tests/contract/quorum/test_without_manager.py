@@ -43,6 +43,16 @@ def total(pg, rank):
     return float(tensor)
 
 
+def test_a_timeout_of_none_means_the_timeout_of_the_group(groups):
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
+    def work(pg, rank):
+        pg.configure(f"127.0.0.1:{store.port}/second", str(rank), rank, 2, timeout=None)
+        return total(pg, rank)
+
+    assert groups[1](2, work) == [3.0, 3.0]
+
+
 def test_collectives_and_ddp(groups):
     start = torch.nn.Linear(1, 1, bias=False)
 
