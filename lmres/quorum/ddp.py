@@ -75,6 +75,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
         make_refillable(module, settings)
         super().__init__(module, process_group=group, **settings)
         group.bind_module(self)
+        manager._prefault_on_join(group.reserve_host_memory())
 
     def will_sync_module_buffers(self) -> bool:
         """Return False to disable buffer synchronization.

@@ -83,15 +83,15 @@ class LocalSGD(_StepHookContext):
         The parameters stay unchanged if the manager does not commit the step.
         """
         self._manager.start_quorum()
-        parameters = list(self._model.parameters())
-        means = [extract_local_tensor(parameter) for parameter in parameters]
-        works = [self._manager.allreduce(mean) for mean in means]
+        shards = [local_shard(parameter) for parameter in self._model.parameters()]
+        with self._manager._deferring_writes() as reductions:
+            works = [self._manager.allreduce(shard) for shard in shards]
         for work in works:
             work.wait()
 
         if self._manager.should_commit():
-            for parameter, mean in zip(parameters, means, strict=True):
-                local_shard(parameter).copy_(mean)
+            for reduction in reductions:
+                reduction.write_back()
         self._local_step = 0
 
 

@@ -10,7 +10,7 @@ import logging
 import os
 import threading
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from enum import Enum, auto
@@ -27,7 +27,6 @@ from lmres.errors import ConfigError, ProgramError
 from lmres.policy.messages import format_value
 from lmres.policy.values import parse_number
 from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
-from lmres.quorum.collectives.device import make_restore_fn
 from lmres.quorum.collectives.gloo import allreduce_options
 from lmres.quorum.collectives.nccl import NcclAvailability
 from lmres.quorum.collectives.reductions import Reduction, ReductionBatch
@@ -37,6 +36,7 @@ from lmres.quorum.endpoint import connect_replica, leave_quorum, resolve_placeme
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
+from lmres.quorum.state_sizes import prepared_buffers, publish_state_sizes
 from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
@@ -199,6 +199,9 @@ class Manager:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
         self.replicas.set_program(self._state)
         self.reductions = ReductionBatch(self.replicas, self.replicas.new_tracker())
+        self._deferred_writes: list[Reduction] | None = None
+        self._has_published_sizes = False
+        self._step_buffers: list[torch.Tensor] = []
         self._phase = _Phase.NEW
         self._snapshots: ManagerSnapshots | None = None
         self._error: Exception | None = None
@@ -430,9 +433,17 @@ class Manager:
         else:
             if self._snapshots is not None:
                 self._snapshots.on_boundary(state.step)
+            if not self._has_published_sizes:
+                self._has_published_sizes = True
+                publish_state_sizes(replicas, state.optimizers())
             replicas.connector.wait_for_agreement(self._join_timeout_s)
             replicas.on_step_boundary(state.step)
         replicas.allow_mid_step_donation()
+
+    def _prefault_on_join(self, buffers: list[torch.Tensor]) -> None:
+        """Register CPU buffers of the first step, so that the quorum does not wait for their page faults."""
+        if self._phase is _Phase.NEW:
+            self._step_buffers.extend(buffers)
 
     def _join(self) -> None:
         """Join the quorum and load its training state, or the newest state of any member if none is training."""
@@ -450,7 +461,12 @@ class Manager:
                     held_state = HeldState.IDENTICAL
             self._phase = _Phase.JOINING
             has_lighthouse = self._connection.lighthouse is not None
-            received = replicas.join(JoiningQuorum(held_state=held_state), state.step, allow_fresh_start=has_lighthouse)
+            # A custom transport allocates its own memory.
+            optimizers = state.optimizers() if state.custom_transport is None else []
+            step_buffers, self._step_buffers = self._step_buffers, []
+            with prepared_buffers(replicas, optimizers, step_buffers) as buffers:
+                request = JoiningQuorum(held_state=held_state, recv_buffer=buffers)
+                received = replicas.join(request, state.step, allow_fresh_start=has_lighthouse)
 
         self._phase = _Phase.JOINED
         if received is not None:
@@ -509,17 +525,29 @@ class Manager:
         # DDP waits for the results of hooks in C++, where no Python code could finish the reductions.
         if is_in_backward():
             torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
-        return self.reductions.start(
-            Reduction(
-                tensor=tensor,
-                options=allreduce_options(dist.ReduceOp.SUM if is_mean else reduce_op),
-                restore=(lambda: None) if should_quantize else make_restore_fn(tensor),
-                is_quantized=should_quantize and tensor.numel() > 0,
-                scale=lambda num_replicas: 1.0 / num_replicas if is_mean else 1.0,
-                result_work=LaterWork([tensor], self.reductions.finish),
-                value=tensor,
-            )
+        reduction = Reduction(
+            tensor=tensor,
+            options=allreduce_options(dist.ReduceOp.SUM if is_mean else reduce_op),
+            is_quantized=should_quantize and tensor.numel() > 0,
+            scale=lambda num_replicas: 1.0 / num_replicas if is_mean else 1.0,
+            result_work=LaterWork([tensor], self.reductions.finish),
+            value=tensor,
         )
+        if self._deferred_writes is not None:
+            reduction.defers_write = True
+            self._deferred_writes.append(reduction)
+        elif should_quantize:
+            reduction.restore = lambda: None  # a quantized sum writes to the tensor only after it has succeeded
+        return self.reductions.start(reduction)
+
+    @contextlib.contextmanager
+    def _deferring_writes(self) -> Iterator[list[Reduction]]:
+        """Collect the all-reduces that start in the block. Their tensors stay unchanged until ``write_back``."""
+        self._deferred_writes = []
+        try:
+            yield self._deferred_writes
+        finally:
+            self._deferred_writes = None
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Wait for the step's reductions, end the step, and return whether to apply the optimizer update.

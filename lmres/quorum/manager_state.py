@@ -97,11 +97,14 @@ class ManagerState(ReplicatedProgram):
             if rate is not None:
                 group["lr"] = rate
 
-    def _param_groups(self) -> list[dict[str, object]]:
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return ``optimizer``, or its members if it is a container such as TorchTitan's."""
         if self.optimizer is None:
             return []
-        optimizers = getattr(self.optimizer, "optimizers", [self.optimizer])
-        return [group for optimizer in optimizers for group in optimizer.param_groups]
+        return list(getattr(self.optimizer, "optimizers", [self.optimizer]))
+
+    def _param_groups(self) -> list[dict[str, object]]:
+        return [group for optimizer in self.optimizers() for group in optimizer.param_groups]
 
 
 class CheckpointTransportAdapter:

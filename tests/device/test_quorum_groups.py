@@ -26,6 +26,9 @@ mean = torch.linspace(-1, 1, 1000, device="cuda") * (1 + 2 * rank)
 manager.allreduce(mean, should_quantize=True).wait()
 assert 0 < (mean.cpu() - torch.linspace(-2, 2, 1000)).abs().max() < 0.02
 assert manager.should_commit()
+model = torch.nn.ParameterList([torch.full((3,), rank + 1.0, device=device) for device in ("cuda", "cpu")])
+quorum.LocalSGD(manager, model, None, 1).sync()
+assert [parameter.tolist() for parameter in model] == [[1.5] * 3] * 2
 manager.shutdown()
 print("done")
 """

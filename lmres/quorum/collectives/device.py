@@ -51,6 +51,20 @@ def overwrite(tensor: torch.Tensor, values: torch.Tensor, *, blocking: bool = Tr
         memory.copy_(values, non_blocking=not blocking and not tensor.is_sparse)
 
 
+def overwrite_scaled(tensor: torch.Tensor, values: torch.Tensor, factor: float) -> None:
+    """Write ``values * factor`` into a tensor in one pass. Unless the factor is 1, both must be on the same device."""
+    if factor == 1.0:
+        overwrite(tensor, values, blocking=False)
+        return
+    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        torch.mul(values, factor, out=tensor.detach())
+
+
+def is_plain_cpu_tensor(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is dense, on the CPU, and not of a subclass such as DTensor."""
+    return type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.is_cpu and tensor.layout is torch.strided
+
+
 @functools.cache
 def _get_stream(device: torch.device, purpose: Literal["copies", "free"]) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)
@@ -91,11 +105,12 @@ class HostCopy:
     Args:
         tensor: The tensor to copy.
         buffer: The host tensor to copy into. By default, a new one is allocated.
+        factor: Scales the copy. Must be 1 for a GPU tensor.
     """
 
-    def __init__(self, tensor: torch.Tensor, buffer: torch.Tensor | None = None) -> None:
+    def __init__(self, tensor: torch.Tensor, buffer: torch.Tensor | None = None, factor: float = 1.0) -> None:
         self.buffer = host_buffer_like(tensor) if buffer is None else buffer
-        overwrite(self.buffer, tensor, blocking=False)
+        overwrite_scaled(self.buffer, tensor, factor)
         self._copy_event: torch.cuda.Event | None = None
         if tensor.is_cuda:
             self._copy_event = torch.cuda.current_stream(tensor.device).record_event()

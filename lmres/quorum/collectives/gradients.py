@@ -66,6 +66,14 @@ class GradientGroup(ProgramGroup):
         if all(map(_has_bucket_layout, parameters)):
             self._total_elements = sum(parameter.numel() for parameter in parameters)
 
+    def reserve_host_memory(self) -> list[torch.Tensor]:
+        """Return the untouched CPU memory that the first backward pass writes: the buckets, and their saved copies."""
+        if not self._total_elements or self.ddp.device_type != "cpu":
+            return []
+        with _SkipZerosLikeMode():
+            buckets = [bucket.buffer() for bucket in self.ddp.reducer._get_zeros_like_grad_buckets()]
+        return [*buckets, *self.tracker.saved.reserve(buckets)]
+
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
         """Add a bucket to the backward pass's unit, or run a blocking all-reduce if batching is not possible."""
         is_unit_per_bucket = not self._total_elements or self.ddp._comm_hooks or self.replicas.config.uses_local_steps
@@ -99,9 +107,17 @@ class GradientGroup(ProgramGroup):
             restore = make_restore_fn(tensor)
             scale = no_scaling
 
-        work = LaterWork(tensors)
         return self._reductions.start(
-            Reduction(tensor=tensor, options=opts, restore=restore, scale=scale, result_work=work, value=tensors)
+            Reduction(
+                tensor=tensor,
+                options=opts,
+                restore=restore,
+                scale=scale,
+                # The reducer copies the gradients from the future's value, as it does for a communication hook.
+                accepts_copy=tensor.is_cpu and not self.ddp.gradient_as_bucket_view,
+                result_work=LaterWork(tensors),
+                value=tensors,
+            )
         )
 
     def pin_weight(self) -> None:

@@ -2,9 +2,14 @@
 
 If a replica dies during a batch, all tensors are restored to their local values and reduced again. Results are scaled
 for the number of live replicas only at the end, so all survivors get the same values no matter when a replica dies.
+
+A retry needs the local values, and a lagging replica needs the result. To avoid one copy for each, a CPU tensor that
+its owner cannot restore is reduced in a *staging buffer*: the tensor keeps the local values until the unit has
+finished, and the buffer then keeps the result.
 """
 
 import contextlib
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -13,7 +18,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 from lmres.adapters.capture.tensors import plain_tensor_ops
-from lmres.quorum.collectives.device import overwrite
+from lmres.quorum.collectives.device import is_plain_cpu_tensor, make_restore_fn, overwrite, overwrite_scaled
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, allreduce_options
 from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.units import UnitTracker
@@ -97,7 +102,11 @@ class Reduction:
 
     Attributes:
         tensor: Holds the local values at first, and the result at the end.
-        restore: Writes the local values back into ``tensor`` before a retry.
+        restore: Writes the local values back into ``tensor`` before a retry. By default, the batch preserves them.
+        defers_write: Whether the caller's tensor stays unchanged until the caller calls ``write_back``. Requires the
+            default ``restore``.
+        accepts_copy: Whether the caller only reads the result from ``value``, which is ``[tensor]``. The batch may then
+            substitute its saved copy of the result, and leave ``tensor`` unscaled.
         options: The reduce operation. Defaults to a sum.
         scale: Returns the factor for the result, given the number of live replicas.
         result_work: The caller's handle, which completes when the unit finishes.
@@ -108,7 +117,9 @@ class Reduction:
     """
 
     tensor: torch.Tensor
-    restore: Callable[[], None]
+    restore: Callable[[], None] | None = None
+    defers_write: bool = False
+    accepts_copy: bool = False
     options: dist.AllreduceOptions = field(default_factory=allreduce_options)
     scale: Callable[[int], float] = no_scaling
     result_work: LaterWork = field(default_factory=LaterWork)
@@ -118,6 +129,15 @@ class Reduction:
     group: GlooGroup | None = None
     """The group in which the all-reduce was last launched, or None if it still has to be launched."""
     backend_work: dist.Work = None
+    destination: torch.Tensor | None = None
+    """The caller's tensor, if the batch has replaced ``tensor`` with a copy."""
+    pending_factor: float = 1.0
+    """The factor by which ``tensor`` has not been multiplied yet."""
+
+    def write_back(self) -> None:
+        """Write the result into the caller's tensor, if a copy was reduced. Call this before the next unit starts."""
+        if self.destination is not None:
+            overwrite_scaled(self.destination, self.tensor, self.pending_factor)
 
 
 class ReductionBatch:
@@ -140,6 +160,8 @@ class ReductionBatch:
 
     def start(self, reduction: Reduction) -> LaterWork:
         """Add an all-reduce to the batch, and launch it if possible. The returned work completes in ``finish``."""
+        if reduction.restore is None:
+            self._preserve_local_values(reduction)
         if not self._pending:
             self.tracker.begin([])
         self.tracker.outputs.append(reduction.tensor)
@@ -152,6 +174,32 @@ class ReductionBatch:
             if previous is None or previous.group is group:
                 self._launch(reduction, group)
         return reduction.result_work
+
+    def _preserve_local_values(self, reduction: Reduction) -> None:
+        """Make a reduction repeatable, by reducing a copy of its tensor or by backing the tensor up."""
+        tensor = reduction.tensor
+        if is_plain_cpu_tensor(tensor) and self._local_group is None:
+            reduction.tensor = self.tracker.saved.staging_buffer(tensor)
+            overwrite(reduction.tensor, tensor)
+        elif reduction.defers_write:
+            reduction.tensor = tensor.detach().clone()
+        else:  # a GPU may have no room for a copy
+            reduction.restore = make_restore_fn(tensor)
+            return
+        reduction.destination = tensor
+        reduction.restore = functools.partial(overwrite, reduction.tensor, tensor, blocking=False)
+
+    def _scale(self, index: int, reduction: Reduction, num_replicas: int) -> None:
+        """Scale the unit's output ``index``, or leave that to a copy that has to be made anyway."""
+        factor = reduction.scale(num_replicas)
+        if factor == 1.0:
+            return
+        returns_saved_copy = reduction.accepts_copy and num_replicas > 1 and self._local_group is None
+        if returns_saved_copy or self.tracker.saved.is_staged(reduction.tensor):
+            reduction.pending_factor = factor
+            self.tracker.pending_factors[index] = factor
+        else:
+            reduction.tensor.mul_(factor)
 
     def _launch(self, reduction: Reduction, group: GlooGroup) -> None:
         if reduction.is_quantized and group.size > 1:
@@ -170,6 +218,7 @@ class ReductionBatch:
             group = self._replicas.get_group(self.tracker)
             for reduction in reductions:
                 if reduction.group is not group:
+                    assert reduction.restore is not None
                     reduction.restore()
                     self._launch(reduction, group)
             group.wait([reduction.backend_work for reduction in reductions])
@@ -180,17 +229,20 @@ class ReductionBatch:
             if quantized_sums:
                 group.wait([quantized_sum.start_allgather() for quantized_sum in quantized_sums])
 
-            for reduction in reductions:
+            for index, reduction in enumerate(reductions):
                 if reduction.quantized_sum is not None:
                     reduction.quantized_sum.write_result()
-                factor = reduction.scale(group.size)
-                if factor != 1.0:
-                    reduction.tensor.mul_(factor)
+                self._scale(index, reduction, group.size)
 
         if reductions:
             self.tracker.finish(attempt)
         if self._local_group is not None:  # must come last, see ``program_group.py``
             calls = (([reduction.tensor], reduction.options) for reduction in reductions)
             self._replicas.ranks.run("allreduce", *calls, group=self._local_group)
-        for reduction in reductions:
+        for index, reduction in enumerate(reductions):
+            if not reduction.defers_write:
+                reduction.write_back()
+            if reduction.accepts_copy and reduction.pending_factor != 1.0:
+                reduction.value = [self.tracker.saved.value(index)]
+        for reduction in reductions:  # a separate loop, because a future's callback may start the next unit
             reduction.result_work.future.set_result(reduction.value)

@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 import torch
 
+from lmres.quorum.collectives.buffers import ReceiveBuffers
 from lmres.quorum.collectives.nccl import NcclAvailability
 from lmres.quorum.epoch import HeldState, MemberProgress
 from lmres.system.time_limit import TimeLimit
@@ -53,7 +54,7 @@ class JoiningQuorum:
         is_in_loop: Whether the program has run its setup alone. If so, the process participates only after
             ``QuorumSession.start_participating``.
         variables_only: Whether to request only the program's variables instead of the complete state.
-        recv_buffer: A preallocated buffer that receives the state, if it is large enough.
+        recv_buffer: Preallocated memory that receives the state (see ``transport.receive``).
         load_snapshot: Returns the state to donate if this process's stored snapshot is the newest in the quorum.
     """
 
@@ -61,7 +62,7 @@ class JoiningQuorum:
     min_replicas: int | None = None
     is_in_loop: bool = False
     variables_only: bool = False
-    recv_buffer: torch.Tensor | None = None
+    recv_buffer: torch.Tensor | ReceiveBuffers | None = None
     load_snapshot: Callable[[], object] | None = None
 
 

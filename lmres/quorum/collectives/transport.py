@@ -6,10 +6,12 @@ The rest of the object is pickled, and loaded by ``unpickling``, which runs no c
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import ctypes
 import hmac
 import io
+import itertools
 import logging
 import math
 import mmap
@@ -25,6 +27,7 @@ import torch.distributed as dist
 from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes, plain_tensor_ops
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import unpickling
+from lmres.quorum.collectives.buffers import ReceiveBuffers
 from lmres.quorum.collectives.gloo import GroupBroken
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
@@ -148,6 +151,47 @@ def _group_into_chunks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Te
         yield small_pieces
 
 
+class _ReceiveMemory:
+    """The memory that receives the tensor data of a transfer, addressed by offsets in that data.
+
+    It is divided into segments wherever a chunk ends outside a tensor. A program that keeps only some tensors, as
+    ``Optimizer.load_state_dict`` does, thus frees the memory of the other tensors.
+
+    Args:
+        chunk_offsets: The offset of each chunk, followed by the total size.
+        layouts: The tensors in the data.
+        buffer: See ``receive``.
+    """
+
+    def __init__(
+        self,
+        chunk_offsets: Sequence[int],
+        layouts: Sequence[_TensorLayout],
+        buffer: torch.Tensor | ReceiveBuffers | None,
+    ) -> None:
+        if isinstance(buffer, torch.Tensor) and buffer.numel() >= chunk_offsets[-1]:
+            self._starts = [0]
+            self._segments = [buffer]
+            return
+
+        cuts = set(chunk_offsets)
+        for offset, shape, dtype in layouts:
+            first = bisect.bisect_right(chunk_offsets, offset)
+            last = bisect.bisect_left(chunk_offsets, offset + math.prod(shape) * dtype.itemsize)
+            cuts.difference_update(chunk_offsets[first:last])
+        self._starts = sorted(cuts)
+        # A segment may begin with padding. Its unused first bytes preserve the alignment of its tensors.
+        sizes = [start % ALIGNMENT + end - start for start, end in itertools.pairwise(self._starts)]
+        buffers = buffer if isinstance(buffer, ReceiveBuffers) else ReceiveBuffers()
+        self._segments = buffers.take([*sizes, 0])  # an empty tensor may begin at the end of the data
+
+    def view(self, offset: int, nbytes: int) -> torch.Tensor:
+        """Return the bytes of one chunk or of one tensor."""
+        index = bisect.bisect_right(self._starts, offset) - 1
+        start = self._starts[index]
+        return self._segments[index].narrow(0, start % ALIGNMENT + offset - start, nbytes)
+
+
 def _digest(secret: Secret | None, header: bytes) -> bytes:
     """Return the signature of a header, or no bytes if the run has no secret."""
     if secret is None:
@@ -222,7 +266,7 @@ def receive(
     group: ByteLink,
     sender: int,
     secret: Secret | None = None,
-    buffer: torch.Tensor | None = None,
+    buffer: torch.Tensor | ReceiveBuffers | None = None,
     *,
     timeout_s: float = START_TIMEOUT_S,
     log_label: str = "",
@@ -234,13 +278,14 @@ def receive(
         group: The group that connects both members.
         sender: The sender's rank in ``group``.
         secret: The run's secret. The sender must prove that it knows the secret, because gloo accepts any connection.
-        buffer: A preallocated byte tensor that receives the tensor data, if it is large enough.
+        buffer: Preallocated memory. A single byte tensor receives all tensors, if it is large enough. Otherwise each
+            large tensor gets its own buffer.
         timeout_s: Timeout for the start of the transfer. It also caps the timeout of each chunk.
         log_label: The name of the object in a debug log line. If empty, nothing is logged.
         on_begin: Called after the header is verified, before the tensor data is received.
 
     Returns:
-        The object, with its tensors on the CPU. Large tensors are views of the receive buffer.
+        The object, with its tensors on the CPU. It is built only after all its data has arrived.
 
     Raises:
         GroupBroken: The transfer was interrupted.
@@ -268,12 +313,12 @@ def receive(
     body, layouts, chunk_sizes = unpickling.loads(header)
 
     size = sum(chunk_sizes)
-    if buffer is None or buffer.numel() < size:
-        buffer = torch.empty(size, dtype=torch.uint8, device="cpu")
+    chunk_offsets = list(itertools.accumulate(chunk_sizes, initial=0))
+    memory = _ReceiveMemory(chunk_offsets, layouts, buffer)
     on_begin()
     start_s = time.monotonic()
-    for chunk in buffer[:size].split(chunk_sizes):
-        transfer("recv", chunk)
+    for start, end in itertools.pairwise(chunk_offsets):
+        transfer("recv", memory.view(start, end - start))
     transfer("send", torch.zeros(1, device="cpu"))  # the acknowledgement
     if log_label:
         log.debug("received %d bytes from another replica in %.2f s: %s", size, time.monotonic() - start_s, log_label)
@@ -281,7 +326,7 @@ def receive(
     tensors = []
     for offset, shape, dtype in layouts:
         nbytes = math.prod(shape) * dtype.itemsize
-        tensor = buffer[offset : offset + nbytes].view(dtype).view(shape)
+        tensor = memory.view(offset, nbytes).view(dtype).view(shape)
         # Programs keep small tensors, and a view would keep the whole buffer alive.
         if tensor.nbytes < SMALL_TENSOR_BYTES:
             tensor = tensor.clone()

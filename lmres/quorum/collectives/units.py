@@ -12,8 +12,9 @@ from typing import Protocol
 
 import torch
 
-from lmres.quorum.collectives.device import HostCopy, independent_stream, overwrite
+from lmres.quorum.collectives.device import independent_stream, overwrite
 from lmres.quorum.collectives.gloo import GroupBroken
+from lmres.quorum.collectives.saved_result import SavedResult
 
 log = logging.getLogger("lmres")
 
@@ -92,6 +93,8 @@ class UnitOwner(Protocol):
 
     gate: CollectiveGate
 
+    @property
+    def slots(self) -> tuple[int, ...]: ...
     def on_unit_finished(self) -> None: ...
     def reconfigure_mid_step(self) -> None: ...
 
@@ -103,6 +106,9 @@ class UnitTracker:
         group_id: The number of the process group, which is the same on all replicas.
         call_site: Where the program created the process group.
         outputs: The tensors that the current unit writes.
+        pending_factors: The factors by which a successful attempt has not yet multiplied some outputs, by index. They
+            apply to the saved result.
+        saved: The result of the last finished unit.
     """
 
     def __init__(self, replicas: UnitOwner, group_id: int, call_site: str = "") -> None:
@@ -112,7 +118,8 @@ class UnitTracker:
         self.num_started = 0
         self.num_finished = 0
         self.outputs: list[torch.Tensor] = []
-        self._saved_result: list[HostCopy] = []
+        self.pending_factors: dict[int, float] = {}
+        self.saved = SavedResult()
 
     def renumber(self, group_id: int) -> None:
         self.group_id = group_id
@@ -126,6 +133,7 @@ class UnitTracker:
         """Start a new unit that writes its result to ``outputs``."""
         self.num_started += 1
         self.outputs = outputs
+        self.pending_factors = {}
 
     def finish(self, attempt: Callable[[], None]) -> None:
         """Complete the current unit, reconfiguring the quorum and retrying whenever it is interrupted.
@@ -136,6 +144,7 @@ class UnitTracker:
         """
         with self._replicas.gate:
             while self.num_finished < self.num_started:
+                has_peers = len(self._replicas.slots) > 1
                 try:
                     attempt()
                     self._mark_finished()
@@ -151,7 +160,10 @@ class UnitTracker:
                     # gloo rejected the collective, or a monitored barrier timed out. Both happen on all replicas.
                     self.num_started = self.num_finished
                     raise
-            self._save_result()
+                else:
+                    # A replica that trains alone copies nothing, because no other replica can be behind.
+                    if has_peers or self.pending_factors or any(map(self.saved.is_staged, self.outputs)):
+                        self.saved.replace(self.outputs, self.pending_factors)
             self.outputs = []  # let the program free the tensors
 
     def _mark_finished(self) -> None:
@@ -160,7 +172,7 @@ class UnitTracker:
 
     def result(self) -> list[torch.Tensor]:
         """Return the result of the last finished unit, in host memory."""
-        return [host_copy.values() for host_copy in self._saved_result]
+        return self.saved.values()
 
     def adopt_result(self, results: Sequence[torch.Tensor]) -> None:
         """Finish the current unit with the result from another replica. Any thread may call this.
@@ -173,21 +185,5 @@ class UnitTracker:
             for output, result in zip(self.outputs, results, strict=True):
                 overwrite(output, result)
             self._mark_finished()
-            self._save_result()
+            self.saved.replace(self.outputs, {})
             self.result()
-
-    def _save_result(self) -> None:
-        """Save a copy of the outputs, which a lagging replica may request until the next unit finishes.
-
-        The copy is in host memory. Reading from the GPU later could deadlock, because the GPU may be waiting for
-        another rank of this replica, which in turn waits for the lagging replica.
-        """
-        buffers: Sequence[torch.Tensor | None] = self.result()
-        self._saved_result = []
-        if _tensor_specs(buffers) != _tensor_specs(self.outputs):
-            buffers = [None] * len(self.outputs)
-        self._saved_result = [HostCopy(output, buffer) for output, buffer in zip(self.outputs, buffers, strict=True)]
-
-
-def _tensor_specs(tensors: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:
-    return [(tensor.shape, tensor.dtype, tensor.layout) for tensor in tensors]

@@ -18,7 +18,6 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.capture.tensors import view_as_bits
 from lmres.adapters.replica.engine import ReplicaEngine
-from lmres.quorum.collectives.device import make_restore_fn
 from lmres.quorum.collectives.gloo import allreduce_options
 from lmres.quorum.collectives.gradients import sync_replicated_dtensors
 from lmres.quorum.collectives.reductions import Reduction, ReductionBatch, local_shard, no_scaling
@@ -141,9 +140,7 @@ class ModelAverager:
         scale: Callable[[int], float] = no_scaling,
     ) -> None:
         for tensor in tensors:
-            self._reductions.start(
-                Reduction(tensor=tensor, restore=make_restore_fn(tensor), options=options, scale=scale)
-            )
+            self._reductions.start(Reduction(tensor=tensor, options=options, scale=scale))
         self._reductions.finish()
 
     def _outer_step(self, parameters: Iterable[torch.Tensor]) -> None:

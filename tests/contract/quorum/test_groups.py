@@ -27,6 +27,7 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import connector, gloo, transport
+from lmres.quorum.collectives.buffers import ReceiveBuffers, prefault
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import SetupResultCache
 from lmres.quorum.collectives.reconfigure import StepAgreement
@@ -150,14 +151,44 @@ def test_an_object_that_would_run_code_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_part_of_a_state_does_not_hold_the_memory_of_the_whole() -> None:
-    """Optimizers keep the number of their steps as they get it."""
-    sent = {"weights": torch.zeros(1 << 20), "step": torch.tensor(7.0)}
+    """Optimizers keep their step counters and their moments as they get them, but models copy their weights."""
+    sent = {"weights": torch.zeros(1 << 20), "step": torch.tensor(7.0), "moments": torch.ones(1 << 20)}
 
     def work(group: GlooGroup) -> Any:
         return transport.send(group, 1, sent) if group.rank == 0 else transport.receive(group, 0)
 
-    step = on_all(2, work)[1]["step"]
-    assert (step.item(), step.untyped_storage().nbytes()) == (7.0, 4)
+    for name, tensor in on_all(2, work)[1].items():
+        assert torch.equal(tensor, sent[name])
+        assert tensor.untyped_storage().nbytes() == tensor.nbytes
+
+
+@pytest.mark.parametrize("prepared", [[], [1001, 4000], [7, 4000, 4000]])
+def test_a_state_arrives_whole_whichever_buffers_were_prepared(
+    monkeypatch: pytest.MonkeyPatch, prepared: list[int]
+) -> None:
+    monkeypatch.setattr(transport, "SMALL_TENSOR_BYTES", 256)
+    monkeypatch.setattr(transport, "MAX_CHUNK_BYTES", 600)
+    odd = torch.randint(100, (1001,), dtype=torch.uint8)
+    tensors = [odd, torch.rand(3, dtype=torch.float64), torch.empty(0), torch.rand(20, 50).t(), odd + 1]
+    parts = [torch.rand(2), torch.rand(200), torch.rand(1)]
+    buffers = ReceiveBuffers()
+    buffers.prepare(prepared)
+
+    def work(group: GlooGroup) -> Any:
+        if group.rank == 0:
+            return transport.send(group, 1, (tensors, transport.ConcatenatedTensors(parts), torch.empty(0)))
+        return transport.receive(group, 0, buffer=buffers)
+
+    received, concatenated, empty = on_all(2, work)[1]
+    torch.testing.assert_close(received, tensors, rtol=0, atol=0)
+    assert torch.equal(concatenated.view(torch.float32), torch.cat(parts))
+    assert empty.numel() == 0
+
+
+def test_prefaulting_keeps_the_data_that_has_already_arrived() -> None:
+    data = torch.ones(20 << 20, dtype=torch.uint8)
+    prefault([data[1:-1], torch.empty(0)])
+    assert data.all()
 
 
 def test_a_joining_replica_may_wait_longer_for_the_state_than_for_a_connection() -> None:

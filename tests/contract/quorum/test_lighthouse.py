@@ -14,6 +14,8 @@ from lmres import quorum
 from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.quorum.checkpointing import CheckpointTransport
+from lmres.quorum.collectives.buffers import ReceiveBuffers
+from lmres.quorum.collectives.gloo import GroupBroken
 from lmres.quorum.coordination import LighthouseClient, LighthouseServer
 from tests.e2e.cluster import free_port, wait_until
 
@@ -95,6 +97,96 @@ def test_one_rank_reports_an_error_while_the_other_replica_is_between_steps(ligh
         return float(state)
 
     assert on_replicas(2, work, ranks=2) == [4.0] * 4
+
+
+def lose_next_result(manager, tracker, finished):
+    """Interrupt a unit after all replicas are at the barrier ``finished``, and damage its outputs."""
+    group = manager.replicas.get_group(tracker)
+
+    def wait(works):
+        del group.wait
+        group.wait(works)
+        finished.wait(30)
+        for output in tracker.outputs:
+            output.fill_(-1)
+        raise GroupBroken("a member was lost")
+
+    group.wait = wait
+
+
+@pytest.mark.parametrize("method", ["allreduce", "ddp", "local_sgd"])
+@pytest.mark.parametrize("interrupted", [(1,), (0, 1)], ids=["one is behind", "both retry"])
+def test_an_interrupted_mean_is_exact_although_the_program_overwrites_its_results(lighthouse, method, interrupted):
+    finished = threading.Barrier(2)
+
+    def work(manager, state, replica, _):
+        model = torch.nn.Linear(1, 1, bias=False)
+        ddp = quorum.DistributedDataParallel(manager, model)
+        tracker = ddp.process_group.tracker if method == "ddp" else manager.reductions.tracker
+        means = []
+        for step in range(5):
+            if step == 2 and replica in interrupted:
+                lose_next_result(manager, tracker, finished)
+            value = model.weight.detach().fill_(10 * step + replica)
+            if method == "local_sgd":
+                quorum.LocalSGD(manager, model, None, 1).sync()
+            else:
+                manager.start_quorum()
+                if method == "ddp":
+                    ddp(value).backward()
+                    value = model.weight.grad
+                else:
+                    manager.allreduce(value).wait()
+                assert manager.should_commit()
+            means.append(float(value))
+            value.zero_()
+            if step == 2 and replica not in interrupted:
+                finished.wait(30)
+        return means
+
+    assert on_replicas(2, work) == [[0.5, 10.5, 20.5, 30.5, 40.5]] * 2
+
+
+def test_local_sgd_keeps_its_parameters_if_the_step_is_not_committed(lighthouse):
+    def work(manager, state, replica, _):
+        model = torch.nn.ParameterList([torch.tensor(float(replica))])
+        manager.is_complete = lambda: False
+        quorum.LocalSGD(manager, model, None, 1).sync()
+        return model[0].item()
+
+    assert on_replicas(2, work) == [0.0, 1.0]
+
+
+@pytest.mark.parametrize("lighthouse", [1], indirect=True)
+def test_a_joining_replica_prepares_memory_for_the_state_while_the_donor_computes(lighthouse, monkeypatch):
+    prepare = ReceiveBuffers.prepare
+    addresses = []
+
+    def prepare_and_record(buffers, sizes):
+        prepare(buffers, sizes)
+        addresses.extend([buffer.data_ptr() for buffer in buffers._by_size[4 << 20]])
+
+    monkeypatch.setattr(ReceiveBuffers, "prepare", prepare_and_record)
+
+    def work(manager, state, replica, _):
+        weight = torch.zeros(1 << 20)
+        optimizer = quorum.Optimizer(manager, torch.optim.SGD([weight], momentum=0.5))
+        manager.register_state_dict_fn("weight", weight.copy_, weight.detach)
+        manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
+        if replica == 1:
+            wait_until("the sizes", lambda: manager.replicas.barrier_store().find("state sizes/0"), 30)
+        while manager.num_participants() < 2:
+            optimizer.zero_grad()
+            if manager.current_step() == 1:
+                wait_until("the prepared buffers", lambda: addresses, 30)
+            weight.grad = torch.ones_like(weight)
+            manager.allreduce(weight.grad)
+            optimizer.step()
+        return weight, optimizer.state[weight]["momentum_buffer"]
+
+    donor, joiner = on_replicas(2, work)
+    assert all(map(torch.equal, donor, joiner))
+    assert joiner[1].data_ptr() in addresses
 
 
 def test_a_reduction_of_an_abandoned_step_is_no_part_of_the_next(lighthouse):
