@@ -1,244 +1,353 @@
-"""Measure the API of quorum mode beside torchft and plain DDP, with one program that computes all the time.
+"""Measure the API of quorum mode beside torchft, with one program that computes all the time.
 
-    python -m benchmarks.quorum_api [--widths 512 3584] [--rounds 10] [--kills 5] [--json FILE]
-    python -m benchmarks.quorum_api --heals 3 [--widths 2048 4608] [--json FILE]
+    python -m benchmarks.quorum_api [--only pause tuned_pause ddp hsdp local_sgd diloco heal] [--widths N ...]
+                                    [--pairs N] [--json FILE]
 
-Needs a Python environment with ``torchft-nightly``; without it nothing is measured. 512 gives a model with 1 million
-parameters, 3584 one with 50 million, whose state has 200 MB.
+Needs a Python environment with ``torchft-nightly``; without it nothing is measured. Each library runs with its own
+lighthouse and its default settings. The libraries take turns, and ``ratio`` is the median of the ratios of these pairs.
+The model has four square layers. Its batch of 8 is small, so that the libraries account for much of a step.
 
-- ``step ms``: median time of a step with two replicas. The libraries take turns in short blocks, in the same processes.
-- ``ratio``: the median of its ratios to plain DDP in the same round
-- ``next step s``: from the kill of one of three replicas to the next step that the others commit; median and longest
-- ``heal s``: from the first step of its successor, which gets the state, to the commit of that step
-- ``stall s``: the longest step of the others meanwhile
-
-With ``--heals`` only the last two are measured, so often for each library, in turns: a second replica joins one that
-trains with Adam. 2048 gives a state of 200 MB, 4608 of 1 GB. ``alone s`` is the first one's step just before.
+- ``pause``: one of three DDP replicas is killed. The time until both survivors have committed a step without it, but
+  at most 10 s: torchft sometimes waits for the timeout of its process group, a minute.
+- ``tuned_pause``: the same with a ``join_timeout_ms`` of 100 instead of the 60,000 of ``torchft_lighthouse``. torchft
+  then does not wait for the heartbeat timeout, but also drops a healthy replica that is late by 100 ms.
+- ``ddp``, ``hsdp``, ``local_sgd``, ``diloco``: the mean time of an optimizer step with two replicas, in blocks of about
+  a second. An HSDP replica has two ranks. The last two algorithms synchronize every five steps. ``processor time`` is
+  the sum over all processes of the library.
+- ``heal``: a second replica joins one that trains with Adam. Width 2048 gives a state of 200 MB, and 4608 of 1 GB.
+  ``first step`` lasts from its request until the end of its first optimizer step. That includes ``wait for donor``,
+  until the state is requested from the donor's program, and the work of an ordinary step such as ``next step``.
+  ``state loaded`` ends when ``load_state_dict`` returns: before the forward pass with ``lmres.quorum``, and after the
+  backward pass with torchft. ``donor's stall`` is the donor's longest step meanwhile.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib
+import importlib.util
 import itertools
 import json
+import math
+import multiprocessing
 import os
-import random
-import signal
+import runpy
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from functools import partial
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import psutil
 
 from benchmarks.measure import show
 from benchmarks.products import HERE
-from lmres.drill.cluster import exit_on_signals, free_port, wait_until
+from lmres.drill.cluster import ClusterError, exit_on_signals, free_port, wait_until
 
-LIBRARIES = "plain", "lmres.quorum", "torchft"
-LIGHTHOUSE = "import sys, torchft._torchft as t; s = t.LighthouseServer(bind=sys.argv[1], min_replicas={}); input()"
-BLOCK_S = 1.0
-FIRST_STEPS = 4
-FOR_EVER = 10**9
-START_S = 300.0
-Note = tuple[str, float, int]
+LIBRARIES = "lmres.quorum", "torchft"
+SYNC_EVERY = {"ddp": 1, "hsdp": 1, "local_sgd": 5, "diloco": 5}
+WIDTHS = {"pause": (512,), "tuned_pause": (512,), **dict.fromkeys(SYNC_EVERY, (512, 2048)), "heal": (2048, 4608)}
+PAIRS = {"pause": 5, "tuned_pause": 5, **dict.fromkeys(SYNC_EVERY, 7), "heal": 5}
+PRELOADED = "torch._dynamo", "torch.distributed.fsdp", "benchmarks.measure"
+"""All processes are forked from one that has imported these modules and the libraries, which saves minutes."""
+BLOCK_S = 0.7
+FIRST_STEPS = 3
+FOREVER = 10**9
+TIMEOUT_S = 120.0
+MAX_PAUSE_S = 10.0
+JOIN_TIMEOUT_MS = 60_000
+TUNED_JOIN_TIMEOUT_MS = 100
+LOG_TAIL_CHARS = 3000
+Figures = dict[str, float]
+"""The seconds that one turn of a library has measured, by name."""
 
 
-class Replicas:
-    """The processes of one library, each with one replica. ``least``: without so many, training waits."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The options of ``programs/replicated.py`` that all replicas share."""
 
-    def __init__(
-        self, library: str, size: int, width: int, folder: Path, *, optimizer: str = "SGD", least: int = 2
-    ) -> None:
-        folder.mkdir()
-        self._library, self._folder, self._arguments = library, folder, [str(width), optimizer, str(least)]
-        port = free_port()
-        self._env = {
-            **os.environ,
-            "OMP_NUM_THREADS": "1",
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(port),
-            "WORLD_SIZE": str(size),
-            "LMRES_QUORUM_ENDPOINT": f"127.0.0.1:{port}",
-            "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}",
+    library: str
+    width: int
+    algorithm: str = "ddp"
+    optimizer: str = "SGD"
+    min_replicas: int = 2
+    sync_every: int = 1
+
+
+class Rank(NamedTuple):
+    """A running process, and the pipe to its standard input."""
+
+    process: BaseProcess
+    stdin: Connection
+
+
+def run_child(target: Callable[[], None], stdin: Connection, log: Path) -> None:
+    """Call ``target`` with redirected standard streams."""
+    with log.open("a") as output, os.fdopen(stdin.fileno(), closefd=False) as sys.stdin:
+        os.dup2(output.fileno(), sys.stdout.fileno())
+        os.dup2(output.fileno(), sys.stderr.fileno())
+        target()
+
+
+def run_lighthouse(settings: Settings, address: str, join_timeout_ms: int, ready: Path) -> None:
+    """Serve until the standard input is closed.
+
+    Args:
+        settings: Selects the library and the minimum number of replicas.
+        address: The ``host:port`` to listen on.
+        join_timeout_ms: How long a quorum waits for a replica whose heartbeat has not expired.
+        ready: A file that is created once the server listens.
+    """
+    coordination = importlib.import_module(f"{settings.library}.coordination")
+    server = coordination.LighthouseServer(address, settings.min_replicas, join_timeout_ms)
+    ready.touch()
+    sys.stdin.read()
+    server.shutdown()
+
+
+def run_rank(options: dict[str, object], env: dict[str, str]) -> None:
+    os.environ.update(env)
+    sys.argv[1:] = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+    runpy.run_path(str(HERE / "replicated.py"), run_name="__main__")
+
+
+class Replicas(ExitStack):
+    """The lighthouse and the replicas of one library. Leaving the context kills them."""
+
+    def __init__(self, settings: Settings, join_timeout_ms: int = JOIN_TIMEOUT_MS) -> None:
+        super().__init__()
+        self._settings = settings
+        self._folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self._address = f"127.0.0.1:{free_port()}"
+        self._ranks: dict[int, list[Rank]] = {}
+        self._processes: list[psutil.Process] = []
+        self._fork(partial(run_lighthouse, settings, self._address, join_timeout_ms, self._folder / "lighthouse"))
+
+    def _fork(self, target: Callable[[], None]) -> Rank:
+        reader, writer = multiprocessing.Pipe(duplex=False)
+        context = multiprocessing.get_context("forkserver")
+        process = context.Process(target=run_child, args=(target, reader, self._folder / "log"))
+        with reader:
+            process.start()
+        self._processes.append(psutil.Process(process.pid))
+        self.callback(writer.close)
+        self.callback(process.join)
+        self.callback(process.kill)
+        return Rank(process, writer)
+
+    def start(self, *slots: int) -> None:
+        """Start replicas, and wait until they have finished their setup."""
+        wait_until("the lighthouse", (self._folder / "lighthouse").exists, TIMEOUT_S)
+        num_ranks = 2 if self._settings.algorithm == "hsdp" else 1
+        for slot in slots:
+            env = {
+                "MASTER_ADDR": "127.0.0.1",
+                "MASTER_PORT": str(free_port()),
+                "WORLD_SIZE": str(num_ranks),
+                "TORCHFT_LIGHTHOUSE": f"http://{self._address}",
+            }
+            self._ranks[slot] = []
+            for rank in range(num_ranks):
+                notes = self._folder / f"{slot}.{rank}"
+                notes.touch()
+                options = {**asdict(self._settings), "slot": slot, "notes": notes}
+                self._ranks[slot].append(self._fork(partial(run_rank, options, {**env, "RANK": str(rank)})))
+        for slot in slots:
+            self.wait(slot, "ready")
+
+    def train(self, steps: int, *slots: int) -> None:
+        """Tell replicas to commit this many steps."""
+        for slot in slots:
+            for rank in self._ranks[slot]:
+                os.write(rank.stdin.fileno(), f"{steps}\n".encode())
+
+    def kill(self, slot: int) -> None:
+        for rank in self._ranks.pop(slot):
+            rank.process.kill()
+
+    def wait(
+        self, slot: int, event: str, count: int = 1, *, after_s: float = 0.0, size: int = 0, until_s: float = math.inf
+    ) -> list[float]:
+        """Wait for events of a replica, and return the Unix times of all that match.
+
+        Args:
+            slot: The replica.
+            event: The name of the event in the program's notes.
+            count: How many events to wait for.
+            after_s: Only later events match.
+            size: If not 0, only steps with this number of replicas match.
+            until_s: The Unix time at which to return even with fewer events.
+        """
+        times: list[float] = []
+        partial_line = ""
+
+        def has_enough() -> bool:
+            nonlocal partial_line
+            if not all(rank.process.is_alive() for ranks in self._ranks.values() for rank in ranks):
+                log_tail = (self._folder / "log").read_text()[-LOG_TAIL_CHARS:]
+                raise ClusterError(f"a process of {self._settings} has exited:\n{log_tail}")
+            *lines, partial_line = (partial_line + notes.read()).split("\n")
+            for name, time_s, replicas in map(str.split, lines):
+                if name == event and float(time_s) > after_s and size in (0, int(replicas)):
+                    times.append(float(time_s))
+            return len(times) >= count or time.time() > until_s
+
+        with (self._folder / f"{slot}.0").open() as notes:
+            wait_until(f"{event} in replica {slot} of {self._settings}", has_enough, TIMEOUT_S)
+        return times
+
+    def time_steps(self, steps: int) -> Figures:
+        """Commit this many steps after one that aligns the replicas, and return the means per optimizer step."""
+        helpers = [child for process in self._processes for child in process.children()]
+
+        def processor_s() -> float:
+            return math.fsum(sum(process.cpu_times()[:2]) for process in (*self._processes, *helpers))
+
+        before_s = processor_s()
+        start_s = time.time()
+        self.train(steps + 1, *self._ranks)
+        for slot in self._ranks:
+            self.wait(slot, "done", after_s=start_s)
+        times = self.wait(0, "step", steps + 1, after_s=start_s, size=len(self._ranks))
+        return {
+            "step": (times[-1] - times[0]) / steps / self._settings.sync_every,
+            "processor time": (processor_s() - before_s) / (steps + 1) / self._settings.sync_every,
         }
-        self._lighthouse = None
-        if library == "torchft":
-            command = [sys.executable, "-c", LIGHTHOUSE.format(least), f"127.0.0.1:{port}"]
-            self._lighthouse = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        self.processes = [self.start(slot) for slot in range(size)]
-
-    def __enter__(self) -> Replicas:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        for process in [*self.processes, self._lighthouse]:
-            if process is not None:
-                process.kill()
-                process.wait()
-
-    def start(self, slot: int) -> subprocess.Popen[bytes]:
-        command = [sys.executable, str(HERE / "replicated.py"), self._library, str(self._folder), str(slot)]
-        with (self._folder / f"{slot}.log").open("a") as log:
-            return subprocess.Popen(
-                [*command, *self._arguments],
-                env={**self._env, "RANK": str(slot)},
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-            )
-
-    def run(self, steps: int, slot: int | None = None) -> None:
-        """Let all replicas, or one, make so many steps."""
-        for process in self.processes if slot is None else [self.processes[slot]]:
-            assert process.stdin is not None
-            process.stdin.write(f"{steps}\n".encode())
-            process.stdin.flush()
-
-    def notes(self, slot: int) -> list[Note]:
-        file = self._folder / str(slot)
-        lines = file.read_text().split("\n")[:-1] if file.exists() else []
-        return [(step, float(moment), int(size)) for step, moment, size in (line.split() for line in lines)]
-
-    def block(self, steps: int) -> list[float]:
-        """Make steps, and return their times in ms without the first, which waits for all replicas."""
-        before = [len(self.notes(slot)) for slot in range(len(self.processes))]
-        self.run(steps)
-
-        def is_over() -> bool:
-            return all("done" in [what for what, _, _ in self.notes(slot)[seen:]] for slot, seen in enumerate(before))
-
-        wait_until(f"steps of {self._library}", is_over, START_S)
-        times = [moment for what, moment, _ in self.notes(0)[before[0] :] if what.isdigit()]
-        return [(b - a) * 1000 for a, b in itertools.pairwise(times)]
-
-    def heal(self, slot: int, seen: int = 0) -> tuple[float, float]:
-        """Return the time of a new replica's first step, and the longest step of slot 0 meanwhile, in seconds.
-        ``seen``: the number of notes from earlier processes in its slot."""
-        wait_until("the new replica", lambda: len(self.notes(slot)) > seen + 2, START_S)
-        _, (_, join_s, _), (_, healed_s, _) = self.notes(slot)[seen : seen + 3]
-        wait_until("the next step of the others", lambda: self.notes(0)[-1][1] > healed_s, START_S)
-        times = [at for _, at, _ in self.notes(0)]
-        return healed_s - join_s, max(b - a for a, b in itertools.pairwise(times) if b > join_s and a < healed_s)
 
 
-def steps_beside(width: int, rounds: int, folder: Path) -> dict[str, dict[str, float]]:
-    """Let the libraries take turns, and return their step times."""
-    medians: dict[str, list[float]] = {library: [] for library in LIBRARIES}
+def take_turns(measure: Callable[[str, float], Figures], pairs: int) -> list[dict[str, Any]]:
+    """Measure the libraries in alternating order, and return a row for each figure.
+
+    Args:
+        measure: Takes a library and a phase from 0 to 1, which says when in a step a fault or a request occurs. Both
+            libraries get the same phases, which are evenly spaced.
+        pairs: The number of turns of each library.
+    """
+    turns: dict[str, list[Figures]] = {library: [] for library in LIBRARIES}
+    for pair in range(pairs):
+        for library in sorted(LIBRARIES, reverse=pair % 2 == 1):
+            turns[library].append(measure(library, (pair + 0.5) / pairs))
+
+    rows = []
+    for name in turns["torchft"][0]:
+        seconds = {library: [figures[name] for figures in turns[library]] for library in LIBRARIES}
+        ratios = [ours / theirs for ours, theirs in zip(*seconds.values(), strict=True)]
+        rows.append({"figure": name, "seconds": seconds, "ratios": ratios})
+    return rows
+
+
+def compare_steps(algorithm: str, width: int, pairs: int) -> list[dict[str, Any]]:
+    """Measure the step time in short blocks. Each library keeps its processes, which idle during the other's block."""
+    sync_every = SYNC_EVERY[algorithm]
     with ExitStack() as stack:
-        runs = {
-            library: stack.enter_context(Replicas(library, 2, width, folder / f"{width} {library}"))
-            for library in LIBRARIES
-        }
-        for run in runs.values():
-            run.block(FIRST_STEPS)
-        steps = max(FIRST_STEPS, int(BLOCK_S * 1000 / statistics.median(runs["plain"].block(FIRST_STEPS))))
-        for _ in range(rounds):
-            for library in random.sample(LIBRARIES, len(LIBRARIES)):
-                medians[library].append(statistics.median(runs[library].block(steps)))
-    return {
-        library: {
-            "step ms": round(statistics.median(found), 1),
-            "ratio": round(statistics.median(a / b for a, b in zip(found, medians["plain"], strict=True)), 2),
-        }
-        for library, found in medians.items()
-    }
+        runs = {}
+        for library in LIBRARIES:
+            settings = Settings(library=library, width=width, algorithm=algorithm, sync_every=sync_every)
+            run = stack.enter_context(Replicas(settings))
+            run.start(0, 1)
+            run.train(FIRST_STEPS, 0, 1)
+            for slot in 0, 1:
+                run.wait(slot, "done")
+            runs[library] = run
+        step_s = sync_every * statistics.mean(run.time_steps(2)["step"] for run in runs.values())
+        steps = max(2, round(BLOCK_S / step_s))
+        return take_turns(lambda library, _: runs[library].time_steps(steps), pairs)
 
 
-def kills(library: str, width: int, count: int, folder: Path) -> dict[str, float]:
-    """Kill one of three replicas again and again, and start it anew."""
-    waits, heals, stalls = [], [], []
-    with Replicas(library, 3, width, folder / f"{width} {library} kills") as run:
-        run.run(FOR_EVER)
-        others = [0, 1]
+def sleep_until_phase(step_times: list[float], phase: float) -> None:
+    """Sleep until this fraction of a step has passed, assuming that steps take as long as the last one."""
+    step_s = step_times[-1] - step_times[-2]
+    time.sleep((step_times[-1] + phase * step_s - time.time()) % step_s)
 
-        def whole() -> bool:
-            return all(notes and notes[-1][2] == 3 for notes in map(run.notes, range(3)))
 
-        wait_until("three replicas", whole, START_S)
-        for _ in range(count):
-            time.sleep(1 + random.random())
+def compare_pauses(width: int, join_timeout_ms: int, pairs: int) -> list[dict[str, Any]]:
+    """Kill one of three replicas, with new processes in each turn."""
+
+    def measure(library: str, phase: float) -> Figures:
+        with Replicas(Settings(library=library, width=width), join_timeout_ms) as run:
+            run.start(0, 1, 2)
+            run.train(FOREVER, 0, 1, 2)
+            sleep_until_phase(run.wait(2, "step", 3 * FIRST_STEPS, size=3), phase)
             killed_s = time.time()
-            run.processes[2].send_signal(signal.SIGKILL)
-            run.processes[2].wait()
-            seen = len(run.notes(2))
+            run.kill(2)
+            until_s = killed_s + MAX_PAUSE_S
+            steps = [run.wait(slot, "step", after_s=killed_s, size=2, until_s=until_s) for slot in (0, 1)]
+        return {"next step": max(min(times, default=until_s) for times in steps) - killed_s}
 
-            def after(killed_s: float = killed_s) -> list[float]:
-                found = [[at for _, at, size in run.notes(slot) if at > killed_s and size == 2] for slot in others]
-                return [times[0] for times in found if times]
+    return take_turns(measure, pairs)
 
-            wait_until("a step of the others", lambda: len(after()) == len(others), START_S)
-            waits.append(max(after()) - killed_s)
-            run.processes[2] = run.start(2)
-            run.run(FOR_EVER, 2)
-            heal_s, stall_s = run.heal(2, seen)
-            heals.append(heal_s)
-            stalls.append(stall_s)
+
+def measure_heal(width: int, library: str, phase: float) -> Figures:
+    """Let a second replica join one that trains."""
+    with Replicas(Settings(library=library, width=width, optimizer="Adam", min_replicas=1)) as run:
+        run.start(0)
+        run.train(FOREVER, 0)
+        run.wait(0, "step")  # torchft's first quorum would wait for a second replica that sends heartbeats
+        run.start(1)
+        run.wait(0, "step", after_s=time.time())
+        sleep_until_phase(run.wait(0, "step", 2), phase)
+        run.train(FOREVER, 1)
+        healed_s, next_s = run.wait(1, "step", 2)[:2]
+        (request_s,) = run.wait(1, "begin")
+        donate_s = run.wait(0, "donate", after_s=request_s)[0]
+        loaded_s = run.wait(1, "loaded")[0]
+        run.wait(0, "step", after_s=healed_s)
+        donor_steps = itertools.pairwise(run.wait(0, "step"))
     return {
-        "next step s": round(statistics.median(waits), 2),
-        "longest": round(max(waits), 2),
-        "heal s": round(statistics.median(heals), 2),
-        "stall s": round(statistics.median(stalls), 2),
+        "first step": healed_s - request_s,
+        "wait for donor": donate_s - request_s,
+        "state loaded": loaded_s - request_s,
+        "next step": next_s - healed_s,
+        "donor's stall": max(end - start for start, end in donor_steps if end > request_s and start < healed_s),
     }
 
 
-def one_heal(library: str, width: int, folder: Path) -> dict[str, float]:
-    """Let a second replica join one that trains."""
-    with Replicas(library, 2, width, folder, optimizer="Adam", least=1) as run:
-        wait_until("the models", lambda: run.notes(0) and run.notes(1), START_S)
-        run.run(FOR_EVER, 0)
-        (_, before_s, _), (_, after_s, _) = wait_until("two steps", lambda: run.notes(0)[3:] and run.notes(0), START_S)[
-            2:4
-        ]
-        run.run(FOR_EVER, 1)
-        heal_s, stall_s = run.heal(1)
-    return {"alone s": after_s - before_s, "heal s": heal_s, "stall s": stall_s}
+def compare(case: str, width: int, pairs: int) -> list[dict[str, Any]]:
+    if case == "pause":
+        return compare_pauses(width, JOIN_TIMEOUT_MS, pairs)
+    if case == "tuned_pause":
+        return compare_pauses(width, TUNED_JOIN_TIMEOUT_MS, pairs)
+    if case == "heal":
+        return take_turns(partial(measure_heal, width), pairs)
+    return compare_steps(case, width, pairs)
 
 
-def heals_beside(width: int, count: int, folder: Path) -> list[dict[str, Any]]:
-    """Let the libraries take turns, and return a row of medians for each."""
-    found: dict[str, list[dict[str, float]]] = {library: [] for library in LIBRARIES[1:]}
-    for turn in range(count):
-        for library in sorted(found, reverse=turn % 2 == 1):
-            found[library].append(one_heal(library, width, folder / f"{width} {library} {turn}"))
-            print(width, library, found[library][-1], flush=True)
-    return [
-        {"width": width, "library": library}
-        | {name: round(statistics.median(each[name] for each in heals), 2) for name in heals[0]}
-        for library, heals in found.items()
-    ]
+def format_row(row: dict[str, Any]) -> list[str]:
+    medians = [f"{1000 * statistics.median(row['seconds'][library]):.1f}" for library in LIBRARIES]
+    ratios = row["ratios"]
+    spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+    return [row["case"], str(row["width"]), row["figure"], *medians, f"{statistics.median(ratios):.2f}", spread]
 
 
 def main() -> None:
     exit_on_signals()
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--only", nargs="+", choices=WIDTHS, default=list(WIDTHS))
     parser.add_argument("--widths", type=int, nargs="+")
-    parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--kills", type=int, default=5)
-    parser.add_argument("--heals", type=int, default=0)
+    parser.add_argument("--pairs", type=int)
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()
-    done = subprocess.run([sys.executable, "-c", "import torchft"], capture_output=True, text=True, check=False)
-    if done.returncode:
-        print(f"skipped: torchft can not be imported ({done.stderr.strip().splitlines()[-1]})")
+    if importlib.util.find_spec("torchft") is None:
+        print("skipped: torchft is not installed")
         return
+
+    os.environ.update(OMP_NUM_THREADS="1", TORCHFT_USE_OTEL="false")
+    multiprocessing.set_forkserver_preload([*PRELOADED, *(f"{library}.local_sgd" for library in LIBRARIES)])
     rows: list[dict[str, Any]] = []
-    with tempfile.TemporaryDirectory() as temporary:
-        for width in given.widths or ([2048, 4608] if given.heals else [512, 3584]):
-            if given.heals:
-                rows += heals_beside(width, given.heals, Path(temporary))
-                continue
-            found = steps_beside(width, given.rounds, Path(temporary)) if given.rounds else {}
-            for library in LIBRARIES:
-                row = {"width": width, "library": library, **found.get(library, {})}
-                if given.kills and library != "plain":
-                    row |= kills(library, width, given.kills, Path(temporary))
-                rows.append(row)
-                print(row, flush=True)
-    names = list(dict.fromkeys(name for row in rows for name in row))
-    show([names, *[[str(row.get(name, "-")) for name in names] for row in rows]])
+    for case in given.only:
+        for width in given.widths or WIDTHS[case]:
+            for row in compare(case, width, given.pairs or PAIRS[case]):
+                rows.append({"case": case, "width": width, **row})
+                print(*format_row(rows[-1]), sep="  ", flush=True)
+    header = ["case", "width", "figure", *(f"{library} ms" for library in LIBRARIES), "ratio", "all ratios"]
+    show([header, *map(format_row, rows)])
     if given.json is not None:
         given.json.write_text(json.dumps(rows))
 
