@@ -9,16 +9,19 @@ turns with a run with ``c10d``, in short blocks, for at least one interval. The 
 meanwhile, so both are measured under the same conditions.
 
 ``lmres`` sees the stops as slow steps. After three intervals it would therefore capture more often than in a run by
-itself: so take more starts, not more blocks.
+itself: so take more starts, not more blocks. A young run also captures more often than an old one, so a short
+``--warm-s`` errs against ``lmres``.
 
 - ``step``: mean time of a step in ms; ``ratio``: relative to ``c10d``
 - ``median``: median of the ratios of the starts. Each has all captures of its blocks.
 - ``middle``: median of the ratios of neighbouring blocks. It hides rare delays, but also other load on the machine.
-- ``cpu``: processor time of all processes per step, relative to ``c10d``
+- ``cpu``: processor time of all processes per step, relative to ``c10d``. It is the median of the starts, and
+  ``cpu range`` has the least and the most.
 - ``interval``: steps between two snapshots, before and after the blocks of the last start
 - ``shown %``: the waits for captures and replays in ``lmres status`` before the first stop; ``measured %``: by how much
   a step is longer than with ``c10d``, which includes all other costs. Both are medians of the starts.
-- ``worker`` to ``other``: processor time per step in ms by kind of process, for ``c10d`` and ``lmres``
+- ``worker`` to ``other``: processor time per step in ms of all processes of a kind, for ``c10d`` and ``lmres``. The
+  store of ``c10d`` is a thread of an agent. The other processes are guardians and fork servers.
 
 ``--programs`` compares three kinds of programs in place of three sizes (see ``PROGRAMS``).
 ``--parts`` also measures policies without some parts (see ``PARTS``). Run nothing else on the machine.
@@ -48,7 +51,9 @@ from lmres.observer.client import Observer, RunAddress
 from lmres.observer.status import RunStatus
 
 PROGRAM = str(HERE / "gpt.py")
-KINDS = ("worker", "agent", "vault", "other")
+MODULES = {"agent": "torch.distributed.run", "vault": "gemini.vault.main", "store": "store.tcp.server"}
+"""The module in the command line of each kind of process."""
+KINDS = ("worker", *MODULES, "other")
 BLOCK_S = 2.0
 """Must be shorter than the heartbeat timeout, because agents are stopped between blocks."""
 FIRST_S = 0.2
@@ -89,11 +94,11 @@ class Blocks:
 
     @property
     def step_ms(self) -> float:
-        return self.step_ms_since(0)
+        return 1000 * sum(seconds for _, seconds in self.steps) / sum(count for count, _ in self.steps)
 
-    def step_ms_since(self, first: int) -> float:
-        """Return the mean time of a step in the blocks from this one on."""
-        return 1000 * sum(s for _, s in self.steps[first:]) / sum(n for n, _ in self.steps[first:])
+    @property
+    def total_cpu_ms(self) -> float:
+        return sum(map(self.cpu_ms, KINDS))
 
     def cpu_ms(self, kind: str) -> float:
         return 1000 * self.cpu_s.get(kind, 0.0) / self.made
@@ -119,9 +124,7 @@ def _kind(process: psutil.Process, workers: set[int]) -> str:
     if process.pid in workers:
         return "worker"
     words = " ".join(process.cmdline())
-    if "torch.distributed.run" in words:
-        return "agent"
-    return "vault" if "gemini.vault.main" in words else "other"
+    return next((kind for kind, module in MODULES.items() if module in words), "other")
 
 
 def block(trial: Trial, into: Blocks) -> None:
@@ -162,8 +165,9 @@ def measure(name: str, part: str, *, starts: int, blocks: int, warm_s: float, to
     script, env = PROGRAMS.get(name) or gpt(int(name))
     more = PARTS[part]
     policy = None if more is None else f"schema_version: 1\nobserve: {{log_level: debug}}\n{more}"
-    found = {"c10d": Blocks(), part: Blocks()}
-    ratios, shown, intervals = [], [], ""
+    pairs = []
+    shown = []
+    intervals = ""
     for start in range(starts):
         folder = top / f"{part.replace(' ', '-')}-{start}"
         with (
@@ -183,19 +187,37 @@ def measure(name: str, part: str, *, starts: int, blocks: int, warm_s: float, to
             status = status_of(trial)  # a stop would count as the program's time
             shown += [] if status.waiting_share is None else [status.waiting_share]
             signal_all(trial.processes(), signal.SIGSTOP)
-            firsts = {key: len(each.steps) for key, each in found.items()}
-            end = found[part].made + interval_of(status)
+            found = {"c10d": Blocks(), part: Blocks()}
             compare({"c10d": plain, part: trial}, blocks, found)
-            while found[part].made < end and part != "quorum":  # its snapshots are minutes apart
+            while found[part].made < interval_of(status) and part != "quorum":  # its snapshots are minutes apart
                 compare({"c10d": plain, part: trial}, 2, found)
             signal_all(trial.processes(), signal.SIGCONT)
             intervals = f"{interval_of(status)} {interval_of(status_of(trial))}"
-            ratios.append(found[part].step_ms_since(firsts[part]) / found["c10d"].step_ms_since(firsts["c10d"]))
-    return row(name, part, found["c10d"], found[part], ratios, shown) | {"interval": intervals}
+            pairs.append((found["c10d"], found[part]))
+    return row(name, part, pairs, shown) | {"interval": intervals}
 
 
-def row(name: str, part: str, plain: Blocks, ours: Blocks, ratios: list[float], shown: list[float]) -> dict[str, Any]:
-    pairs = [(s / n) / (ps / pn) for (n, s), (pn, ps) in zip(ours.steps, plain.steps, strict=False)]
+def merged(starts: Sequence[Blocks]) -> Blocks:
+    return Blocks(
+        steps=[measured for start in starts for measured in start.steps],
+        cpu_s={kind: sum(start.cpu_s[kind] for start in starts) for kind in KINDS},
+        made=sum(start.made for start in starts),
+    )
+
+
+def row(name: str, part: str, pairs: list[tuple[Blocks, Blocks]], shown: list[float]) -> dict[str, Any]:
+    """Summarize the starts of one program.
+
+    Args:
+        name: A key of ``PROGRAMS`` or ``SIZES``.
+        part: A key of ``PARTS``.
+        pairs: The measurements with ``c10d`` and with ``lmres``, for each start.
+        shown: The share of waiting in ``lmres status``, for each start.
+    """
+    ratios = [ours.step_ms / plain.step_ms for plain, ours in pairs]
+    cpu_ratios = [ours.total_cpu_ms / plain.total_cpu_ms for plain, ours in pairs]
+    plain, ours = map(merged, zip(*pairs, strict=True))
+    block_ratios = [(s / n) / (ps / pn) for (n, s), (pn, ps) in zip(ours.steps, plain.steps, strict=False)]
     return {
         "steps of": int(name) if name.isdecimal() else name,
         "policy": part,
@@ -206,8 +228,9 @@ def row(name: str, part: str, plain: Blocks, ours: Blocks, ratios: list[float], 
         "min to max": f"{min(ratios):.3f} to {max(ratios):.3f}",
         "shown %": round(100 * statistics.median(shown), 1) if shown else "-",
         "measured %": round(100 * (statistics.median(ratios) - 1), 1),
-        "middle": round(statistics.median(pairs), 3),
-        "cpu": round(sum(map(ours.cpu_ms, KINDS)) / sum(map(plain.cpu_ms, KINDS)), 3),
+        "middle": round(statistics.median(block_ratios), 3),
+        "cpu": round(statistics.median(cpu_ratios), 3),
+        "cpu range": f"{min(cpu_ratios):.3f} to {max(cpu_ratios):.3f}",
         **{kind: f"{plain.cpu_ms(kind):.2f} {ours.cpu_ms(kind):.2f}" for kind in KINDS},
     }
 
