@@ -79,6 +79,22 @@ def test_a_late_standby_stops_no_worker_and_the_advice_of_the_status_works(tmp_p
         wait_until("the store's host takes over", lambda: printed_at(first, 3))
 
 
+def test_lmres_run_puts_the_store_on_the_last_host_of_the_job(tmp_path: Path) -> None:
+    """The hosts have the names and the variables of Kubeflow Trainer's pods."""
+    with hosts("j-0.j", "j-1.j") as net, cluster(tmp_path, policy=WITHOUT_TORCH) as agents:
+        prefix = [sys.executable, "-m", "lmres", "run", "--standbys=1", f"--policy={agents.policy}", "--"]
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--max-restarts=1", *CLOCK]
+        for rank, name in enumerate(net.names):
+            env = {"PET_NNODES": "2", "PET_NODE_RANK": str(rank), "PET_MASTER_ADDR": net.names[0]}
+            env["PET_RDZV_CONF"] = f"state_dir={tmp_path / name / 'state'},last_call_timeout=120"
+            agents.run(name, [*net.named(name, tmp_path), *prefix, *torchrun], env)
+        first, last = agents.nodes.values()
+        first.wait_event("generation_started")
+        last.wait_event("agent_parked")
+        net.kill(first.name)
+        wait_until("the last host takes over", lambda: printed_at(last, 2))
+
+
 def test_is_host_singles_out_an_agent_on_one_machine(tmp_path: Path) -> None:
     with cluster(tmp_path, nnodes="1:2", policy=WITHOUT_TORCH, program=CLOCK, conf=PATIENT) as agents:
         host = agents.start("a", conf={"is_host": "true"})
