@@ -78,10 +78,10 @@ class UserCheckpointHooks:
         def wrapper(*args: object, **kwargs: object) -> object:
             uses_buffer = any(issubclass(type(arg), io.BytesIO) for arg in args)
             if not uses_buffer or not _is_pickling(sys._getframe(1)):
-                paths = map(_extract_path, (*args, *kwargs.values()))
-                path = next(filter(None, paths), "")
-                is_load = not saves or any(type(arg) is str and arg == "rb" for arg in args[1:])
-                if is_load:
+                modes = [arg for arg in args[1:] if type(arg) is str and arg in ("rb", "wb")]
+                candidates = args[:1] if modes else (*args, *kwargs.values())
+                path = next(filter(None, map(_extract_path, candidates)), "")
+                if not saves or "rb" in modes:
                     self._before_load(path)
                 else:
                     self._before_save(path, is_async=getattr(original, "__name__", "") == "async_save")
@@ -124,7 +124,7 @@ def _is_pickling(frame: FrameType | None) -> bool:
 
     A buffer that the program passes does count as a checkpoint, because it ends up in a file or a bucket.
     """
-    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.")):
+    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.", "contextlib")):
         frame = frame.f_back
     return frame is None or module_of(frame).startswith("torch.")
 
