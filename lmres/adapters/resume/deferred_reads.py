@@ -158,6 +158,8 @@ class DeferredReads:
             tensor_items = [item for item in plan.items if item.type.name == "TENSOR"]
             if sum(read.target.nbytes for read in deferred) < MIN_MEAN_BYTES * len(tensor_items):
                 return original(reader, plan, planner)
+            if not deferred or not self._watch_all_calls():  # asked last, because it slows the rest of the setup
+                return original(reader, plan, planner)
 
             future = original(reader, dataclasses.replace(plan, items=immediate), planner)
             with self._lock:
@@ -176,9 +178,7 @@ class DeferredReads:
         expected_modes = 0 if self._mode is None else 1
         has_other_modes = torch._C._len_torch_dispatch_stack() > expected_modes
 
-        if not training_thread.is_current() or not self._watch_all_calls():
-            return False
-        if has_other_modes or profile_hook.has_native_profiler():
+        if not training_thread.is_current() or has_other_modes or profile_hook.has_native_profiler():
             return False
         return has_default_commit and not self._has_ended and not _has_program_thread()
 

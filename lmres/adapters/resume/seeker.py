@@ -33,8 +33,11 @@ from lmres.adapters.variables.scopes import module_of
 MAX_GUARDED_EVENTS = 5000
 """Maximum number of trace events for the sandbox in a function off the call path. Its callers stay guarded."""
 _WATCHED = Sandbox.WATCHED | DeferredReads.WATCHED
-_COMPUTE_ONLY = frozenset({"_no_grad_wrapper", "_propagate_op_sharding_dispatch_slow_path"})
-"""Functions of torch that run much Python code without outside effects: gradient clipping, and DTensor's planning."""
+_COMPUTE_ONLY = frozenset({"_no_grad_wrapper", "_propagate_op_sharding_dispatch_slow_path", "create_block_mask"})
+"""Functions of torch that run much Python code without outside effects.
+
+They clip gradients, plan DTensor's operators, and build the masks of FlexAttention.
+"""
 
 
 class SeekListener(Protocol):
