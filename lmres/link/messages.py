@@ -105,6 +105,12 @@ class ImportedModules(LinkMessage, frozen=True, tag="modules"):
     packed: bytes
 
 
+class PartialImports(LinkMessage, frozen=True):
+    """Like ``ImportedModules``, but sent during the setup. The program may still import more, or replace itself."""
+
+    packed: bytes
+
+
 class FilesKeptOpen(LinkMessage, frozen=True, tag="kept_open"):
     """The files that the program keeps open for writing, such as logs, hashed by ``lmres.link.files.path_checksum``."""
 

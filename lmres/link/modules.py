@@ -1,8 +1,8 @@
 """Record the installed modules that a worker imports, so that the fork server can preload them.
 
-After its first steps, a worker has imported everything its program needs. The agent then has its fork server import the
-same modules in the same order (``lmres.adapters.bootstrap.preimport``). The program's own modules, meaning those
-outside the standard library and the site directories, are never preloaded.
+The agent has its fork server import the same modules in the same order (``lmres.adapters.bootstrap.preimport``). A
+worker sends partial lists during its setup, and the complete list after its first steps. The program's own modules,
+meaning those outside the standard library and the site directories, are never preloaded.
 
 Besides module names, the *import list* has three kinds of entries:
 
@@ -23,8 +23,9 @@ import zlib
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from importlib.machinery import ModuleSpec
+    from typing import Any
 
 ENV_ENTRY_PREFIX = "$"
 USER_MODULE_PREFIX = "!"
@@ -49,6 +50,8 @@ _ENTRY_PATTERN = r"\$\w+=\w*(:([0-9a-f]{2})*)?|[!~]?[^\W\d]\w*(\.[^\W\d]\w*)*"
 _SECRET_MARKERS = (b"TOKEN_", b"SECRET", b"KEY", b"PASS", b"CREDENTIAL", b"AUTH")
 _INTERNAL_ENV_PREFIXES = (b"LMRES_", b"PYTHONPATH")
 _MAX_VALUE_BYTES = 1000
+_PARTIAL_LIST_ENTRIES = 100
+"""A partial import list is sent only if it has grown by this many entries."""
 
 
 class InstallLocations:
@@ -89,10 +92,17 @@ def _prefixes(folders: list[str]) -> tuple[str, ...]:
 
 
 class ImportOrderRecorder:
-    """An import finder that only records the order of imports and environment changes. It never finds a module."""
+    """An import finder that only records the order of imports and environment changes. It never finds a module.
 
-    def __init__(self) -> None:
+    Args:
+        on_partial_list: Receives the import list so far, between two imports of installed packages.
+    """
+
+    def __init__(self, on_partial_list: Callable[[list[str]], None] | None = None) -> None:
         self.entries: dict[object, str] = {}
+        self._on_partial_list = on_partial_list
+        self._sent_entries = 0
+        self._installed_prefixes: tuple[str, ...] = ()
         # The underlying dict is fast to compare, and accessing it does not count as reading a variable.
         self._live_env: dict[bytes, bytes] = vars(os.environ)["_data"]
         self._recorded_env = self._live_env.copy()
@@ -112,6 +122,10 @@ class ImportOrderRecorder:
         if len(self.entries) >= MAX_NAMES:
             return
         self.record_env_changes()
+        try:
+            self._send_partial_list(fullname)
+        except (AttributeError, KeyError, TypeError):  # an unusual entry of ``sys.modules``
+            self._on_partial_list = None  # if the complete list fails too, the error is logged then
 
         top_level = fullname.partition(".")[0]
         is_third_party = top_level not in sys.stdlib_module_names and top_level != "torch"
@@ -123,6 +137,37 @@ class ImportOrderRecorder:
             self.entries[fullname] = LATE_IMPORT_PREFIX + fullname
         else:
             self.entries[fullname] = fullname
+
+    def _send_partial_list(self, next_module: str) -> None:
+        """Send the imports that are complete, if enough of them are new.
+
+        The fork server must not overtake the worker in an import, which may build an extension or open a GPU. Only
+        torch is known to do neither, so it is announced before its import.
+        """
+        if self._on_partial_list is None or self._is_warm:
+            return
+        has_grown = "torch" in sys.modules and len(self.entries) >= self._sent_entries + _PARTIAL_LIST_ENTRIES
+        if (not has_grown and next_module != "torch") or self._is_importing_package():
+            return
+
+        self._sent_entries = len(self.entries)
+        names = self._recorded_entries(set(list_imported_modules()))
+        if next_module == "torch":
+            names.append(next_module)
+        self._on_partial_list(names)
+
+    def _is_importing_package(self) -> bool:
+        """Return whether this thread is executing the body of an installed module, other than the main module."""
+        if not self._installed_prefixes:
+            self._installed_prefixes = InstallLocations().installed_prefixes
+        frame = sys._getframe().f_back
+        while frame is not None:
+            code = frame.f_code
+            is_import = code.co_name == "<module>" and frame.f_globals.get("__name__") != "__main__"
+            if is_import and code.co_filename.startswith(self._installed_prefixes):
+                return True
+            frame = frame.f_back
+        return False
 
     def record_env_changes(self) -> None:
         """Add an entry for each environment variable that has changed since the last call."""
@@ -165,7 +210,7 @@ class ImportOrderRecorder:
         for name in list_imported_modules():
             if name.partition(".")[0] in sys.stdlib_module_names:
                 continue
-            namespace = getattr(sys.modules.get(name), "__dict__", {})
+            namespace = _namespace_of(sys.modules.get(name))
             for value in list(namespace.values()):
                 if type(value) is function_type and not value.__code__.co_filename.startswith(installed):
                     self._is_patched = True
@@ -176,10 +221,13 @@ class ImportOrderRecorder:
         """Return the import list: the recorded entries in order, followed by any other imported modules."""
         self.record_env_changes()
         names = dict.fromkeys(list_imported_modules())
+        unrecorded = [name for name in names if name not in self.entries]
+        return self._recorded_entries(set(names)) + unrecorded
+
+    def _recorded_entries(self, imported: set[str]) -> list[str]:
+        """Return the entries in order, without the modules that were looked up but are not among ``imported``."""
         entries = self.entries.copy()
-        recorded = [entry for key, entry in entries.items() if key in names or entry.startswith(ENV_ENTRY_PREFIX)]
-        unrecorded = [name for name in names if name not in entries]
-        return recorded + unrecorded
+        return [entry for key, entry in entries.items() if key in imported or entry.startswith(ENV_ENTRY_PREFIX)]
 
 
 def list_imported_modules() -> list[str]:
@@ -187,7 +235,7 @@ def list_imported_modules() -> list[str]:
     locations = InstallLocations()
     names = []
     for name, module in list(sys.modules.items()):
-        spec = getattr(module, "__dict__", {}).get("__spec__")  # a plain getattr could trigger a lazy import
+        spec = _namespace_of(module).get("__spec__")
         if spec is None or spec.name != name or name.partition(".")[0] in ("lmres", "__main__", "sitecustomize"):
             continue
         if locations.is_installed(spec):
@@ -195,6 +243,20 @@ def list_imported_modules() -> list[str]:
         elif "." not in name:
             names.append(USER_MODULE_PREFIX + name)
     return names
+
+
+def _namespace_of(module: object) -> dict[str, Any]:
+    """Return a module's variables without running its code. Any ``getattr`` would make a lazy module load itself."""
+    try:
+        namespace: dict[str, Any] = object.__getattribute__(module, "__dict__")
+    except AttributeError:
+        return {}
+    return namespace
+
+
+def has_value(entry: str) -> bool:
+    """Return whether an entry of the import list is an environment change that the fork server can repeat."""
+    return ":" in entry
 
 
 def without_value(entry: str) -> str:

@@ -19,9 +19,7 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
     """Agents and workers start as a user's do, and the policy is the default one."""
     with story(tmp_path, is_forked=False, policy="checkpoint: {interval_steps: auto}\n", env={"STEP_S": "0.15"}) as run:
         a, b, s = run.begin("a", "b", "s")
-        run.wait("warm workers", lambda: run.cluster.is_warm(1))
-
-        run.signal_worker(b)
+        run.signal_worker(b)  # without a wait for the warm workers
         plan = run.recovers("process_crash", "ab")
         assert (plan["action"], plan["charged"]) == ("restart", ["b"])
         assert run.cause()["suspects"] == [{"node_id": "b", "rank": 1}]
@@ -34,6 +32,7 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
         plan = run.recovers("user_exception", "ab")
         assert mentions(plan["reason"], "rank 0", "ValueError", "planted"), "the first cause, not a broken connection"
 
+        s.wait_event("warm_workers_ready")
         a.kill_node()  # the store outlives the agent that has started it
         assert run.recovers("node_lost", "sb")["action"] == "replace"
         assert "rank 0 starts warm" in s.log_lines()

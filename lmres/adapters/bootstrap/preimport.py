@@ -250,9 +250,11 @@ class Preimporter:
                     paths.add(os.path.dirname(spec.origin))  # noqa: PTH120
 
         stamps = {path: file_stamp(path) for path in sorted(paths)}
+        assignments = [without_value(entry) for entry in self._order.entries.values()]
         return {
             "by": self._environ.first_readers,
-            "set": [without_value(entry) for entry in self._order.entries.values()],
+            "set": assignments,
+            "set_by_imports": [entry for entry in assignments if env_name_of(entry) in self.changed_variables],
             "files": {path: stamp for path, stamp in stamps.items() if stamp is not None},
             "tops": sorted(
                 {name.partition(".")[0] for name in list_imported_modules() if not name.startswith(USER_MODULE_PREFIX)}

@@ -11,6 +11,7 @@ The connection consists of a socket for messages (the *channel*) and the progres
 from __future__ import annotations
 
 import _socket
+import binascii
 import itertools
 import mmap
 import os
@@ -19,7 +20,7 @@ import struct
 import time
 
 from lmres.link import page as layout
-from lmres.link.modules import ImportOrderRecorder
+from lmres.link.modules import ImportOrderRecorder, pack
 
 TYPE_CHECKING = False  # avoids importing typing, which takes longer than all the other imports
 if TYPE_CHECKING:
@@ -62,7 +63,8 @@ class WorkerSession:
         self.environment = dict(os.environ)
         """The environment variables at the start of the program."""
         self.start_folder = os.path.realpath("/proc/self/cwd")
-        self.import_order = ImportOrderRecorder()
+        is_first_worker = os.environ.get("LOCAL_RANK") == "0"
+        self.import_order = ImportOrderRecorder(self._send_partial_imports if is_first_worker else None)
         self.event_counter = itertools.count(1)
         """Generates sequence numbers for the progress events that are not steps."""
         self._channel = channel
@@ -119,6 +121,11 @@ class WorkerSession:
         The message is dropped if the channel does not become writable within ``_SEND_TIMEOUT_MS``.
         """
         return self.send_line(message.encode())
+
+    def _send_partial_imports(self, names: list[str]) -> None:
+        """Send a ``PartialImports`` message. Its module cannot be imported in the middle of another import."""
+        packed = binascii.b2a_base64(pack(names), newline=False)
+        self.send_line(b'{"kind": "partial_imports", "packed": "%s"}\n' % packed)
 
     def send_line(self, line: bytes) -> bool:
         """Send an encoded message, like ``send``."""

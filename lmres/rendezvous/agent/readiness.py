@@ -12,7 +12,7 @@ import threading
 from collections.abc import Collection, Iterator
 from importlib import metadata
 
-from lmres.link.messages import CompileCacheUpdated, FirstStep, ImportedModules, LinkMessage
+from lmres.link.messages import CompileCacheUpdated, FirstStep, ImportedModules, LinkMessage, PartialImports
 from lmres.link.modules import LATE_IMPORT_PREFIX, LOAD_TIME_ENV_PREFIXES, env_name_of, pack, unpack, without_value
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
@@ -105,8 +105,10 @@ class Readiness:
                 self._modules = self._modules.union(name.removeprefix(LATE_IMPORT_PREFIX) for name in names)
                 if self.fork_server is not None and self.fork_server.add_imports(names):
                     self.fork_server.refresh()
+            case PartialImports() if self.fork_server is not None and not is_wrapped:
+                self.fork_server.follow_imports(unpack(message.packed))
             case FirstStep() if self.fork_server is not None and not is_wrapped:
-                # The worker's startup is over, so the CPU is free for the fork server's imports.
+                # Replace a server that the launch has interrupted, or that could not serve it.
                 self.fork_server.refresh()
             case CompileCacheUpdated() if self._caches is not None:
                 self._caches.publish()

@@ -143,6 +143,7 @@ class WorkerGroup:
             on_start=self._on_worker_start,
             prepare_env=bootstrap_env if context.attaches_to_workers else dict,
             fork_server=fork_server,
+            is_stopping=lambda: self.stopping,
         )
         self._memory = WorkerMemoryMonitor(self.monitor.workers)
         self.faults = NodeFaults(

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from lmres.link.environment import COMMAND_PORT_VARIABLE
-from lmres.link.modules import ALL_VARIABLES, LOAD_TIME_ENV_PREFIXES, env_name_of, file_stamp, without_value
+from lmres.link.modules import ALL_VARIABLES, LOAD_TIME_ENV_PREFIXES, env_name_of, file_stamp, has_value, without_value
 from lmres.rendezvous.workers.task_variables import TASK_VARIABLES
 
 LAUNCH_VARIABLES = frozenset(
@@ -119,6 +119,8 @@ class ImportReport(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", 
     """
     set: frozenset[str]
     """The environment variable assignments made by the imports or requested by the agent, as ``$NAME=CHECKSUM``."""
+    set_by_imports: frozenset[str]
+    """The entries of ``set`` whose variables the imports have changed."""
     tops: frozenset[str]
     """The names of the loaded top-level modules."""
     files: dict[str, list[int]]
@@ -191,6 +193,43 @@ def variable_read_too_early(imports: ImportReport, set_by_program: Iterable[str]
     conflicts = sorted(imports.by.keys() & {*LAUNCH_VARIABLES, *program_variables, ALL_VARIABLES})
     conflicts += sorted(name for name in program_variables if name.startswith(LOAD_TIME_ENV_PREFIXES))
     return conflicts[0] if conflicts else None
+
+
+def has_other_environment(requested: Sequence[str], wanted: Sequence[str], imports: ImportReport) -> bool:
+    """Return whether the fork server has imported a module under other environment variables than the program does.
+
+    Args:
+        requested: The import list that the server has executed.
+        wanted: The program's import list.
+        imports: The fork server's report on its imports.
+    """
+    applied = [entry for entry in requested if has_value(entry)]
+    assignments = [entry for entry in wanted if has_value(entry)]
+    if applied != assignments[: len(applied)]:
+        return True
+
+    wanted_counts = _assignments_before(wanted)
+    for module, count in _assignments_before(requested).items():
+        wanted_count = wanted_counts.get(module, count)
+        if wanted_count < count:
+            return True
+        # A missed assignment is harmless only if an import has made it in the server too.
+        missed = assignments[count:wanted_count]
+        if any(without_value(entry) not in imports.set_by_imports for entry in missed):
+            return True
+    return False
+
+
+def _assignments_before(entries: Sequence[str]) -> dict[str, int]:
+    """Return for each module of an import list how many environment variables were assigned before its import."""
+    counts: dict[str, int] = {}
+    count = 0
+    for entry in entries:
+        if has_value(entry):
+            count += 1
+        else:
+            counts.setdefault(entry, count)
+    return counts
 
 
 def _shadowing_reason(

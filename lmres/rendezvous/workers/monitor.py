@@ -62,6 +62,8 @@ class WorkerMonitor:
     """Computes a worker's final environment from torch's variables merged with the generation's."""
     fork_server: ForkServer | None = None
     """If set, workers are forked from this server whenever possible. The caller is responsible for closing it."""
+    is_stopping: Callable[[], bool] = lambda: False
+    """Returns whether the current generation is being stopped, so that a launch must not wait for the fork server."""
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
@@ -144,7 +146,7 @@ class WorkerMonitor:
 
         started = None
         if self.fork_server is not None:
-            started = self.fork_server.fork(args, worker_env, identity, stdout, stderr)
+            started = self.fork_server.fork(args, worker_env, identity, stdout, stderr, is_cancelled=self.is_stopping)
         if started is None:
             started = start_cold(args, {**worker_env, TOKEN_VARIABLE: self.token}, stdout, stderr)
         child, pipe = started

@@ -6,10 +6,10 @@ milliseconds, and one server serves all local ranks for any number of restarts. 
 
 1. A worker starts cold (as a new process) unless the server is ready and a fork is certain to behave identically.
    ``fork_safety`` checks this, and the reason for a cold start is logged whenever it changes.
-2. A launch never waits for the server, except with ``preload``. In that case the first workers wait for the imports,
-   which they would otherwise perform themselves.
-3. ``refresh`` starts the server, or makes a running server import the modules that it lacks. Call it once training is
-   under way, because the imports would compete for CPU with starting workers.
+2. The server follows the first worker: it imports each package as soon as that worker has. It is therefore ready at
+   about the first step. Nothing is forked before a worker has reported its complete list of imports.
+3. A launch waits for a server that is still importing, because new processes would repeat those imports from the
+   beginning. If that server fails, the launch does not wait for another one, except with ``preload``.
 4. If importing a module makes the server unusable, a new server skips that module. The number of retries is limited.
 5. The server terminates when its channel closes, when the ``ForkServer`` thread exits, or when the guardian kills it.
    Forked workers are children of the agent and do not depend on the server. A server that dies is replaced.
@@ -30,7 +30,8 @@ import socket
 import struct
 import subprocess
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -43,6 +44,7 @@ from lmres.link.modules import (
     LATE_IMPORT_PREFIX,
     MAX_MESSAGE_BYTES,
     USER_MODULE_PREFIX,
+    has_value,
     without_value,
 )
 from lmres.rendezvous.workers.fork_safety import (
@@ -50,6 +52,7 @@ from lmres.rendezvous.workers.fork_safety import (
     UnsafeImport,
     WorkerLaunch,
     cold_start_reason,
+    has_other_environment,
     is_from_torchrun,
     launch_difference,
     variable_read_too_early,
@@ -75,13 +78,14 @@ DEFAULT_IMPORTS = ("torch", "torch.distributed", "torch.nn.parallel", "torch.opt
 
 MIN_AVAILABLE_BYTES = 2560 * 1024**2
 """No server is started while less memory is available on the host, or in this control group."""
-PRELOAD_TIMEOUT_S = 120.0
-"""How long the first workers wait for the imports. After that they start cold."""
+IMPORT_TIMEOUT_S = 120.0
+"""A launch waits for the server's imports until they have run for this long. After that the worker starts cold."""
 
 _MAX_EXCLUDED = 10
 _MAX_ATTEMPTS = 4
 _CHECK_INTERVAL_S = 5.0
 """The interval between checks that the server is still alive."""
+_CANCEL_POLL_S = 0.1
 _JOIN_TIMEOUT_S = 5.0
 _REPLY_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
@@ -109,11 +113,14 @@ class ForkServer:
         self._server: ForkProcess | None = None
         self.reported_imports: tuple[str, ...] = ()
         """The import list reported by workers (see ``lmres.link.modules``). Empty before the first report."""
+        self._partial_imports: tuple[str, ...] = ()
+        """What a starting worker has imported so far. Used only until there are ``reported_imports``."""
         self._default_imports_only = False
         self._excluded: dict[str, str] = {}
         self._attempts_left = 0
         self._needs_refresh = False
         """Whether the thread must bring the server up to date."""
+        self._refresh_started_s = 0.0
         self._is_disabled = False
         self._closing = False
         self._logged: dict[str, str] = {}
@@ -151,12 +158,18 @@ class ForkServer:
             self.reported_imports += tuple(new_names)
             return bool(new_names)
 
-    def refresh(self) -> None:
-        """Ask the background thread to start the server or to update its imports.
-
-        Call this once training is under way, or immediately on a standby.
-        """
+    def follow_imports(self, names: Iterable[str]) -> None:
+        """Begin to preload what a starting worker has imported so far, unless a complete list is known."""
         with self._changed:
+            if not self.reported_imports:
+                self._partial_imports = tuple(names)
+                self.refresh()
+
+    def refresh(self) -> None:
+        """Ask the background thread to start the server or to update its imports."""
+        with self._changed:
+            if not self._needs_refresh:
+                self._refresh_started_s = time.monotonic()
             self._needs_refresh = True
             self._attempts_left = _MAX_ATTEMPTS
             self._changed.notify_all()
@@ -173,12 +186,19 @@ class ForkServer:
         server = self._server
         if server is None or server.imports is None:
             return False
-        return bool(self.reported_imports) or self._preload
+        return server.is_verified or self._preload
 
     # -- forking workers -----------------------------------------------------------------------------------------------
 
     def fork(
-        self, args: Sequence[str], env: Mapping[str, str], identity: WorkerIdentity, stdout: Stream, stderr: Stream
+        self,
+        args: Sequence[str],
+        env: Mapping[str, str],
+        identity: WorkerIdentity,
+        stdout: Stream,
+        stderr: Stream,
+        *,
+        is_cancelled: Callable[[], bool],
     ) -> tuple[Child, WorkerPipe] | None:
         """Fork a worker if the server is ready and forking is safe.
 
@@ -190,6 +210,7 @@ class ForkServer:
             identity: The worker's generation and ranks.
             stdout: The destination of the worker's stdout, or None to use the agent's.
             stderr: The destination of the worker's stderr, or None to use the agent's.
+            is_cancelled: Returns whether the worker is no longer wanted, which ends the wait for the server's imports.
 
         Returns:
             The process and its communication channels, or None if the caller must start the worker as a new process.
@@ -199,12 +220,12 @@ class ForkServer:
 
         try:
             launch = WorkerLaunch(args=tuple(args), env=dict(env))
-            server = self._await_server(launch, identity)
+            server = self._await_server(launch, identity, is_cancelled)
             imports = server.imports if server is not None else None
             reason: str | None
             if not self.reported_imports and not self._preload:
                 reason = "no worker has reported yet which environment variables the program sets"
-            elif server is None or imports is None:
+            elif server is None or imports is None or not self.ready:
                 reason = "no warm workers are ready"
             else:
                 reason = cold_start_reason(server.launch, imports, launch) or server.unavailable_reason()
@@ -243,18 +264,30 @@ class ForkServer:
     def _log_cold_start(self, reason: str) -> None:
         self._log_if_changed("launch", f"a worker starts cold (without preloaded imports): {reason}")
 
-    def _await_server(self, launch: WorkerLaunch, identity: WorkerIdentity) -> ForkProcess | None:
-        """Record a launch and return the current server. Only a preload is awaited; other imports are interrupted."""
+    def _await_server(
+        self, launch: WorkerLaunch, identity: WorkerIdentity, is_cancelled: Callable[[], bool]
+    ) -> ForkProcess | None:
+        """Record a launch and return the current server. Imports that are not worth waiting for are interrupted."""
         with self._changed:
             expected = self._launch
-            is_preloading = self._preload and identity.generation <= 1
-            if is_preloading and expected is not None and launch_difference(expected, launch) is None:
-                self._changed.wait_for(lambda: not self._needs_refresh or self._closing, PRELOAD_TIMEOUT_S)
+            if expected is not None and launch_difference(expected, launch) is None:
+                is_preloading = self._preload and identity.generation <= 1
+                self._await_imports(is_cancelled, is_preloading=is_preloading)
 
             if identity.local_rank == 0 or self._launch is None:
                 self._launch = launch
             self._interrupt()
             return self._server
+
+    def _await_imports(self, is_cancelled: Callable[[], bool], *, is_preloading: bool) -> None:
+        """Wait for the pending refresh for as long as that is faster than a cold start. The caller holds the lock."""
+        server = self._server
+        deadline_s = self._refresh_started_s + IMPORT_TIMEOUT_S
+        while self._needs_refresh and time.monotonic() < deadline_s and not is_cancelled():
+            has_head_start = server is not None and server is self._server and bool(self.reported_imports)
+            if not has_head_start and not is_preloading:
+                return
+            self._changed.wait(_CANCEL_POLL_S)
 
     def _interrupt(self) -> None:
         """Cancel the pending refresh, and disconnect the server if it is still importing.
@@ -275,6 +308,7 @@ class ForkServer:
                     self._changed.wait_for(lambda: self._needs_refresh or self._closing, _CHECK_INTERVAL_S)
                 if self._server is not None and self._server.is_disconnected:
                     self._stop_server()
+                    self._refresh_started_s = time.monotonic()
                     self._set_needs_refresh(not self._closing)
                 while self._needs_refresh and not self._closing:
                     self._prepare()
@@ -292,6 +326,7 @@ class ForkServer:
         """
         launch = self._launch
         server = self._server
+        wanted = self._wanted_imports
         if launch is None or self._is_disabled:
             self._set_needs_refresh(False)
             return
@@ -309,11 +344,15 @@ class ForkServer:
             return
 
         with self._changed:
+            if wanted != self._wanted_imports and server.imports is not None:
+                return  # check the server again, against the new report
             missing = self._missing_imports(server)
             must_import = bool(missing) and self._needs_refresh
             if must_import:
-                server.imports = None  # mark the server as not ready, so that a launch does not wait for it
+                server.imports = None  # mark the server as not ready
             else:
+                if self.reported_imports and not missing:
+                    server.is_verified = True
                 self._set_needs_refresh(False)
 
         if must_import:
@@ -327,24 +366,41 @@ class ForkServer:
         if reason is not None:
             return reason
 
-        conflict = self._find_conflict(imports)
+        conflict = self._find_conflict(server, imports)
         if conflict is not None:
             _, reason = conflict
             return reason
 
-        if self._lacks_env_values(server, imports):
+        if has_other_environment(server.requested_imports, self._wanted_imports, imports):
             return "the program sets environment variables that were unknown during the imports"
+        if not server.is_verified:  # the server may have started before the program allocated its memory
+            return _memory_shortage()
         return None
+
+    @property
+    def _wanted_imports(self) -> tuple[str, ...]:
+        return self.reported_imports or self._partial_imports
 
     def _missing_imports(self, server: ForkProcess) -> list[str]:
         """Return the entries that the server has yet to import. The caller holds the lock."""
-        late_imports = {name[1:] for name in self.reported_imports if name.startswith(LATE_IMPORT_PREFIX)}
+        names = self._wanted_imports
+        late_imports = {name[1:] for name in names if name.startswith(LATE_IMPORT_PREFIX)}
         skipped = {*server.requested_imports, *late_imports}
-
-        names = self.reported_imports
-        if self._default_imports_only or not self.reported_imports:
+        if self._default_imports_only or not names:
             names += DEFAULT_IMPORTS
-        return [name for name in names if name not in skipped and self._may_import(name)]
+
+        # The same assignment may occur several times, so assignments are skipped by position.
+        assignments_to_skip = len([name for name in server.requested_imports if has_value(name)])
+        missing = []
+        for name in names:
+            if not has_value(name):
+                if name not in skipped and self._may_import(name):
+                    missing.append(name)
+            elif assignments_to_skip:
+                assignments_to_skip -= 1
+            else:
+                missing.append(name)
+        return missing
 
     def _spawn(self, launch: WorkerLaunch) -> ForkProcess | None:
         """Start a server process and register it with the guardian, or log the obstacle and return None."""
@@ -378,15 +434,15 @@ class ForkServer:
             self._exclude_module(reply.name, reply.reason)
         elif reply.pid != server.child.pid:
             self._give_up("the Python interpreter is started through a wrapper process", permanently=True)
-        elif self._lacks_env_values(server, reply):  # the first worker report arrived during the imports
+        elif has_other_environment(server.requested_imports, self._wanted_imports, reply):  # a new report has arrived
             self._attempts_left += 1
-        elif (conflict := self._find_conflict(reply)) is not None:
+        elif (conflict := self._find_conflict(server, reply)) is not None:
             self._exclude_module(*conflict)
         elif (reason := cold_start_reason(server.launch, reply, launch)) is not None:
             self._give_up(reason, permanently=False)  # a new server would have the same problem
         else:
             server.imports = reply
-            log.debug("fork server %s is ready, %s modules", server.child.pid, reply.modules)
+            log.debug("fork server %s has imported %s modules", server.child.pid, reply.modules)
             return
         self._stop_server()
 
@@ -400,35 +456,27 @@ class ForkServer:
             return "the fork server exited too many times"
         if "torch" in self._excluded:
             return self._excluded["torch"]
+        return _memory_shortage()
 
-        available = measure_headroom(held_bytes=0, fraction=1.0).available
-        if available < MIN_AVAILABLE_BYTES:
-            return f"only {available // 1024**2} MiB of memory are available"
-        return None
-
-    def _find_conflict(self, imports: ImportReport) -> tuple[str | None, str] | None:
+    def _find_conflict(self, server: ForkProcess, imports: ImportReport) -> tuple[str | None, str] | None:
         """Check the server's imports against the variables that the program sets and the modules that it defines.
 
         Returns:
             The offending module (None if unknown) and the reason why a fork would differ from a new process, or None if
             there is no conflict.
         """
-        reported = set(self.reported_imports)
-        variable = variable_read_too_early(imports, (name for name in reported if name.startswith(ENV_ENTRY_PREFIX)))
+        assignments = (name for name in server.requested_imports if name.startswith(ENV_ENTRY_PREFIX))
+        variable = variable_read_too_early(imports, assignments)
         if variable is not None:
             module = imports.by.get(variable) or None
             reader = f"import {module}" if module is not None else "a compiled library"
             return module, f"{reader} reads {variable}, whose value is unknown until the program starts"
 
+        reported = set(self._wanted_imports)
         shadowed = sorted(name for name in imports.tops if USER_MODULE_PREFIX + name in reported)
         if not shadowed:
             return None
         return None, f"the program has its own module {shadowed[0]}, which shadows the installed one"
-
-    def _lacks_env_values(self, server: ForkProcess, imports: ImportReport) -> bool:
-        """Return whether the server ran its imports without some environment variable values that the program sets."""
-        entries = (name for name in self.reported_imports if ":" in name and name not in server.requested_imports)
-        return any(without_value(entry) not in imports.set for entry in entries)
 
     def _may_import(self, name: str) -> bool:
         """Return whether an entry of the import list may be sent to the server."""
@@ -487,6 +535,14 @@ class ForkServer:
             log.log(level, "%s", text)
 
 
+def _memory_shortage() -> str | None:
+    """Describe a lack of memory for a fork server, or return None if there is enough."""
+    available = measure_headroom(held_bytes=0, fraction=1.0).available
+    if available < MIN_AVAILABLE_BYTES:
+        return f"only {available // 1024**2} MiB of memory are available"
+    return None
+
+
 def _descriptor(stream: Stream, inherited: int) -> int:
     """Return the file descriptor of ``stream``, or ``inherited`` if the stream is None."""
     if stream is None:
@@ -506,6 +562,7 @@ class ForkProcess:
         launch: The command and environment with which the server was started.
         requested_imports: The import list entries sent to the server so far.
         imports: The server's latest report, or None until the requested imports are complete.
+        is_verified: Whether the server's imports were checked against a worker's complete list.
     """
 
     child: subprocess.Popen[bytes]
@@ -513,6 +570,7 @@ class ForkProcess:
     launch: WorkerLaunch
     requested_imports: list[str] = field(default_factory=list)
     imports: ImportReport | None = None
+    is_verified: bool = False
 
     @property
     def is_disconnected(self) -> bool:

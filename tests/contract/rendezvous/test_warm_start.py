@@ -258,15 +258,33 @@ def test_the_fork_server_survives_the_stop_of_workers(pair: Pair) -> None:
 # -- when it must start cold -------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_warmed_before_refill_and_a_launch_never_waits(pair: Pair) -> None:
+@pytest.mark.parametrize("outcome", ["succeeds", "fails", "hangs", "is cancelled"])
+def test_a_launch_during_the_imports(pair: Pair, outcome: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    began, gate = pair.folder / "began", pair.folder / "gate"
+    slow = f"open({str(began)!r}, 'w')\nimport time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)\n"
+    env = _libraries(pair, slow=slow + ("1 / 0" if outcome == "fails" else ""))
     script = pair.write("main.py", "print(1)")
-    pair.finish(pair.launch(script))
+    pair.finish(pair.launch(script, env=env))
     assert pair.pid is None
+    pair.server.add_imports(["slow"])
     pair.server.refresh()
-    worker = pair.launch(script)  # during the imports or before them
-    assert not forked(worker)
-    until(lambda: pair.pid is None, "the importing process has ended, since it would slow down the start")
-    pair.finish(worker)
+    until(began.exists, "the slow import has begun")
+    importing = pair.pid
+
+    def while_the_launch_waits() -> bool:
+        if outcome in ("succeeds", "fails"):
+            gate.touch()
+        return outcome == "is cancelled"
+
+    pair.watched.monitor.is_stopping = while_the_launch_waits
+    if outcome == "hangs":
+        monkeypatch.setattr(warm_start, "IMPORT_TIMEOUT_S", 1.0)
+    worker = pair.launch(script, env=env)
+    assert pair.finish(worker).out == "1\n"
+    if outcome == "succeeds":
+        assert forked(worker)
+    else:
+        wait_gone(importing)
 
 
 @pytest.mark.parametrize(
@@ -523,6 +541,75 @@ def test_each_import_sees_the_variables_of_a_cold_start(pair: Pair, how: str) ->
     assert b"hush".hex() not in " ".join(names)
     warm = pair.finish(pair.launch(script, env=env))
     assert (warm.out, warm.err) == (cold.out, f"{early}\n"), pair.server._logged
+
+
+@pytest.mark.parametrize("is_same_worker", [True, False])
+def test_the_server_follows_a_starting_worker(pair: Pair, is_same_worker: bool) -> None:
+    """The complete list may come from another worker, which has set another value."""
+    env = _libraries(pair, first=READS, second=READS, third=READS)
+    script = pair.write(
+        "main.py",
+        f"""
+        import os, sys
+        print("third" in sys.modules, file=sys.stderr)
+        os.environ["SETTING"] = "a"; import first
+        os.environ["SETTING"] = "b"; import second
+        os.environ["SETTING"] = "a"; import third
+        print(first.SEEN[0], second.SEEN[0], third.SEEN[0])
+        {REPORT}
+        """,
+    )
+    pair.server.reported_imports = ()
+    pair.finish(pair.launch(script, env=env))
+    names = unpack(base64.b64decode(pair.watched.report("modules")["packed"]))
+    for module in ("first", "second"):
+        partial = names[: names.index(module) + 1]
+        if not is_same_worker:
+            partial = [name.replace(f"{zlib.crc32(b'a')}:61", f"{zlib.crc32(b'c')}:63") for name in partial]
+        pair.server.follow_imports(partial)
+        until(lambda: not pair.server._needs_refresh, f"{module} is imported")
+        assert not pair.server.ready
+
+    pair.server.add_imports(names)
+    pair.warm_up()
+    warm = pair.finish(pair.launch(script, env=env))
+    assert (warm.out, warm.err) == ("a b a\n", "True\n")
+    assert len(pair.spawned) == (1 if is_same_worker else 2)
+
+
+def test_an_early_server_gives_way_if_the_program_needs_the_memory(pair: Pair) -> None:
+    pair.server.reported_imports = ()
+    pair.finish(pair.launch(pair.write("main.py", "print(1)")))
+    pair.server.follow_imports(["json"])
+    until(lambda: not pair.server._needs_refresh, "the imports are done")
+    early = pair.pid
+    warm_start.MIN_AVAILABLE_BYTES = 1 << 60  # ``pair`` restores it
+    pair.server.add_imports(["json"])
+    pair.server.refresh()
+    wait_gone(early)
+    assert not pair.server.ready
+
+
+def test_a_partial_list_has_only_complete_imports(pair: Pair) -> None:
+    parts = {f"part_{number}": "" for number in range(150)}
+    env = _libraries(pair, torch="", large=f"import {', '.join(parts)}", last="", lazy="print('loaded')", **parts)
+    script = pair.write(
+        "main.py",
+        """
+        import sys
+        from importlib import util
+        spec = util.find_spec("lazy")
+        spec.loader = util.LazyLoader(spec.loader)
+        sys.modules["lazy"] = util.module_from_spec(spec)
+        spec.loader.exec_module(sys.modules["lazy"])
+        import torch, large, last
+        """,
+    )
+    ran = pair.finish(pair.launch(script, env={**env, "LOCAL_RANK": "0", "LMRES_ATTACH": "0"}))
+    assert (ran.status, ran.out, ran.reports.count("partial_imports")) == (0, "", 2), ran.err
+    first, second = (unpack(base64.b64decode(pair.watched.report("partial_imports")["packed"])) for _ in range(2))
+    assert first[-1] == "torch"
+    assert second[-151:] == ("large", *parts)
 
 
 @pytest.mark.parametrize("code", ["os.environ['SETTING'] = rank", "if rank == '0': os.environ['SETTING'] = '0'"])

@@ -73,7 +73,7 @@ class Pair:
         status = worker.wait(BOUND_S)
         until(lambda: "exit" in self.watched.order, "the exit is seen")
         order, self.watched.order[:] = self.watched.order[:-1], []
-        order = [kind for kind in order if kind != "settled"]  # the monitor adds that one, not the worker
+        order = [kind for kind in order if kind != "attach_resolved"]  # the monitor adds that one
         return Ran(status, (self.folder / "out").read_text(), (self.folder / "err").read_text(), order)
 
     def reports(self, worker: WorkerProcess) -> list[str]:
