@@ -50,6 +50,7 @@ _ENTRY_PATTERN = r"\$\w+=\w*(:([0-9a-f]{2})*)?|[!~]?[^\W\d]\w*(\.[^\W\d]\w*)*"
 _SECRET_MARKERS = (b"TOKEN_", b"SECRET", b"KEY", b"PASS", b"CREDENTIAL", b"AUTH")
 _INTERNAL_ENV_PREFIXES = (b"LMRES_", b"PYTHONPATH")
 _MAX_VALUE_BYTES = 1000
+_ANNOUNCED_MODULES = ("torch", "torch._dynamo")
 _PARTIAL_LIST_ENTRIES = 100
 """A partial import list is sent only if it has grown by this many entries."""
 
@@ -142,17 +143,18 @@ class ImportOrderRecorder:
         """Send the imports that are complete, if enough of them are new.
 
         The fork server must not overtake the worker in an import, which may build an extension or open a GPU. Only
-        torch is known to do neither, so it is announced before its import.
+        ``_ANNOUNCED_MODULES`` are known to do neither, so they are sent before their import.
         """
         if self._on_partial_list is None or self._is_warm:
             return
+        is_announced = next_module in _ANNOUNCED_MODULES
         has_grown = "torch" in sys.modules and len(self.entries) >= self._sent_entries + _PARTIAL_LIST_ENTRIES
-        if (not has_grown and next_module != "torch") or self._is_importing_package():
+        if (not has_grown and not is_announced) or self._is_importing_package():
             return
 
         self._sent_entries = len(self.entries)
         names = self._recorded_entries(set(list_imported_modules()))
-        if next_module == "torch":
+        if is_announced:
             names.append(next_module)
         self._on_partial_list(names)
 

@@ -6,8 +6,8 @@ milliseconds, and one server serves all local ranks for any number of restarts. 
 
 1. A worker starts cold (as a new process) unless the server is ready and a fork is certain to behave identically.
    ``fork_safety`` checks this, and the reason for a cold start is logged whenever it changes.
-2. The server follows the first worker: it imports each package as soon as that worker has. It is therefore ready at
-   about the first step. Nothing is forked before a worker has reported its complete list of imports.
+2. The server follows the first worker: it imports each package as soon as that worker has. So it lags by about
+   one package. Nothing is forked before a worker has reported its complete list of imports.
 3. A launch waits for a server that is still importing, because new processes would repeat those imports from the
    beginning. If that server fails, the launch does not wait for another one, except with ``preload``.
 4. If importing a module makes the server unusable, a new server skips that module. The number of retries is limited.

@@ -34,7 +34,7 @@ def test_a_long_text_is_cut_and_not_lost():
         b"",
         b"\xff\x00",
         b'{"kind": "\\ud800"}',
-        b'{"kind": "settled"}',  # only the agent makes that one
+        b'{"kind": "attach_resolved"}',  # only the agent makes that one
         b'{"kind": "first_step", "step": -1}',
         b'{"kind": "first_step", "step": true}',
         b'{"kind": "state_loaded", "bytes": 99999999999999999999}',
