@@ -11,8 +11,10 @@ torchft's nightly of 2026-10-26 needs OpenTelemetry 1.39; it does not import wit
 The faults happen during training (``benchmarks/products.py`` says how each product is started):
 
 - ``crash``: SIGKILL to a worker
+- ``busy``: the same, while another process keeps one core busy
+- ``early``: the same at step 10, without a wait for standbys or warm workers
 - ``hang``: SIGSTOP to a worker
-- ``node``: SIGKILL to an agent and its workers
+- ``node``: SIGKILL to an agent and its workers. For ``c10d``, a new agent is started at the same moment.
 
 A crash is measured at each size, and the other faults at the first one. Each run has its fault at another random step
 between the first two checkpoints, the same for all products. If a product is ready only later, the fault comes at the

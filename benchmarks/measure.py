@@ -21,6 +21,9 @@ SIZES = {"small": (128, 1024), "large": (1024, 16)}
 MIDDLE = SAVE_EVERY * 3 // 2
 """This step lies in the middle between two checkpoints, as a fault does on average."""
 MAX_STEP_S = 1.0
+EARLY_STEP = 10
+BUSY_LEAD_STEPS = 50
+"""The other process keeps a core busy from this many steps before the fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +52,9 @@ def one(
     try:
         with Trial(folder, python=product.python, env=env, program=[str(HERE / "perceptron_ddp.py")]) as trial:
             product.start(trial, case.fault)
-            while step <= trial.lines("step")[-1].number:  # it has trained on while its standby started
-                step += SAVE_EVERY
-            trial.wait_step(step, step * MAX_STEP_S)
+            _train_until_fault(trial, case.fault, step)
             last = trial.lines("step", trial.agents[0])[-100:]
-            recovery = resumed(product, trial, hurt(trial, case.fault), bound_s)
+            recovery = resumed(product, trial, hurt(product, trial, case.fault), bound_s)
             if recovery is None:
                 return {"step_s": None}
             one_step_s = (last[-1].at_s - last[0].at_s) / max(1, len(last) - 1)
@@ -61,6 +62,19 @@ def one(
             return {**run, "phases": own_phases(trial)} if product.name == "lmres" else run
     except (LmresError, OSError) as error:
         return {"failed": str(error)}
+
+
+def _train_until_fault(trial: Trial, fault: str, step: int) -> None:
+    if fault == "early":
+        trial.wait_step(EARLY_STEP, EARLY_STEP * MAX_STEP_S)
+        return
+
+    while step <= trial.lines("step")[-1].number:  # it has trained on while its standby started
+        step += SAVE_EVERY
+    if fault == "busy":
+        trial.wait_step(step - BUSY_LEAD_STEPS, step * MAX_STEP_S)
+        trial.run("busy", [trial.python, "-c", "while True: pass"])
+    trial.wait_step(step, step * MAX_STEP_S)
 
 
 def own_phases(trial: Trial) -> dict[str, float | None]:

@@ -22,7 +22,7 @@ from pathlib import Path
 from benchmarks.trial import Resumed, Trial
 from lmres.drill.cluster import C10D, ClusterError, Node, wait_until
 
-FAULTS = ("crash", "hang", "node")
+FAULTS = ("crash", "busy", "early", "hang", "node")
 HANG_S = 5
 SAVE_EVERY = 500
 """The default of Transformers' Trainer and of TorchTitan."""
@@ -36,7 +36,7 @@ class Product:
     """A compared product. ``start`` launches its agents and waits until all train; the second agent is the victim.
 
     ``module`` must be importable. ``survives``: the other processes continue without a restart. ``saves``: the program
-    writes checkpoints.
+    writes checkpoints. ``start_replacement`` starts a new agent after a lost node, for a product without spares.
     """
 
     name: str
@@ -46,6 +46,7 @@ class Product:
     note: str = ""
     survives: bool = False
     saves: bool = False
+    start_replacement: Callable[[Trial, str], Node] | None = None
 
     def missing(self) -> str:
         """Return why the product can not run here, or an empty text."""
@@ -58,12 +59,17 @@ class Product:
         return "" if done.returncode == 0 else f"not installed ({lines[-1] if lines else done.returncode})"
 
 
-def hurt(trial: Trial, fault: str) -> float:
+def hurt(product: Product, trial: Trial, fault: str) -> float:
     """Cause the fault at the second agent. Returns its time."""
     victim = trial.agents[1]
-    if fault == "crash":
+    if fault in ("crash", "busy", "early"):
         return trial.kill_worker(victim)
-    return trial.stop_worker(victim) if fault == "hang" else victim.kill_node()
+    if fault == "hang":
+        return trial.stop_worker(victim)
+    fault_s = victim.kill_node()
+    if product.start_replacement is not None:
+        product.start_replacement(trial, "replacement")
+    return fault_s
 
 
 def resumed(product: Product, trial: Trial, fault_s: float, bound_s: float) -> Resumed | None:
@@ -109,17 +115,22 @@ def _listens(agent: Node, port: int) -> bool:
 def _start_lmres(trial: Trial, fault: str) -> None:
     hang = f"detection: {{hang_timeout_s: {HANG_S}.0}}\n" if fault == "hang" else ""
     trial.set_policy(f"schema_version: 1\nobserve: {{log_level: debug}}\n{hang}")
+    if fault == "early":
+        trial.form("a", "b")
+        trial.wait_training(2, START_S)
+        return
     trial.form("a", "b", "c")
     trial.wait_warm(START_S)
 
 
 def _start_c10d(trial: Trial, fault: str) -> None:
-    """Start ``c10d``. It has no spares. After a lost node it can only continue with fewer, so that is allowed.
+    trial.nnodes = "2:2"
+    in_turn(trial, "ab", partial(_start_c10d_agent, trial))
 
-    It recovers only if its workers do not share the store of the rendezvous.
-    """
-    trial.nnodes = "1:2" if fault == "node" else "2:2"
-    in_turn(trial, "ab", partial(trial.start, args=C10D, env={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}))
+
+def _start_c10d_agent(trial: Trial, name: str) -> Node:
+    """Start an agent of ``c10d``, which recovers only if its workers do not share the store of the rendezvous."""
+    return trial.start(name, args=C10D, env={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
 
 
 def _start_ft_launcher(trial: Trial, fault: str) -> None:
@@ -179,7 +190,15 @@ def products(pythons: Mapping[str, str]) -> list[Product]:
 
     return [
         Product(name="lmres", python=python("lmres"), module="lmres", start=_start_lmres, note="a standby"),
-        Product(name="c10d", python=python("c10d"), module="torch.distributed.run", start=_start_c10d, saves=True),
+        Product(
+            name="c10d",
+            python=python("c10d"),
+            module="torch.distributed.run",
+            start=_start_c10d,
+            saves=True,
+            start_replacement=_start_c10d_agent,
+            note="a lost node is replaced at once",
+        ),
         Product(
             name="ft_launcher",
             python=python("ft_launcher"),
