@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-LMRES_PATH_PATTERN = re.compile(r"/lmres/(adapters|gemini|policy|quorum|rendezvous|scout|store|system)/")
+LMRES_PATH_PATTERN = re.compile(r"/lmres/(adapters|gemini|link|policy|prefix|quorum|rendezvous|scout|store|system)/")
 LIBRARY_PATH_MARKERS = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
 _FRAME = re.compile(r'  File "|\S.*:(\d+|\?\?\?) \S+$')
 

@@ -415,7 +415,7 @@ class CheckpointFiles:
         while True:
             try:
                 return try_lock()
-            except BlockingIOError:
+            except (BlockingIOError, PermissionError):  # POSIX allows EAGAIN or EACCES for a lock that is held
                 if time.monotonic() > deadline_s:
                     raise
                 log_once(

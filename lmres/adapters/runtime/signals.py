@@ -208,7 +208,7 @@ class SignalDeferrer:
         """Intercept each signal whose handler or fatal default action is not intercepted yet."""
         if threading.current_thread() is not threading.main_thread() or not self._session.attached:
             return
-        settled_actions = []
+        settled_actions: list[SignalAction] = []
         for number in _WATCHED_SIGNALS:
             action = _getsignal(number)
             is_default = (

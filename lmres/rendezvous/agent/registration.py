@@ -138,6 +138,7 @@ def make_member(
         node_rank=explicit_node_rank(),
         host_index=host_index(),
         is_on_store_host=connection.is_on_store_host or None,
+        prefers_standby=None,  # ``make_settings`` decides that
         **versions(),
     )
 
