@@ -84,7 +84,8 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
 
     size = choose_size(command, job, request.standbys, policy)
     endpoint = choose_endpoint(command, job, size.total)
-    if request.standbys and (moved := standby_endpoint(command, job, endpoint)):
+    moved = standby_endpoint(command, job, endpoint) if request.standbys else None
+    if moved is not None:
         endpoint = moved
         command = replace(command, is_master=False)
     run_id = explicit_id(request, command)
@@ -103,8 +104,8 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
     has_task_index = job.count > 1 and job.index.isdecimal()
     if not node_rank and size.total > 1 and has_task_index and not command.endpoint:
         node_rank = int(job.index)
-    # A rank from the scheduler, or one that torchrun requires, does not say which hosts should be the standbys.
-    may_choose_standbys = request.standbys > 0 or (command.node_rank is None and size.training < size.total)
+    # The command's own rank is kept, because its program may connect to the master's host on any port.
+    may_choose_standbys = moved is not None or (command.node_rank is None and size.training < size.total)
     if may_choose_standbys and node_rank is not None and "store_type" not in derived_conf:
         derived_conf["hold_back_store_host"] = "true"
 

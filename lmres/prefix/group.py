@@ -120,7 +120,10 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
 
 
 def standby_endpoint(command: LaunchCommand, job: Job, endpoint: str) -> str | None:
-    """Move the ``tcp`` store of a run with standbys to the job's last host, so that the first hosts can train.
+    """Move the ``tcp`` store of a run with standbys to the last pod of a Kubeflow job, so that the first can train.
+
+    Under other schedulers the store stays on the first host, because that host also runs the job's script or launcher.
+    A store elsewhere would be a second single point of failure.
 
     Args:
         command: The rendezvous options of the wrapped command.
@@ -128,16 +131,16 @@ def standby_endpoint(command: LaunchCommand, job: Job, endpoint: str) -> str | N
         endpoint: The result of ``choose_endpoint``.
 
     Returns:
-        The new endpoint. None if the user has placed the store, or the scheduler does not name its last host.
+        The new endpoint. None if the user has placed the store, or the name of the last pod is unknown.
     """
     is_tcp = command.conf.get("store_type", "tcp") == "tcp" and not command.backend.startswith("etcd")
-    if not is_tcp or "is_host" in command.conf or len(job.hosts) != job.count:
+    if job.scheduler != "Kubeflow" or not is_tcp or "is_host" in command.conf or len(job.hosts) != job.count:
         return None
 
     host, port = split_endpoint(endpoint)
     command_host, command_port = split_endpoint(command.endpoint)
     is_named = bool(command_host) and command_port != 0
-    is_set_by_platform = job.scheduler == "Kubeflow" and command.backend == "static"  # through PET_MASTER_ADDR
+    is_set_by_platform = command.backend == "static"  # through PET_MASTER_ADDR
     if job.count == 1 or host != job.hosts[0] or (is_named and not is_set_by_platform):
         return None
     return join_host_port(job.hosts[-1], port or DEFAULT_PORT)

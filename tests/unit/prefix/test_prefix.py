@@ -62,13 +62,13 @@ def typed(tmp_path, monkeypatch, capsys):
         ("", "-- torchrun --nnodes=3 '--rdzv-endpoint=a:1;b:1;c:1' t.py", "store_type=etcd"),
         ("", "-- torchrun --rdzv-backend=c10d --rdzv-conf=last_call_timeout=5,join_timeout=9 t.py", "join_timeout=9"),
         ("PET_NNODES=3 PET_RDZV_ENDPOINT=h:1", f"--standbys 1 {WORKER}", "=2:3 endpoint=h:1 slot_variables=true"),
-        (SRUN, f"--standbys 1 {WORKER}", "=3:4 --nproc-per-node=8 endpoint=g11:20024 -id=4012 node_id=g09"),
+        (SRUN, f"--standbys 1 {WORKER}", "=3:4 --nproc-per-node=8 endpoint=g08:20024 -id=4012 node_id=g09"),
         (f"{SRUN} ETCD=1", WORKER, "=4:4 g08:20024;g09:20024;g10:20024 store_type=etcd"),
         (f"{SRUN} ETCD=1 PET_RDZV_CONF=store_type=tcp", WORKER, "endpoint=g08:20024 store_type=tcp"),
         (f"{SRUN} ETCD=1", "-- torchrun --nnodes=4 --master-addr=g08.a.b --master-port=9 t.py", "g08:9;g09:9;g10:9"),
         (SRUN, "-- torchrun t.py", "=4:4 endpoint=g08:20024"),
         (SRUN, "-- torchrun --standalone t.py", "=1:1 endpoint=127.0.0.1: -id=4012-1"),
-        (SRUN, "--standbys 1 -- torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 t.py", "=3:4 =g11:20024"),
+        (SRUN, "--standbys 1 -- torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 t.py", "=3:4 =g08:20024"),
         (SRUN, "--standbys 1 -- torchrun --nnodes=3 --master-addr=g08 t.py", "=3:4 =g08:29500"),
         (SRUN, "-- torchrun --nnodes=2:6 --rdzv-backend=c10d --rdzv-endpoint=g08:1 t.py", "=4:6"),
         (SRUN, f"--checkpoints ck {WORKER}", "/ck,slot_variables /ck/.lmres-secret-"),
@@ -127,6 +127,13 @@ def test_only_the_same_command_continues_from_a_directory(typed, tmp_path, varia
     before = chosen("t.py --config=c.yaml").split()[3]
     (tmp_path / "c.yaml").write_text("rate: 1")
     assert chosen("t.py --config=c.yaml").split()[3] != before
+
+
+def test_the_store_host_is_held_back_unless_the_command_gives_it_a_rank(typed):
+    _, from_scheduler, _ = typed(SRUN, f"--standbys 1 {WORKER}")
+    _, from_command, _ = typed("", "--standbys 1 -- torchrun --nnodes=4 --node-rank=0 --master-addr=g08 t.py")
+    assert "hold_back_store_host=true" in from_scheduler
+    assert "hold_back_store_host" not in from_command and "--node-rank=0" in from_command
 
 
 @pytest.mark.parametrize("manifest", ["jobset.yaml", "trainer.yaml"])
