@@ -125,7 +125,14 @@ class ImportOrderRecorder:
         self.record_env_changes()
         try:
             self._send_partial_list(fullname)
-        except (AttributeError, KeyError, TypeError):  # an unusual entry of ``sys.modules``
+        except (
+            AttributeError,
+            KeyError,
+            TypeError,
+            ValueError,
+            OSError,
+            RuntimeError,
+        ):  # an unusual module or variable
             self._on_partial_list = None  # if the complete list fails too, the error is logged then
 
         top_level = fullname.partition(".")[0]

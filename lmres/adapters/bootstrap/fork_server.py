@@ -59,7 +59,6 @@ FRAME_HEADER = struct.Struct("!I")
 REPARENT_TIMEOUT_S = 10.0
 """How long a forked worker waits to be reparented to the agent. This normally takes less than a millisecond."""
 MAX_OUTPUT_BYTES = 64 * 1024
-_NO_COLLECTION_THRESHOLD = 10_000_019
 _FDS_PER_WORKER = 5
 """A request for a worker carries these descriptors: agent channel, progress page, stdout, stderr, handshake."""
 _STAT_ENV_START = 47
@@ -90,7 +89,7 @@ def serve() -> Callable[[], None]:
         env_block = _EnvironmentBlock(token_placeholder)
         while True:
             if "modules" in message:
-                _import_without_collecting(preimporter, message["modules"])
+                preimporter.import_modules(message["modules"])
                 output.check_size()
                 gc.collect()
                 gc.freeze()  # otherwise garbage collection in a worker would touch all copy-on-write pages
@@ -110,15 +109,6 @@ def serve() -> Callable[[], None]:
         return lambda: None
     fds = (channel_fd, os.dup(page_fd))  # attaching closes ``page_fd``, but a cold start would need it
     return lambda: _install_env_check(preimporter, message["env"], fds)
-
-
-def _import_without_collecting(preimporter: Preimporter, names: list[str]) -> None:
-    """Import modules without automatic garbage collections, which would scan the growing heap again and again."""
-    thresholds = gc.get_threshold()
-    gc.set_threshold(_NO_COLLECTION_THRESHOLD)
-    preimporter.import_modules(names)
-    if gc.get_threshold()[0] == _NO_COLLECTION_THRESHOLD:  # otherwise an import has chosen its own thresholds
-        gc.set_threshold(thresholds[0])
 
 
 def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple[int, int]) -> None:

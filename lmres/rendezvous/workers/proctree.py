@@ -36,7 +36,7 @@ class ProcessInfo:
         fields: The fields of ``/proc/PID/stat`` that follow the command name.
     """
 
-    __slots__ = ("group", "parent", "pid", "session", "started", "state", "threads")
+    __slots__ = ("cpu_ticks", "group", "parent", "pid", "session", "started", "state", "threads")
 
     def __init__(self, pid: int, fields: list[bytes]) -> None:
         self.pid = pid
@@ -44,6 +44,7 @@ class ProcessInfo:
         self.parent = int(fields[1])
         self.group = int(fields[2])
         self.session = int(fields[3])
+        self.cpu_ticks = int(fields[11]) + int(fields[12])
         self.threads = int(fields[17])
         self.started = int(fields[19])
 

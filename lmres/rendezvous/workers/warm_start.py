@@ -69,6 +69,7 @@ from lmres.rendezvous.workers.process import (
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.system.framing import FrameReader, frame
 from lmres.system.oom_score import FORK_SERVER_SCORE, reset_oom_score, set_oom_score
+from lmres.system.process_memory import anonymous_bytes
 
 log = logging.getLogger("lmres")
 
@@ -85,7 +86,10 @@ _MAX_EXCLUDED = 10
 _MAX_ATTEMPTS = 4
 _CHECK_INTERVAL_S = 5.0
 """The interval between checks that the server is still alive."""
+_MEMORY_CHECK_INTERVAL_S = 0.5
 _CANCEL_POLL_S = 0.1
+_STALL_TIMEOUT_S = 5.0
+"""A launch stops waiting for a server that has used no processor time for this long."""
 _JOIN_TIMEOUT_S = 5.0
 _REPLY_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
@@ -283,10 +287,18 @@ class ForkServer:
         """Wait for the pending refresh for as long as that is faster than a cold start. The caller holds the lock."""
         server = self._server
         deadline_s = self._refresh_started_s + IMPORT_TIMEOUT_S
+        cpu_ticks = None
+        progress_s = time.monotonic()
         while self._needs_refresh and time.monotonic() < deadline_s and not is_cancelled():
-            has_head_start = server is not None and server is self._server and bool(self.reported_imports)
-            if not has_head_start and not is_preloading:
-                return
+            if not is_preloading:
+                if server is None or server is not self._server or not self.reported_imports:
+                    return
+                process = read_process(server.child.pid)
+                if process is not None and process.cpu_ticks != cpu_ticks:
+                    cpu_ticks = process.cpu_ticks
+                    progress_s = time.monotonic()
+                elif time.monotonic() - progress_s > _STALL_TIMEOUT_S:
+                    return
             self._changed.wait(_CANCEL_POLL_S)
 
     def _interrupt(self) -> None:
@@ -305,19 +317,33 @@ class ForkServer:
         try:
             while not self._closing:
                 with self._changed:
-                    self._changed.wait_for(lambda: self._needs_refresh or self._closing, _CHECK_INTERVAL_S)
+                    is_early = self._server is not None and not self._server.is_verified
+                    interval_s = _MEMORY_CHECK_INTERVAL_S if is_early else _CHECK_INTERVAL_S
+                    self._changed.wait_for(lambda: self._needs_refresh or self._closing, interval_s)
+                self._yield_memory()
                 if self._server is not None and self._server.is_disconnected:
                     self._stop_server()
                     self._refresh_started_s = time.monotonic()
                     self._set_needs_refresh(not self._closing)
                 while self._needs_refresh and not self._closing:
                     self._prepare()
+                    self._yield_memory()
         except Exception:
             log.exception("the fork server failed; workers start cold (without preloaded imports) from now on")
 
         self._closing = True
         self._set_needs_refresh(False)
         self._stop_server()
+
+    def _yield_memory(self) -> None:
+        """Stop a server that was started before the program's first steps, if the program now needs the memory."""
+        server = self._server
+        if server is None or server.is_verified:
+            return
+        shortage = _memory_shortage(server_bytes=anonymous_bytes(server.child.pid))
+        if shortage is not None:
+            self._stop_server()
+            self._give_up(shortage, permanently=False)
 
     def _prepare(self) -> None:
         """Start or replace the server if necessary, and import any missing modules.
@@ -373,8 +399,6 @@ class ForkServer:
 
         if has_other_environment(server.requested_imports, self._wanted_imports, imports):
             return "the program sets environment variables that were unknown during the imports"
-        if not server.is_verified:  # the server may have started before the program allocated its memory
-            return _memory_shortage()
         return None
 
     @property
@@ -535,9 +559,9 @@ class ForkServer:
             log.log(level, "%s", text)
 
 
-def _memory_shortage() -> str | None:
-    """Describe a lack of memory for a fork server, or return None if there is enough."""
-    available = measure_headroom(held_bytes=0, fraction=1.0).available
+def _memory_shortage(server_bytes: int = 0) -> str | None:
+    """Describe a lack of memory for a fork server that already holds ``server_bytes``, or return None."""
+    available = measure_headroom(held_bytes=0, fraction=1.0).available + server_bytes
     if available < MIN_AVAILABLE_BYTES:
         return f"only {available // 1024**2} MiB of memory are available"
     return None

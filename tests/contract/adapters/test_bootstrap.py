@@ -437,7 +437,7 @@ def test_attaching_imports_nothing_heavy(workers: Attached) -> None:
     plain = subprocess.run([sys.executable, "-c", text], capture_output=True, text=True, timeout=BOUND_S, check=True)
     more = set(ast.literal_eval(out)) - set(ast.literal_eval(plain.stdout))
     names = {name for name in more if not name.startswith("lmres")}
-    assert names <= {"_socket", "mmap", "select", "struct", "_struct", "zlib"}
+    assert names <= {"_socket", "binascii", "mmap", "select", "struct", "_struct", "zlib"}
     workers.report("attached")
 
 

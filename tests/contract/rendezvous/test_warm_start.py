@@ -258,7 +258,7 @@ def test_the_fork_server_survives_the_stop_of_workers(pair: Pair) -> None:
 # -- when it must start cold -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("outcome", ["succeeds", "fails", "hangs", "is cancelled"])
+@pytest.mark.parametrize("outcome", ["succeeds", "fails", "hangs", "is stopped", "is cancelled"])
 def test_a_launch_during_the_imports(pair: Pair, outcome: str, monkeypatch: pytest.MonkeyPatch) -> None:
     began, gate = pair.folder / "began", pair.folder / "gate"
     slow = f"open({str(began)!r}, 'w')\nimport time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)\n"
@@ -279,6 +279,10 @@ def test_a_launch_during_the_imports(pair: Pair, outcome: str, monkeypatch: pyte
     pair.watched.monitor.is_stopping = while_the_launch_waits
     if outcome == "hangs":
         monkeypatch.setattr(warm_start, "IMPORT_TIMEOUT_S", 1.0)
+    elif outcome == "is stopped":
+        monkeypatch.setattr(warm_start, "IMPORT_TIMEOUT_S", 1e6)
+        monkeypatch.setattr(warm_start, "_STALL_TIMEOUT_S", 0.3)
+        os.kill(importing, signal.SIGSTOP)
     worker = pair.launch(script, env=env)
     assert pair.finish(worker).out == "1\n"
     if outcome == "succeeds":
@@ -584,10 +588,8 @@ def test_an_early_server_gives_way_if_the_program_needs_the_memory(pair: Pair) -
     until(lambda: not pair.server._needs_refresh, "the imports are done")
     early = pair.pid
     warm_start.MIN_AVAILABLE_BYTES = 1 << 60  # ``pair`` restores it
-    pair.server.add_imports(["json"])
-    pair.server.refresh()
     wait_gone(early)
-    assert not pair.server.ready
+    assert pair.spawned == [early]
 
 
 def test_a_partial_list_has_only_complete_imports(pair: Pair) -> None:
