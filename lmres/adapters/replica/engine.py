@@ -13,6 +13,7 @@ from lmres.adapters.bootstrap.install import open_vault
 from lmres.adapters.program.engine import ForwardArguments
 from lmres.adapters.replay.player import Replayer
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
+from lmres.adapters.replica.checks import ReplayControl
 from lmres.adapters.replica.joining import Donors, JoiningReplica
 from lmres.adapters.replica.rank_local_variables import RankLocalVariables, VariableStore
 from lmres.adapters.resume.resumer import Resumer
@@ -241,13 +242,13 @@ class ReplicaEngine:
         if self.is_protected:
             self._attachment.checkpointer.before_step(range(after + 1, self._engine.steps + 1))
 
-    def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> Replayer:
+    def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> ReplayControl:
         """Replay a model part every ``interval_steps`` steps, passing the ``ReplayResult`` fields to ``on_result``."""
         replayer = Replayer(
             interval_steps, calibrates_from=None, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
         )
         self._attachment.checkpointer.replays.set_player(replayer)
-        return replayer
+        return ReplayControl(replayer)
 
     def resume_together(self, donors: Donors, received: DonorState | None) -> None:
         """Prepare to resume from a stored snapshot, when all replicas start together.

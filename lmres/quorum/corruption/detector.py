@@ -24,14 +24,12 @@ from typing import Any, Literal, NamedTuple
 import torch
 import xxhash
 
-from lmres.adapters.replay.player import Replayer
-from lmres.adapters.replica.checks import digest_state
+from lmres.adapters.replica.checks import ReplayControl, digest_state
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.gemini.protocol.certify import ReplayResult, part_name
 from lmres.gemini.protocol.interval import SAMPLE_WINDOW
 from lmres.gemini.protocol.program_changes import ProgramChanges
-from lmres.gemini.protocol.replay_pace import ReplayPace
 from lmres.link.messages import ReplicasDiverged
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, call_as_peer_wait
@@ -202,7 +200,7 @@ class _CheckSchedule:
         self._fixed_interval = fixed_interval
         self._sync_every = replicas.config.sync_every
         self._min_interval = math.ceil(policy.detection.corruption.interval_steps / self._sync_every)
-        self._replayer: Replayer | None = None
+        self._replayer: ReplayControl | None = None
         self.compare_times_s: deque[float] = deque(maxlen=SAMPLE_WINDOW)
         self._last_timing: tuple[int, float] | None = None
         """The step and the time of the last boundary that was timed."""
@@ -231,7 +229,7 @@ class _CheckSchedule:
         self._last_timing = step, now_s
         if previous_step == step:
             return 0, 0
-        replay_s = 0.0 if self._replayer is None else self._replayer.load.cost_s
+        replay_s = 0.0 if self._replayer is None else self._replayer.cost_s
         step_s = (now_s - previous_s) / (step - previous_step)
         sync_period_s = step_s * self._sync_every
 
@@ -255,7 +253,7 @@ class _CheckSchedule:
         self._replicas.set_compare_interval(compare_interval)
         replay_interval = min((row.replay_interval for row in headers if row.replay_interval), default=0)
         if replay_interval and self._replayer is not None:
-            self._replayer.pace = ReplayPace(max(replay_interval, compare_interval) * self._sync_every)
+            self._replayer.set_interval(max(replay_interval, compare_interval) * self._sync_every)
 
 
 class _EvictionHistory:
