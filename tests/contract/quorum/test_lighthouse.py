@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 import torch
+import torch._dynamo  # otherwise DDP would import it in the threads of two replicas at once
 import torch.distributed as dist
 
 from lmres import quorum
@@ -155,6 +156,28 @@ def test_local_sgd_keeps_its_parameters_if_the_step_is_not_committed(lighthouse)
         return model[0].item()
 
     assert on_replicas(2, work) == [0.0, 1.0]
+
+
+class CompressingManager(quorum.Manager):
+    def allreduce(self, tensor):
+        compressed = tensor.bfloat16()
+        work = super().allreduce(compressed)
+        work.get_future().then(lambda _: tensor.copy_(compressed))
+        return work
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_local_sgd_works_with_an_allreduce_that_reduces_a_temporary(lighthouse, monkeypatch, commits):
+    monkeypatch.setattr(quorum, "Manager", CompressingManager)
+
+    def work(manager, state, replica, _):
+        model = torch.nn.ParameterList([torch.tensor(float(replica))])
+        if not commits:
+            manager.is_complete = lambda: False
+        quorum.LocalSGD(manager, model, None, 1).sync()
+        return model[0].item()
+
+    assert on_replicas(2, work) == ([0.5, 0.5] if commits else [0.0, 1.0])
 
 
 @pytest.mark.parametrize("lighthouse", [1], indirect=True)
