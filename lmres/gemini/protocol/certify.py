@@ -646,6 +646,7 @@ class _ReplayCheck:
         if base is not None and base.origin == history.origin:
             self._inherited_steps = {part: min(step, base.step) for part, step in history.passed_steps.items()}
         self.passed_steps = dict(self._inherited_steps)  # see ``CheckHistory.passed_steps``
+        self._held_passes: dict[int, set[tuple[int, int]]] = {}  # by step, until the state check has reached it
         self._certified_step = -1  # all model parts have passed at or after this step
         self.anchor = base if is_base_certified else None
         self._inherited_anchor = self.anchor
@@ -688,6 +689,9 @@ class _ReplayCheck:
         ``ReplayResult.what`` includes a digest of the module's parameters, so a difference in the state cannot look
         like a faulty computation. Replays with trained parameters only wait until the replica sets are known.
         """
+        for step in [step for step in self._held_passes if step <= safe.step]:
+            self._record_pass(step, self._held_passes.pop(step))
+
         all_ranks = self._group.ranks
         has_all_reported = self._group.members <= self._group.ranks_by_node.keys()
         complete = [step for step, replays in self.pending.items() if has_all_reported and all_ranks <= replays.keys()]
@@ -702,13 +706,23 @@ class _ReplayCheck:
             if is_incomplete and len(self.pending) <= _MAX_PENDING_REPLAYS:
                 return  # the missing ranks may still report
             self.last_compared_step = step
-            self._compare_step(step, self.pending.pop(step), replica_sets or ())
+            self._compare_step(step, self.pending.pop(step), replica_sets or (), safe)
 
-    def _compare_step(self, step: int, replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets) -> None:
+    def _compare_step(
+        self, step: int, replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets, safe: SnapshotKey
+    ) -> None:
         """Compare the replay results of one step within each group of comparable ranks.
 
         A model part that cannot be compared passes, provided that every rank has some other part that is compared.
-        ``replayed_share`` tells how much of the model the certification covers.
+        ``replayed_share`` tells how much of the model the certification covers. However, replicas may be incomparable
+        because a fault has changed their parameters. Their step therefore passes only once the state check has accepted
+        a snapshot at or after it.
+
+        Args:
+            step: The step after which the replays ran.
+            replays: The results, by rank.
+            replica_sets: The sets of ranks that must hold the same state.
+            safe: The newest key that the state check has accepted.
         """
         eligible_ranks = frozenset(
             rank
@@ -755,7 +769,22 @@ class _ReplayCheck:
                 self._record_suspect_pass(
                     step, [replays[rank] for rank in sorted(self._history.suspect_ranks or matching_ranks)]
                 )
-            self._record_pass(step, replays.values())
+            parts = self._parts_replayed_by_all(replays)
+            if step > safe.step and _has_incomparable_replicas(replays, replica_sets):
+                self._held_passes[step] = parts
+            else:
+                self._record_pass(step, parts)
+
+    def _parts_replayed_by_all(self, replays: Mapping[int, ReplayResult]) -> set[tuple[int, int]]:
+        """Return the model parts that all their ranks replayed in one step, as keys of ``passed_steps``.
+
+        Ranks with the same number of parts follow the same rotation. A pipeline stage with another number does not.
+        """
+        parts = {result.parts: result.part for result in replays.values()}
+        for rank, coverage in self._coverage.items():
+            if rank not in replays or replays[rank].part != parts.get(coverage.num_parts):
+                parts.pop(coverage.num_parts, None)
+        return set(parts.items())
 
     def _comparable_groups(
         self, eligible_ranks: frozenset[int], replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets
@@ -906,14 +935,12 @@ class _ReplayCheck:
                     ReplicaMismatch(check="cleared", key=key, groups=(), what=suspect_result.what)
                 )
 
-    def _record_pass(self, step: int, replays: Iterable[ReplayResult]) -> None:
+    def _record_pass(self, step: int, part_ids: Iterable[tuple[int, int]]) -> None:
         """Record that the replayed model parts passed at a step, and advance the anchor if possible."""
         if self._has_mismatch:
             return
-        lowest_parts: dict[int, int] = {}
-        for result in replays:  # during their first replay pass, ranks may be at different model parts
-            lowest_parts[result.parts] = min(result.part, lowest_parts.get(result.parts, result.part))
-        self.passed_steps.update(dict.fromkeys(lowest_parts.items(), step))
+        for part_id in part_ids:  # a held pass may be older than the recorded one
+            self.passed_steps[part_id] = max(step, self.passed_steps.get(part_id, -1))
         part_counts = {coverage.num_parts for coverage in self._coverage.values()}
         self._certified_step = min(
             self.passed_steps.get((parts, part), -1) for parts in part_counts for part in range(parts)
@@ -931,6 +958,12 @@ class _ReplayCheck:
 def part_name(description: str) -> str:
     """Extract the name of the model part from ``ReplayResult.what``."""
     return description.partition("|")[0]
+
+
+def _has_incomparable_replicas(replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets) -> bool:
+    """Return whether any replicas describe their replays with trained parameters differently."""
+    descriptions = {rank: result.what for rank, result in replays.items() if not result.is_generated}
+    return any(len({descriptions.get(rank) for rank in replica_set}) > 1 for replica_set in replica_sets)
 
 
 def _fill_missing_digests(reported: Mapping[int, StateDigest]) -> dict[int, StateDigest]:

@@ -471,6 +471,38 @@ def test_a_flipped_parameter_is_not_reported_as_wrong_computing(group: Group) ->
     assert [f.check for f in group.findings()] == ["state"]
 
 
+def replay_without_snapshot(group: Group, step: int, parts: Mapping[int, int], changed_rank: int | None = None) -> None:
+    """Let each rank in ``parts`` replay its part. ``changed_rank`` has other parameters than its replicas."""
+    for rank, part in parts.items():
+        values = str(rank == changed_rank)
+        result = ReplayResult(step=step, part=part, parts=PARTS, what=f"part {part}|{values}", digest=values)
+        group.reports(rank, key(group.newest), replays=((rank, result),), room=True)
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("is_corrupt", [True, False])
+def test_a_part_with_unequal_parameters_passes_only_if_the_next_snapshot_agrees(ranks: int, is_corrupt: bool) -> None:
+    group = Group(ranks)
+    group.step(1)
+    for part in range(PARTS):
+        replay_without_snapshot(group, 2 + part, dict.fromkeys(range(ranks), part), 1 if part == 2 else None)
+    assert group.coordinator.verdict().anchor is None
+
+    group.step(8, {1: "wrong"} if is_corrupt else {})
+    assert group.coordinator.verdict().anchor == (None if is_corrupt else key(1))
+    assert [finding.check for finding in group.findings()] == (["state"] if is_corrupt else [])
+
+
+@pytest.mark.parametrize("parts", [{0: 1}, {0: 1, 1: 1}, {0: 1, 1: 1, 2: 2}])
+def test_a_part_passes_only_if_all_its_ranks_have_replayed_it(group: Group, parts: dict[int, int]) -> None:
+    group.replayed(1, 0)
+    replay_without_snapshot(group, 2, parts)
+    group.replayed(3, 2)
+    assert group.coordinator.verdict().anchor is None
+    group.replayed(4, 1)
+    assert group.coordinator.verdict().anchor == key(1) and group.findings() == []
+
+
 def test_ranks_with_different_states_are_not_compared_in_a_replay() -> None:
     group = Group(2)
     group.step(1, {0: "a", 1: "b"})
@@ -602,6 +634,14 @@ def test_a_state_is_certified_only_after_the_longest_turn_of_a_pipeline() -> Non
         divided(group, step, [2, 2, 5, 5])
         anchors.append(group.coordinator.verdict().anchor)
     assert anchors == [None] * 4 + [key(1)] * 2 and group.coordinator.verdict().replayed_share == 0.9
+
+
+def test_a_long_stage_finishes_its_first_pass_without_the_short_stage() -> None:
+    group = Group(4)
+    for step in range(1, 6):
+        divided(group, step, [5, 5, 2, 2] if step <= 2 else [5, 5])
+    divided(group, 11, [5, 5, 2, 2])
+    assert group.coordinator.verdict().anchor == key(1) and group.findings() == []
 
 
 def test_a_rank_without_an_equal_is_not_covered_and_certifies_nothing(group: Group) -> None:
