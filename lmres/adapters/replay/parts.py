@@ -306,21 +306,19 @@ class ReplayCatalog:
 
 
 def _computation_key(part: ReplayPart) -> Hashable:
-    """Return a key that is equal for parts that run the same code on tensors of the same shapes.
+    """Return a key that is equal for identical modules that run on the same device with the same precision.
 
-    The first dimension of the inputs is left out, because all ranks must merge the same parts, and each rank sends
-    different numbers of tokens to its experts.
+    All ranks must merge the same parts, so the key omits everything that a batch can change about the arguments: their
+    shapes, plain values such as a length, and optional tensors such as a padding mask.
     """
     assert part.inputs is not None
-    inputs = [
-        replace(leaf, shape=leaf.shape[1:]) if isinstance(leaf, TensorSpec) else leaf for leaf in part.inputs.leaves
-    ]
+    input_dtype = next((leaf.dtype for leaf in part.inputs.leaves if isinstance(leaf, TensorSpec)), None)
     structure = []
     for name, module in part.module.named_modules():
         tables = module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks
         hooks = tuple(tuple(map(id, table.values())) for table in tables)
         structure.append((name, signature(module), hooks))
-    return part.autocast, str(part.inputs.tree), *inputs, *structure
+    return part.autocast, part.device, input_dtype, *structure
 
 
 def _set_inputs(part: ReplayPart, specs: list[InputSpec], tree: pytree.TreeSpec, size: int) -> None:

@@ -126,11 +126,29 @@ def test_identical_modules_share_a_replay_only_in_a_large_model() -> None:
     assert rank.covered == [(MAX_SEPARATE_PARTS + 1, MAX_SEPARATE_PARTS + 1, "")]
 
 
-def test_a_module_with_another_hook_setting_or_input_keeps_its_own_replay() -> None:
+def test_a_module_with_another_hook_setting_or_size_keeps_its_own_replay() -> None:
     model = deep(100).extend([nn.ELU(1.0), nn.ELU(1.0), nn.ELU(2.0), nn.Linear(4, 6), nn.ELU(1.0)])
     model[50].register_forward_hook(lambda module, args, output: output * 2)
     names = {int(result["what"].split()[0]) for result in Rank(model).train(9)}
-    assert names == {0, 1, 50, 101, 103, 104, 105}
+    assert names == {0, 1, 50, 101, 103, 104}
+
+
+class Padded(nn.Module):
+    """Runs identical layers on a source and a target, whose lengths depend on the rank's batch."""
+
+    def __init__(self, target_length: int) -> None:
+        super().__init__()
+        self.target_length = target_length
+        self.encoder = deep(50)
+        self.decoder = deep(50)
+
+    def forward(self, words: torch.Tensor) -> torch.Tensor:
+        return self.encoder(words).sum() + self.decoder(words[:, : self.target_length]).sum()
+
+
+def test_ranks_with_different_padding_have_the_same_rotation() -> None:
+    one, other = ([result["what"].split()[0] for result in Rank(Padded(length)).train(6)] for length in (5, 3))
+    assert one and one == other
 
 
 def test_nothing_is_left_behind() -> None:
