@@ -3,7 +3,7 @@
 Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105. Streaming DiLoCo, arXiv 2501.18512.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
@@ -84,14 +84,21 @@ class LocalSGD(_StepHookContext):
         """
         self._manager.start_quorum()
         shards = [local_shard(parameter) for parameter in self._model.parameters()]
-        with self._manager._deferring_writes() as reductions:
-            works = [self._manager.allreduce(shard) for shard in shards]
+        writes: list[Callable[[], object]]
+        if self._manager.allreduce == self._manager._builtin_allreduce:
+            with self._manager._deferring_writes() as reductions:
+                works = [self._manager.allreduce(shard) for shard in shards]
+            writes = [reduction.write_back for reduction in reductions]
+        else:  # the program's ``allreduce`` may read the result or change its argument before the commit
+            means = [shard.clone() for shard in shards]
+            works = [self._manager.allreduce(mean) for mean in means]
+            writes = [partial(shard.copy_, mean) for shard, mean in zip(shards, means, strict=True)]
         for work in works:
             work.wait()
 
         if self._manager.should_commit():
-            for reduction in reductions:
-                reduction.write_back()
+            for write in writes:
+                write()
         self._local_step = 0
 
 

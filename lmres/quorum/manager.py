@@ -540,6 +540,9 @@ class Manager:
             reduction.restore = lambda: None  # a quantized sum writes to the tensor only after it has succeeded
         return self.reductions.start(reduction)
 
+    _builtin_allreduce = allreduce
+    """Equals ``allreduce`` unless the program has overridden or patched that method."""
+
     @contextlib.contextmanager
     def _deferring_writes(self) -> Iterator[list[Reduction]]:
         """Collect the all-reduces that start in the block. Their tensors stay unchanged until ``write_back``."""
