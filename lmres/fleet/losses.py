@@ -41,6 +41,7 @@ class Times:
         durable_s: The training time between two checkpoints.
         lag_s: The time from a capture until the snapshot can be restored.
         join_s: In quorum mode, how long the quorum is blocked while it heals a joining replica.
+        replay_share: The fraction of the time between snapshots that replay takes. It counts toward ``captures``.
     """
 
     detect_s: Mapping[str, float]
@@ -50,6 +51,12 @@ class Times:
     durable_s: float
     lag_s: float = 0.0
     join_s: float = 0.0
+    replay_share: float = 0.0
+
+    @property
+    def protection_share(self) -> float:
+        """The fraction of a fault-free run that snapshots and replays take."""
+        return (self.capture_s + self.replay_share * self.interval_s) / (self.interval_s + self.capture_s)
 
 
 def overhead_of(lost: Mapping[str, float]) -> float:
@@ -108,7 +115,7 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
 
     _add_phases(lost, recovery, until_s=end_s)
     trained_s += max(0.0, end_s - resumes_s)
-    lost["captures"] = trained_s * times.capture_s / cycle_s
+    lost["captures"] = trained_s * times.protection_share
     return lost
 
 
@@ -146,5 +153,5 @@ def quorum_mode_losses(stops: Sequence[Interruption], times: Times, *, end_s: fl
 
     remaining_s = max(0.0, end_s - math.fsum(lost.values()))
     lost["slower steps"] = remaining_s * QUORUM_SLOWDOWN / (1 + QUORUM_SLOWDOWN)
-    lost["captures"] = (remaining_s - lost["slower steps"]) * times.capture_s / (times.interval_s + times.capture_s)
+    lost["captures"] = (remaining_s - lost["slower steps"]) * times.protection_share
     return lost

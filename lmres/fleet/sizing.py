@@ -15,6 +15,7 @@ from lmres.fleet.faults import DAY_S, HOST_FAULT_KINDS, Fault
 from lmres.fleet.losses import DETECT_S, SOURCES, Times, overhead_of, quorum_mode_losses, restarting
 from lmres.fleet.slots import Interruption, interruptions
 from lmres.gemini.protocol.interval import SAMPLE_WINDOW, CostSample, IntervalConfig, IntervalTuner, young_interval_s
+from lmres.gemini.protocol.replay_pace import ReplayLoad
 from lmres.policy.schema import Policy
 
 MIN_SAVING: Final = 0.005
@@ -31,7 +32,9 @@ WRITE_S_PER_GIB: Final = 1.0
 TRANSFER_S_PER_GIB: Final = 0.7
 """The assumed time per GiB to copy a snapshot to another host, with eight workers sharing 100 Gb/s."""
 REPLAY_STEPS: Final = 0.02
-"""The assumed cost of replaying one layer at each snapshot, as a fraction of a step."""
+"""The assumed cost of replaying one layer, as a fraction of a step."""
+REPLAY_PARTS: Final = 80
+"""The assumed number of replays in one replay pass."""
 REQUEUE_S: Final = 600.0
 """The assumed time for the scheduler to restart a failed job, and for its processes to import their modules."""
 
@@ -207,16 +210,19 @@ def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[T
         max_interval_s=checkpoint.max_interval_s,
         run_s=end_s / 2,
         failures=int(end_s / 2 / mtbf_s),
+        replay_steps=run.policy.detection.corruption.interval_steps if run.policy.vaults_compare_replays else 0,
     )
     tuner = IntervalTuner(interval_config)
     quiet_steps = math.ceil(min(mtbf_s, end_s) / 2 / SAMPLE_WINDOW / step_s)
-    blocking_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - step_s) + REPLAY_STEPS * step_s
+    blocking_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - step_s)
     lag_s = TRANSFER_S_PER_GIB * run.state_gib
     sample = CostSample(
         steps=quiet_steps, wall_s=quiet_steps * step_s + blocking_s, capture_s=blocking_s, safe_after_s=lag_s
     )
     for _ in range(SAMPLE_WINDOW):
         tuner.add_sample(sample)
+    tuner.set_replay_load(ReplayLoad(REPLAY_PARTS, REPLAY_STEPS * step_s))
+    replay_interval = tuner.choice.replay_steps
 
     def overhead(steps: int) -> float:
         return sample.cost_s / (steps * step_s) + steps * step_s / (2 * mtbf_s)
@@ -239,6 +245,7 @@ def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[T
             interval_s, min(end_s, young_interval_s(WRITE_S_PER_GIB * run.state_gib, run.run_loss_interval_s))
         ),
         join_s=RESTORE_S_PER_GIB * run.state_gib,
+        replay_share=REPLAY_STEPS / replay_interval if replay_interval else 0.0,
     )
     return times, capture_steps
 

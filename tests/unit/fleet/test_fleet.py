@@ -10,8 +10,9 @@ from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS
 from lmres.drill.trace import read_trace
 from lmres.fleet.faults import DAY_S, RATES, Fault, drawn, replay_trace
 from lmres.fleet.losses import Times, quorum_mode_losses, restarting
+from lmres.fleet.sizing import REPLAY_STEPS, PlannedRun, advise
 from lmres.fleet.slots import Interruption, interruptions, planner_reaction
-from lmres.policy.schema import Recovery
+from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.planner.decisions import Commit
 from tests.golden.story import started
 
@@ -92,6 +93,16 @@ def test_a_standby_that_is_lost_can_not_take_over() -> None:
 # -- losses -----------------------------------------------------------------------------------------------------------
 
 TIMES = Times(restart_s=50, interval_s=90, capture_s=10, durable_s=1000, detect_s={"node_lost": 5})
+
+
+def test_replay_costs_time_even_if_snapshots_are_rare() -> None:
+    policy = Policy()
+    run = PlannedRun(
+        nodes=2, days=30, step_s=9, state_gib=0.1, restart_s=1, run_loss_interval_s=math.inf, policy=policy
+    )
+    advice = advise(run, lambda hosts: [[], []])
+    replay_share = advice.cost - advice.snapshot_s / advice.interval_s
+    assert replay_share == pytest.approx(REPLAY_STEPS / policy.detection.corruption.interval_steps, rel=0.01)
 
 
 def test_without_a_fault_only_captures_cost_time() -> None:
