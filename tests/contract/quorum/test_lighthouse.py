@@ -8,7 +8,6 @@ from datetime import timedelta
 
 import pytest
 import torch
-import torch._dynamo  # otherwise DDP would import it in the threads of two replicas at once
 import torch.distributed as dist
 
 from lmres import quorum
@@ -119,6 +118,7 @@ def lose_next_result(manager, tracker, finished):
 @pytest.mark.parametrize("interrupted", [(1,), (0, 1)], ids=["one is behind", "both retry"])
 def test_an_interrupted_mean_is_exact_although_the_program_overwrites_its_results(lighthouse, method, interrupted):
     finished = threading.Barrier(2)
+    forward_lock = threading.Lock()  # overlapping forward passes would leave a module in a global variable of torch
 
     def work(manager, state, replica, _):
         model = torch.nn.Linear(1, 1, bias=False)
@@ -134,7 +134,9 @@ def test_an_interrupted_mean_is_exact_although_the_program_overwrites_its_result
             else:
                 manager.start_quorum()
                 if method == "ddp":
-                    ddp(value).backward()
+                    with forward_lock:
+                        loss = ddp(value)
+                    loss.backward()
                     value = model.weight.grad
                 else:
                     manager.allreduce(value).wait()
