@@ -55,6 +55,18 @@ class Attached(LinkMessage, frozen=True):
     """
 
 
+class UpdatedSettings(LinkMessage, frozen=True):
+    """The settings that an update has changed, each as a line of text for the operator.
+
+    Attributes:
+        applied: The settings that took effect.
+        overridden: The settings that the program's own checkpoint or the restored state has replaced.
+    """
+
+    applied: tuple[Text, ...]
+    overridden: tuple[Text, ...]
+
+
 class ModelBuilt(LinkMessage, frozen=True):
     """A process started by a wrapper script has created a parameter, which identifies it as the training process."""
 

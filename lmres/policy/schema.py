@@ -107,6 +107,11 @@ class Workers(Section):
     preload: bool = setting(
         False, "Fork the first workers too. For programs that set no environment variables before they import torch."
     )
+    code: Literal["pinned", "disk"] = setting(
+        "pinned",
+        "Which version of the program's files a recovery uses. pinned: the version that the job runs; disk: the files"
+        " as they are at the restart.",
+    )
     resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
         "auto",
         "How a program resumes; exact: resume exactly or end the run; framework, hop and fast_forward mean auto.",
@@ -288,6 +293,9 @@ class Recovery(Section):
         10,
         "How often within 1,000 steps the run may roll back for new NaNs or loss spikes; the next one ends it. With"
         " on_nonfinite: auto, NaN is left to the program instead.",
+    )
+    wait_for_update_s: Seconds = setting(
+        0.0, "How long a run that would end with exit code 76 keeps its state in memory and waits for lmres update."
     )
     rehearse_at_step: Count | None = setting(
         None, "Restart the workers once at this step, and repeat three steps to verify the resume; null: never."

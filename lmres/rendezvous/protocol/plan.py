@@ -208,6 +208,38 @@ class Outage:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CodeVersion:
+    """One version of the program's files and arguments.
+
+    Attributes:
+        number: Identifies the version within the job. The job starts with version 1, and never reuses a number.
+        from_step: The step that was restored when the version took over, so its first step is the next one.
+        arguments: The program's arguments, or None for those of the job's command.
+        changed: The files that differ from the previous version. A long list is truncated.
+    """
+
+    number: int = 1
+    from_step: int = 0
+    arguments: tuple[str, ...] | None = None
+    changed: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpdateTrial:
+    """Marks the plan that starts a new code version, which is rolled back if it fails before it is accepted.
+
+    Attributes:
+        previous: The version that continues if the trial fails.
+        until_step: The trial has passed when a snapshot of this step or a later one is safe.
+        same: Whether the repeated steps must have the same results as with the previous version.
+    """
+
+    previous: CodeVersion
+    until_step: int
+    same: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """The committed decision for one generation: which node holds each slot, what is restored, and why.
 
@@ -260,6 +292,9 @@ class Plan:
             the training.
         skipped: The first and last step of each range whose optimizer updates are skipped, across all plans and jobs.
         troubles: The recent numerical faults for which the run rolled back (see ``planner/numerical_faults.py``).
+        code: The code version that the workers run, or None for the version with which the job started.
+        trial: Set if this plan starts ``code`` because of ``lmres update``.
+        rejected_code: The code version that this plan rolls back, because it failed its trial.
         time: The Unix time on the committing agent's host, for display only.
     """
 
@@ -314,6 +349,9 @@ class Plan:
     has_stopped_itself: bool | None = None
     skipped: tuple[tuple[int, int], ...] = ()
     troubles: tuple[NumericalFault, ...] = ()
+    code: CodeVersion | None = None
+    trial: UpdateTrial | None = None
+    rejected_code: CodeVersion | None = None
     time: float | None = None
 
     def __post_init__(self) -> None:
@@ -342,6 +380,11 @@ class Plan:
     def first_slot(self) -> int:
         """The run-wide number of this plan's slot 0. Nonzero only in a replica group's sub-plan."""
         return (self.group or 0) * len(self.active)
+
+    @property
+    def code_version(self) -> CodeVersion:
+        """The code version that the workers run."""
+        return self.code or CodeVersion()
 
     @property
     def repeats_abandoned_steps(self) -> bool:

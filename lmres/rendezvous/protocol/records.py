@@ -377,6 +377,27 @@ class RehearsalDeclined:
     reason: str
 
 
+@store_record("reg/update")
+class Update:
+    """The operator's request to switch the workers of ``generation`` to the files on disk.
+
+    Attributes:
+        number: The sequence number of the request, starting at 1.
+        version: The number that the new code version gets.
+        arguments: The program's new arguments, or None to keep the current ones.
+        same: Whether the new version must repeat some steps with the same results.
+        dry_run: Whether the nodes only compare and compile the files.
+    """
+
+    number: int
+    generation: int
+    reason: str
+    version: int
+    arguments: tuple[str, ...] | None = None
+    same: bool = False
+    dry_run: bool = False
+
+
 @store_record("reg/rollback")
 class Rollback:
     """The operator's request to roll the workers of ``generation`` back to ``step``.
@@ -878,6 +899,23 @@ class Paused(GenerationRecord):
 
     reach: int
     step: int | None = None
+    problem: str = ""
+
+
+@store_record("rep/staged/{generation}/{node_id}")
+class CodeStaged(GenerationRecord):
+    """Reports that a node has copied the program's files from its disk for an ``Update``.
+
+    Attributes:
+        number: The number of the request.
+        changes_digest: A digest of the paths and new contents of all changed files. Empty if nothing has changed.
+        changed: The files that differ from the running version. A long list is truncated.
+        problem: Why the files cannot be used, such as a syntax error. Empty if they can.
+    """
+
+    number: int
+    changes_digest: str = ""
+    changed: tuple[str, ...] = ()
     problem: str = ""
 
 
