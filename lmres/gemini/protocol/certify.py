@@ -27,7 +27,7 @@ under pure FSDP. Pipeline stages have different model parts, and each stage cycl
 """
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
@@ -261,9 +261,15 @@ class Certifier:
     def __post_init__(self) -> None:
         group = _VaultGroup(self.members)
         self.group = group
-        self.states = _StateCheck(group, self.history, base=self.base, rejects_mismatches=self.rejects_mismatches)
         self.replays = _ReplayCheck(
             group, self.history, origin=self.origin, base=self.base, is_base_certified=self.is_base_certified
+        )
+        self.states = _StateCheck(
+            group,
+            self.history,
+            base=self.base,
+            rejects_mismatches=self.rejects_mismatches,
+            choose_trusted=self.replays.trusted_after_state_mismatch,
         )
         # Without this reset, a program that never replays would keep its restored checkpoint forever.
         if self.anchors_in_files and not self.replays.passed_steps:
@@ -305,7 +311,7 @@ class Certifier:
 
         Args:
             key: The key to check.
-            safe: The current safe key, which remains trusted if the check fails.
+            safe: The current safe key.
             persisting: The keys that are scheduled for a checkpoint, and must keep their certified status.
         """
         knew_replicas = self.states.knows_replicas
@@ -390,6 +396,7 @@ class _StateCheck:
         history: The knowledge from earlier generations.
         base: The restored key, from which the replica sets are learned if it is given.
         rejects_mismatches: Whether a key whose replicas differ is prevented from becoming safe.
+        choose_trusted: Returns the key to restore after a mismatch, given the safe key and the compared replicas.
 
     Attributes:
         replica_sets: The sets of ranks that must agree. None until they are learned, and empty if nothing is compared.
@@ -398,12 +405,19 @@ class _StateCheck:
     """
 
     def __init__(
-        self, group: _VaultGroup, history: CheckHistory, *, base: SnapshotKey | None, rejects_mismatches: bool
+        self,
+        group: _VaultGroup,
+        history: CheckHistory,
+        *,
+        base: SnapshotKey | None,
+        rejects_mismatches: bool,
+        choose_trusted: Callable[[SnapshotKey | None, frozenset[int]], SnapshotKey | None],
     ) -> None:
         self._group = group
         self._history = history
         self._base = base
         self._rejects_mismatches = rejects_mismatches
+        self._choose_trusted = choose_trusted
         self.replica_sets: _ReplicaSets | None = None
         self.verified: set[SnapshotKey] = set()  # the recent keys whose replicas agree
         self.mismatches: dict[SnapshotKey, dict[int, str]] = {}
@@ -423,7 +437,7 @@ class _StateCheck:
 
         Args:
             key: The key to check.
-            safe: The current safe key, which remains trusted if the check fails.
+            safe: The current safe key.
             kept: Older keys that must not be dropped from ``verified``.
         """
         if key in self.mismatches:
@@ -527,8 +541,9 @@ class _StateCheck:
         self.mismatches[key] = digests
         if is_first:
             not_finite = tuple(sorted(rank for rank in digests if digests[rank] == NOT_FINITE))
+            trusted = self._choose_trusted(safe, frozenset(digests))
             self._group.findings.append(
-                ReplicaMismatch(check="state", key=key, groups=groups, ranks=not_finite, trusted=safe)
+                ReplicaMismatch(check="state", key=key, groups=groups, ranks=not_finite, trusted=trusted)
             )
         return not self._rejects_mismatches
 
@@ -682,6 +697,29 @@ class _ReplayCheck:
         uncertified = [key for key in newer if key.step > self._certified_step]
         if self.candidate not in uncertified:
             self.candidate = max(uncertified) if uncertified and self.passed_steps else None
+
+    def trusted_after_state_mismatch(self, safe: SnapshotKey | None, replicas: frozenset[int]) -> SnapshotKey | None:
+        """Return the newest key that may be restored after the states of ``replicas`` have differed.
+
+        The replicas agree at the safe key even if a wrong gradient was averaged into it. The anchor is therefore chosen
+        if a replay, which might have revealed such a fault, has a disagreement that will now never be resolved.
+        """
+        if safe is None or self.anchor is None or self.anchor not in self.kept:
+            return safe
+
+        has_held_pass = any(step > safe.step for step in self._held_passes)
+        if has_held_pass or any(self._has_disagreement(results, replicas) for results in self.pending.values()):
+            return min(safe, self.anchor)
+        return safe
+
+    def _has_disagreement(self, replays: Mapping[int, ReplayResult], replicas: frozenset[int]) -> bool:
+        """Return whether the replicas that have reported a replay differ in its description or its result."""
+        outcomes = {
+            (result.what, result.digest, result.steady)
+            for rank, result in replays.items()
+            if rank in replicas and part_name(result.what) not in self._history.excluded_parts
+        }
+        return len(outcomes) > 1
 
     def compare(self, safe: SnapshotKey, replica_sets: _ReplicaSets | None) -> None:
         """Compare the replays that all ranks have reported, without waiting for the next snapshot.

@@ -740,3 +740,34 @@ def test_a_node_that_reports_its_first_turn_late_is_compared(of_four_nodes: Cert
         of_four_nodes.add_report(f"n{node}", ranks=[node], can_keep_anchors=True, digests={}, replays=said)
         of_four_nodes.advance(key(0))
     assert of_four_nodes.replays.replayed_share == 1
+
+
+@pytest.mark.parametrize(
+    ("replay_step", "deviation", "expected_step"),
+    [
+        pytest.param(8, {"what": "part 1|other parameters"}, 1, id="held for the state check"),
+        pytest.param(9, {"what": "part 1|other parameters"}, 1, id="incomparable and reported with the state"),
+        pytest.param(9, {"digest": "wrong"}, 1, id="wrong and reported with the state"),
+        pytest.param(6, {"what": "part 1|other shapes"}, 7, id="resolved by a later snapshot"),
+        pytest.param(8, {}, 7, id="compared and equal"),
+        pytest.param(9, {}, 7, id="equal and reported with the state"),
+    ],
+)
+def test_a_state_mismatch_returns_to_the_anchor_only_if_replays_disagree(
+    group: Group, replay_step: int, deviation: dict[str, Any], expected_step: int
+) -> None:
+    for part in range(PARTS):
+        group.replayed(1 + part, part)
+    assert group.coordinator.verdict().anchor == key(1)
+    same = ReplayResult(step=replay_step, part=1, parts=PARTS, what="part 1", digest="same")
+    results = {0: same, 1: replace(same, **deviation), 2: same}
+
+    for step in (6, 7, 8):
+        if step == 7:
+            group.step(step)
+        elif step == replay_step:
+            for rank, result in results.items():
+                group.reports(rank, replays=((rank, result),), room=True)
+    group.step(9, {1: "flipped"}, replay=results if replay_step == 9 else None)
+
+    assert [(finding.check, finding.trusted) for finding in group.findings()] == [("state", key(expected_step))]

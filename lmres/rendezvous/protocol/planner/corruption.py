@@ -5,7 +5,8 @@ The vaults find the mismatches (``lmres.gemini.protocol.certify``); in quorum mo
 ======= ======================================================== ====================================================
 check   finding                                                  reaction
 ======= ======================================================== ====================================================
-state   replicas have different parameters or optimizer state    restore the newest snapshot on which they agree
+state   replicas have different parameters or optimizer state    restore the newest snapshot on which they agree,
+                                                                 or the anchor if their replays also disagree
 replay  replicas recomputed a module and got different results   restore the newest snapshot certified by replay
 once    a computation gave two results, but this did not recur   log an event; no rank is blamed
 again   all replicas agree after repeating the steps, so the     replace their nodes if standbys are available
