@@ -121,5 +121,5 @@ class CommandOutput:
 
 
 def add_json_option(parser: argparse.ArgumentParser) -> None:
-    """Make the parser accept ``--json``. ``main`` detects the flag by scanning the whole command line."""
+    """Make the parser accept ``--json``. ``main`` detects the flag by scanning the command line."""
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of text")

@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple, NoReturn
 
 from lmres import __version__
@@ -27,6 +28,7 @@ from lmres.cli import (
     simulate,
     status,
     top,
+    update,
     version,
 )
 from lmres.cli.command import CommandOutput, add_json_option
@@ -52,6 +54,7 @@ COMMANDS = (
     Command("dashboard", dashboard.HELP, dashboard.configure, dashboard.execute),
     Command("incidents", incidents.HELP, incidents.configure, incidents.execute),
     *(Command(name, text, partial(requests.configure, name), requests.execute) for name, text in requests.HELP.items()),
+    Command("update", update.HELP, update.configure, update.execute),
     Command("checkpoints", checkpoints.HELP, checkpoints.configure, checkpoints.execute),
     Command("doctor", doctor.HELP, doctor.configure, doctor.execute),
     Command("bench", bench.HELP, bench.configure, bench.execute),
@@ -104,7 +107,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:
         argv = sys.argv[1:]
 
-    output = CommandOutput(json="--json" in argv)
+    # Everything after -- belongs to the training program.
+    output = CommandOutput(json="--json" in takewhile(lambda argument: argument != "--", argv))
     try:
         arguments = build_parser().parse_args(argv)
         command: Command = arguments.command

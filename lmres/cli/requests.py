@@ -80,6 +80,11 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
                 type=number_in_range(int, 0, 10**9),
                 help="skip the optimizer updates of the next N steps, also in later recoveries and jobs (default: 0)",
             )
+            parser.add_argument(
+                "--from-disk",
+                action="store_true",
+                help="continue with the program's files as they are on disk (default: keep the running code)",
+            )
         parser.add_argument(
             "--wait",
             metavar="SECONDS",
@@ -104,7 +109,9 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             result = rehearse(observer, reason, arguments.wait)
             has_succeeded = result.level == "exact"
         elif name == "rollback":
-            result = roll_back(observer, arguments.step, reason, arguments.wait, arguments.skip)
+            result = roll_back(
+                observer, arguments.step, reason, arguments.wait, arguments.skip, from_disk=arguments.from_disk
+            )
             has_succeeded = result.rolled_back
         elif name == "stop":
             result = stop_run(observer, reason, discard=arguments.discard)

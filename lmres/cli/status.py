@@ -9,6 +9,7 @@ import msgspec
 from lmres.cli.command import CommandOutput
 from lmres.cli.run_selection import select_run
 from lmres.cli.text import (
+    bullet_section,
     format_bytes,
     format_duration,
     format_optional,
@@ -69,24 +70,14 @@ def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
 
     rejections = [f"{node.node_id} on host {node.host}: {node.reason}" for node in status.refused]
     findings = [f"{finding.failure_class}: {finding.detail}" for finding in status.findings]
-    lines += _bullet_section("workers", _worker_details(status.nodes), width)
-    lines += _bullet_section("could not join", rejections, width)
-    lines += _bullet_section("reported", findings, width)
+    lines += bullet_section("workers", _worker_details(status.nodes), width)
+    lines += bullet_section("could not join", rejections, width)
+    lines += bullet_section("reported", findings, width)
     if status.state not in TERMINAL_STATES:
         coverage_gaps = [text for text in status.not_covered if text not in status.warnings]
-        lines += _bullet_section("not covered", coverage_gaps, width)
+        lines += bullet_section("not covered", coverage_gaps, width)
     lines += unreadable_lines(status.unreadable, width)
     return "\n".join(lines)
-
-
-def _bullet_section(title: str, entries: Sequence[str], width: int) -> list[str]:
-    """Format a bulleted list below a title, or nothing if there are no entries."""
-    if not entries:
-        return []
-    lines = ["", title]
-    for entry in entries:
-        lines += wrap(entry, width=width, indent="- ", hanging="  ")
-    return lines
 
 
 def _worker_details(nodes: Sequence[NodeStatus]) -> list[str]:
@@ -474,7 +465,7 @@ def format_heartbeat_age(node: NodeStatus) -> str:
 def unreadable_lines(records: Sequence[Unreadable], width: int) -> list[str]:
     """Format a list of up to ``MAX_LISTED`` unreadable records."""
     entries = [f"{record.key}: {record.problem}" for record in records[:MAX_LISTED]]
-    lines = _bullet_section(f"{len(records)} unreadable (ignored)", entries, width)
+    lines = bullet_section(f"{len(records)} unreadable (ignored)", entries, width)
     if len(records) > MAX_LISTED:
         lines.append(f"- and {len(records) - MAX_LISTED} more (use --json to see all)")
     return lines

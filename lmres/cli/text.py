@@ -65,6 +65,16 @@ def wrap_item(text: str, width: int, depth: int) -> list[str]:
     return wrap(text, width=width, indent=" " * depth, hanging=" " * (depth + 2))
 
 
+def bullet_section(title: str, entries: Sequence[str], width: int) -> list[str]:
+    """Format a bulleted list below a title, or nothing if there are no entries."""
+    if not entries:
+        return []
+    lines = ["", title]
+    for entry in entries:
+        lines += wrap(entry, width=width, indent="- ", hanging="  ")
+    return lines
+
+
 def format_optional(value: object) -> str:
     """Format a value for a table cell, showing None as "-"."""
     return "-" if value is None else str(value)
