@@ -5,7 +5,9 @@
 - ``environment`` and ``settings``: the configuration that the agent passes to a new worker.
 - ``modules``: the list of a program's imports, for the fork server.
 - ``files``: files and buffers that a worker writes and the agent reads.
+- ``code``: the job's own copies of the program's files.
 - ``referenced_env``: the environment variables that a program's files refer to.
 
-A worker imports ``page``, ``environment`` and ``files`` before any user code, so they must not import slow modules.
+A worker imports ``page``, ``environment``, ``files`` and ``code`` before any user code, so they must not import slow
+modules.
 """

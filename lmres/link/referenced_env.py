@@ -7,7 +7,6 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg", ".conf")
 MAX_FILE_BYTES = 1 << 20
 
 _NAME_PATTERN = re.compile(r"""(?:["']|\$\{?|env:)([A-Za-z]\w*)\b""")

@@ -10,7 +10,8 @@ from pathlib import Path
 from lmres.errors import ConfigError
 from lmres.gemini.files.layout import run_folder
 from lmres.gemini.files.storage import open_storage
-from lmres.link.referenced_env import CONFIG_SUFFIXES, referenced_env_variables, value_digests
+from lmres.link.code import CONFIG_SUFFIXES
+from lmres.link.referenced_env import referenced_env_variables, value_digests
 from lmres.prefix.command import LaunchCommand
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.scheduler import Job

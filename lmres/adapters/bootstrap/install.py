@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from lmres.adapters.bootstrap import crash, exit_capture
+from lmres.adapters.code import install as pinned_code
 from lmres.adapters.interpose import compiler, patches
 from lmres.adapters.runtime import (
     build_locks,
@@ -72,6 +73,7 @@ def install(
         crash.install(session)
         session.on_step()
         patches.remove_setup_patches()
+        pinned_code.on_step()
         for callback in step_callbacks:
             callback()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 ALWAYS = "always"
 DURING_SETUP = "until the first step"
 QUORUM = "in quorum mode"
+PINNED = "with `workers.code: pinned`"
 ON_GPU = "once CUDA is used"
 IMPORTED = "once it is imported"
 
@@ -131,6 +132,51 @@ CRASHES = Patch(
     "sys.excepthook",
     purpose="report an uncaught exception to the agent, then call the previous hook",
     reason="this is Python's standard hook for uncaught exceptions",
+)
+
+# -- the job's own version of the code ---------------------------------------------------------------------------------
+
+PINNED_MODULES = Patch(
+    "importlib.machinery.SourceFileLoader.get_code importlib.machinery.PathFinder.find_spec",
+    when=PINNED,
+    purpose="import the program's modules from the job's copies",
+    reason="an import finder does not see a module that is loaded by its path",
+)
+PINNED_SCRIPT = Patch(
+    "runpy._run_module_as_main",
+    when=f"{PINNED}, until a main script starts that differs on the disk",
+    purpose="run the job's copy of the script",
+    reason="the interpreter opens the script in C",
+)
+PINNED_FILES = Patch(
+    "builtins.open io.open .open_code os.rename .replace",
+    when=f"{PINNED}, {DURING_SETUP}; afterwards only if the job keeps a configuration file",
+    purpose="give the setup the job's copies of configuration files; notice the files that the program writes or polls",
+    reason="an audit hook cannot redirect a call, and would slow every step",
+)
+DELETED_FILES = Patch(
+    "os.stat .lstat",
+    when=DURING_SETUP,
+    purpose="after one of the job's files was deleted from the disk, let the restarted setup still find it",
+    reason="these functions have no hooks",
+)
+PINNED_LINES = Patch(
+    "linecache.updatecache sys.excepthook .__excepthook__ threading.excepthook .__excepthook__",
+    when=f"{PINNED}; the hooks only before Python 3.13",
+    purpose="show the lines of the running version in tracebacks and in `inspect`",
+    reason="Python asks a module's loader for the source only if the file is missing",
+)
+PRINTED_LINES = Patch(
+    "io.open",
+    when=f"{PINNED}, before Python 3.13, while the interpreter prints a traceback",
+    purpose="show the lines of the running version",
+    reason="the interpreter does not use `linecache`",
+)
+PINNED_CHILDREN = Patch(
+    "multiprocessing.util.spawnv_passfds",
+    when=f"{PINNED}, {IMPORTED}",
+    purpose="give spawned processes, such as data loader workers, the job's copies",
+    reason="an environment variable would reach all other child processes too",
 )
 
 # -- only where the program uses them ----------------------------------------------------------------------------------

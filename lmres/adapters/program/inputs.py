@@ -15,9 +15,11 @@ from typing import Any
 
 import xxhash
 
+from lmres.adapters.code.session import pinned_path
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.variables.scopes import is_user_file, is_user_module
-from lmres.link.referenced_env import CONFIG_SUFFIXES, MAX_FILE_BYTES, referenced_env_variables
+from lmres.link.code import CONFIG_SUFFIXES
+from lmres.link.referenced_env import MAX_FILE_BYTES, referenced_env_variables
 
 MAX_FILES = 64
 """The limit for configuration files and, separately, for other files. The files opened first are used."""
@@ -99,7 +101,8 @@ class SetupInputs:
         A variable is included if it appears in the program's modules, in its configuration files or in ``extra_names``.
         Arguments are included because a wrapper script may have computed them.
         """
-        values = referenced_env_variables([*self.source_files(), *self._config_files()], self._environment)
+        files = map(pinned_path, [*self.source_files(), *self._config_files()])
+        values = referenced_env_variables(files, self._environment)
         values |= {name: self._environment[name] for name in extra_names if name in self._environment}
         return values | self._arguments
 
@@ -145,7 +148,7 @@ def hash_files(paths: Iterable[str]) -> dict[str, str]:
     digests = {}
     for path in paths:
         with contextlib.suppress(OSError):
-            digests[path] = _hash_file(Path(path))
+            digests[path] = _hash_file(Path(pinned_path(path)))
     return digests
 
 

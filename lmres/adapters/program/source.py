@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+from lmres.adapters.code.session import pinned_path
 from lmres.adapters.variables.bytecode import ControlFlow, control_flow
 from lmres.adapters.variables.scopes import module_of
 
@@ -225,7 +226,7 @@ def function_for_code(module: str, code: CodeType) -> SourceFunction:
 def _parse_file(path: str) -> ast.Module | None:
     """Parse a file once, since it may be edited while the program runs."""
     try:
-        with tokenize.open(path) as file:
+        with tokenize.open(pinned_path(path)) as file:
             return ast.parse(file.read())
     except (OSError, SyntaxError, ValueError):
         return None

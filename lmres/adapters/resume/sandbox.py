@@ -46,12 +46,13 @@ from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.scopes import is_user_file, module_of, program_stack
+from lmres.link.code import CODE_DIR
 from lmres.system.internal_errors import SKIPPED_CALL
 from lmres.system.linux import mtime_barrier
 
 _CACHE_PATH = re.compile(
     r"__pycache__|/\.cache/(torch|huggingface|triton|flashinfer|matplotlib)|torchinductor|/\.triton/|\.lock$"
-    r"|^/(dev/(?!shm/)|proc/)"
+    rf"|^/(dev/(?!shm/)|proc/)|/{CODE_DIR}/"
 )
 _COMPILER_MODULES = ("torch._inductor.", "torch.utils.cpp_extension", "triton.")
 _FILE_CHANGE_EVENTS = {

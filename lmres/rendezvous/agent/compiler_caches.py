@@ -8,7 +8,6 @@ a secret or its store is on the loopback address.
 Transfers use a dedicated thread and store connection. A failed transfer costs only compilation time.
 """
 
-import base64
 import logging
 import shutil
 import threading
@@ -20,16 +19,14 @@ import msgspec
 from lmres.errors import StoreError, StoreUnavailable
 from lmres.link.files import BUNDLE_SUFFIX, LOCAL_BUNDLES_DIR, RECEIVED_BUNDLES_DIR
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.protocol.records import RunConfig
-from lmres.store.api import Compare, Get, Put, StoreClient, StoreEntry, Txn
+from lmres.rendezvous.agent.shared_files import SharedFiles, encode
+from lmres.store.api import StoreClient
 
 log = logging.getLogger("lmres")
 
-CHUNK_CHARS = 512 << 10
 MAX_CHARS = 96 << 20
 """Maximum total size of a run's bundles, in base64 characters. The store process has a capacity of 256 MiB."""
 MAX_BUNDLES = 512
-REQUEST_TIMEOUT_MS = 10_000
 SYNC_INTERVAL_S = 1.0
 SHARING_FAILED_WARNING = (
     "failed to share compiler caches: %s; training continues, but a standby must recompile when it takes over"
@@ -55,10 +52,9 @@ class CompilerCaches:
 
     def __init__(self, context: AgentContext, store: StoreClient) -> None:
         self._context = context
-        self._store = store
+        self._shared = SharedFiles(store, context.agent.keys, "compiled")
         self._outgoing_dir = context.state_dir / LOCAL_BUNDLES_DIR
         self._incoming_dir = context.state_dir / RECEIVED_BUNDLES_DIR
-        self._prefix = f"{context.agent.keys.base}compiled/"
         self._wake = threading.Event()
         self._closing = threading.Event()
         self._start_once = threading.Lock()
@@ -85,7 +81,7 @@ class CompilerCaches:
     def close(self) -> None:
         self._closing.set()
         self._wake.set()
-        self._store.close()
+        self._shared.close()
         shutil.rmtree(self._outgoing_dir.parent, ignore_errors=True)
 
     def _run(self) -> None:
@@ -105,25 +101,12 @@ class CompilerCaches:
                 return
             self._closing.wait(SYNC_INTERVAL_S)
 
-    def _get(self, key: str) -> StoreEntry | None:
-        (entries,) = self._store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_TIMEOUT_MS).reads
-        return entries[0] if entries else None
-
     def _read_index(self) -> tuple[dict[str, _IndexEntry], int]:
         """Return the index entries by bundle name, and the revision of the index."""
-        entry = self._get(f"{self._prefix}index")
+        entry = self._shared.get("index")
         if entry is None:
             return {}, 0
         return msgspec.json.decode(entry.value, type=dict[str, _IndexEntry]), entry.mod_revision
-
-    def _put(self, name: str, value: str, *compares: Compare) -> bool:
-        """Write a key if the comparisons hold and the run's records still exist. Return whether it was written."""
-        config = self._get(self._context.agent.keys.key(RunConfig))
-        if config is None:
-            return False
-        compares = (*compares, Compare(key=config.key, mod_revision=config.mod_revision))
-        txn = Txn(compares=compares, success=(Put(key=self._prefix + name, value=value),))
-        return self._store.transact(txn, timeout_ms=REQUEST_TIMEOUT_MS).succeeded
 
     def _publish(self, path: Path) -> None:
         """Upload a bundle unless it is a duplicate or exceeds the limits, then delete its local file."""
@@ -133,7 +116,7 @@ class CompilerCaches:
         # If this node is already the writer, an earlier upload may have been cut short by a lost response.
         may_write = name not in index or index[name].writer == node_id
         if name not in self._synced_bundles and may_write:
-            encoded = base64.b64encode(zlib.compress(path.read_bytes(), level=1)).decode()
+            encoded = encode(path.read_bytes())
             index[name] = _IndexEntry(node_id, len(encoded))
             if len(index) > MAX_BUNDLES or sum(entry.chars for entry in index.values()) > MAX_CHARS:
                 log.warning(
@@ -160,26 +143,21 @@ class CompilerCaches:
         Returns:
             Whether all writes succeeded.
         """
-        unchanged = Compare(key=f"{self._prefix}index", mod_revision=revision)
-        if not self._put("index", msgspec.json.encode(index).decode(), unchanged):
+        if not self._shared.put("index", msgspec.json.encode(index).decode(), if_revision=revision):
             return False
-        for offset in range(0, len(encoded), CHUNK_CHARS):
-            if not self._put(f"{name}/{offset}", encoded[offset : offset + CHUNK_CHARS]):
-                return False
-        return True
+        return self._shared.upload(name, encoded)
 
     def _fetch(self) -> None:
         index, _ = self._read_index()
         for name, entry in index.items():
             if name in self._synced_bundles or not name.isalnum():
                 continue
-            keys = [f"{self._prefix}{name}/{offset}" for offset in range(0, entry.chars, CHUNK_CHARS)]
-            if not keys or self._get(keys[-1]) is None:  # The upload is incomplete.
+            bundle = self._shared.download(name, entry.chars)
+            if bundle is None:
                 continue
 
-            encoded = "".join(chunk.value for chunk in map(self._get, keys) if chunk is not None)
             temp_path = self._incoming_dir / name
-            size = temp_path.write_bytes(zlib.decompress(base64.b64decode(encoded, validate=True)))
+            size = temp_path.write_bytes(bundle)
             temp_path.replace(temp_path.with_suffix(BUNDLE_SUFFIX))
             self._synced_bundles.add(name)
             self._context.events.emit("compiled_received", self._fetch_generation, from_node=entry.writer, bytes=size)

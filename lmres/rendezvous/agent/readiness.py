@@ -14,6 +14,7 @@ from importlib import metadata
 
 from lmres.link.messages import CompileCacheUpdated, FirstStep, ImportedModules, LinkMessage, PartialImports
 from lmres.link.modules import LATE_IMPORT_PREFIX, LOAD_TIME_ENV_PREFIXES, env_name_of, pack, unpack, without_value
+from lmres.rendezvous.agent.code.command import with_arguments
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome
@@ -50,6 +51,7 @@ class Readiness:
         self._modules: frozenset[str] = frozenset()
         self._is_first_slot = False
         self._is_parked = False
+        self._launch = launch
         self._is_store_trusted = store is not None
         self._imports_revision = 0  # Revision of the newest ``ProgramImports`` record that was applied.
         if context.attaches_to_workers and context.policy.workers.warm:
@@ -139,6 +141,11 @@ class Readiness:
         self._is_parked = is_parked
         if not is_parked:
             return
+
+        plan = self._context.agent.view.newest_plan()
+        if plan is not None and self._launch is not None and self._is_store_trusted:
+            command = with_arguments(self._launch.args, plan.code_version.arguments, local_rank=0)
+            needs_refresh |= fork_server.expect_command(command)
 
         previous_revision = self._imports_revision
         for stored, imports in self._context.agent.view.scan(ProgramImports):

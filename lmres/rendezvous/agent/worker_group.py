@@ -40,7 +40,7 @@ from lmres.rendezvous.workers.admission import (
 )
 from lmres.rendezvous.workers.device_memory import DeviceMemory
 from lmres.rendezvous.workers.fork_safety import is_from_torchrun
-from lmres.rendezvous.workers.monitor import WorkerMonitor, install, uninstall
+from lmres.rendezvous.workers.monitor import PrepareLaunch, WorkerMonitor, install, unchanged_launch, uninstall
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, wait_for_exits
 from lmres.rendezvous.workers.stop import KILL_TIMEOUT_S, StopReport, await_saves, stop_workers
@@ -109,6 +109,7 @@ class WorkerGroup:
         on_error: Receives the exception that terminated a background thread.
         on_out_of_memory: Called when the kernel's OOM killer has killed one of this agent's processes.
         lmres_pids: Returns the pids of the lmres processes on this host, by display name.
+        prepare_launch: Adapts each worker's command and environment to the code version.
     """
 
     def __init__(
@@ -121,6 +122,7 @@ class WorkerGroup:
         on_error: Callable[[BaseException], None],
         on_out_of_memory: Callable[[], None] = lambda: None,
         lmres_pids: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()},
+        prepare_launch: PrepareLaunch = unchanged_launch,
     ) -> None:
         self._context = context
         self._on_message = on_message
@@ -142,6 +144,7 @@ class WorkerGroup:
             is_exit_visible=self._is_exit_visible,
             on_start=self._on_worker_start,
             prepare_env=bootstrap_env if context.attaches_to_workers else dict,
+            prepare_launch=prepare_launch,
             fork_server=fork_server,
             is_stopping=lambda: self.stopping,
         )

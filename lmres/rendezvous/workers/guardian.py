@@ -36,10 +36,11 @@ class Guardian:
     Args:
         token: The value of ``LMRES_WORKER_TOKEN`` that identifies this agent's workers and their descendants.
         timeout_s: The time without a heartbeat after which the guardian kills the workers. It equals the lease timeout.
+        private_dirs: The directories to remove if the agent dies.
     """
 
-    def __init__(self, *, token: str, timeout_s: float) -> None:
-        self._arguments = str(os.getpid()), token, str(timeout_s)
+    def __init__(self, *, token: str, timeout_s: float, private_dirs: tuple[Path, ...] = ()) -> None:
+        self._arguments = str(os.getpid()), token, str(timeout_s), *map(str, private_dirs)
         self._lock = threading.RLock()
         self._workers: dict[int, int] = {}  # start times by pid
         self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None  # the process and its socket

@@ -4,7 +4,7 @@ The guardian and the agent are connected by a private socket pair. Each message 
 heartbeat) or ``workers``, followed by ``PID:STARTED`` for each worker.
 
 1. If the agent dies (its socket closes, or its pidfd reports the exit), the guardian kills all workers and their
-   descendants, and exits.
+   descendants, removes the job's copies of its files, and exits.
 2. If a stopped or stuck agent sends no heartbeat within the timeout, the guardian kills the workers, whose slot has
    been reassigned by then. It keeps listening, and leaves the duration of the silence in the socket for the agent to
    read once it runs again.
@@ -95,12 +95,20 @@ class GuardianProcess:
         tree.kill(time.monotonic() + KILL_TIMEOUT_S)
 
 
+def _remove_dirs(directories: list[str]) -> None:
+    import shutil  # imported only now, to keep the waiting process small
+
+    for directory in directories:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
 def main() -> None:
     """Watch the agent until it dies, and then kill its workers. The arguments come from ``Guardian.start``."""
     channel = int(sys.argv[1])
     agent_pid = int(sys.argv[2])
     token = sys.argv[3]
     timeout_s = float(sys.argv[4])
+    private_dirs = sys.argv[5:]
 
     for signum in (*linux.JOB_SIGNALS, signal.SIGPIPE):
         signal.signal(signum, signal.SIG_IGN)
@@ -119,6 +127,7 @@ def main() -> None:
         events = dict(poller.poll(int(ticks * guardian.tick_s * 1000)))
         if not guardian.read_messages() or pidfd in events:
             guardian.kill_workers()
+            _remove_dirs(private_dirs)
             return
         guardian.check_heartbeat()
 

@@ -40,6 +40,13 @@ _EXPECTED_PARAMETERS = ("self", "args", "env")
 _lock = threading.Lock()
 _installed_monitor: WorkerMonitor | None = None
 
+PrepareLaunch = Callable[[Sequence[str], dict[str, str], int], Sequence[str]]
+"""Returns a worker's final command, given torch's command, the environment (which it may change) and the local rank."""
+
+
+def unchanged_launch(command: Sequence[str], env: dict[str, str], local_rank: int) -> Sequence[str]:
+    return command
+
 
 @dataclass(eq=False, kw_only=True)
 class WorkerMonitor:
@@ -60,6 +67,7 @@ class WorkerMonitor:
     """Called right after a worker starts, in the thread that started it."""
     prepare_env: Callable[[dict[str, str]], dict[str, str]] = dict
     """Computes a worker's final environment from torch's variables merged with the generation's."""
+    prepare_launch: PrepareLaunch = unchanged_launch
     fork_server: ForkServer | None = None
     """If set, workers are forked from this server whenever possible. The caller is responsible for closing it."""
     is_stopping: Callable[[], bool] = lambda: False
@@ -142,6 +150,7 @@ class WorkerMonitor:
             generation = self._generation
             worker_env = {**env, **self._extra_env}
         worker_env = self.prepare_env(with_task_variables(worker_env))
+        args = self.prepare_launch(args, worker_env, local_rank)
         identity = WorkerIdentity(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
 
         started = None

@@ -32,7 +32,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -168,6 +168,14 @@ class ForkServer:
             if not self.reported_imports:
                 self._partial_imports = tuple(names)
                 self.refresh()
+
+    def expect_command(self, args: tuple[str, ...]) -> bool:
+        """Set the command for which the next ``refresh`` prepares the server. Return whether it has changed."""
+        with self._changed:
+            if self._launch is None or self._launch.args == args:
+                return False
+            self._launch = replace(self._launch, args=args)
+            return True
 
     def refresh(self) -> None:
         """Ask the background thread to start the server or to update its imports."""

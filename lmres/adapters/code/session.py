@@ -1,0 +1,347 @@
+"""Decide for each of a process's file accesses whether it gets the job's copy or the disk.
+
+1. A source file is kept when it is first loaded. Every later process gets the copy.
+2. The configuration files that the first setup reads are kept when that setup ends. Only later setups get the copies.
+3. A file that the program writes, polls or reloads becomes *live*: it is read from the disk from then on.
+4. A file that changed after the version began may be the job's output. It is kept only if the command line names it, or
+   if it is a module among the program's other modules. It becomes live if it changes again under a starting worker.
+
+After an error, the process warns and reads the disk.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from lmres.adapters.code.selection import ProgramPaths, is_state_or_credential
+from lmres.link import code
+from lmres.link.code import CONFIG, LIVE, SOURCE, CodeSettings, KeptVersion, absolute, read_disk
+from lmres.system.log_output import write_log_line
+
+TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import TypeVar
+
+    T = TypeVar("T")
+
+
+class _SetupRead:
+    """A configuration file that this process's setup has read."""
+
+    def __init__(self, path: str) -> None:
+        self.content = read_disk(path)
+        self.changed_s = changed_at(path)
+        self.call_sites: set[int] = set()
+
+
+class CodeSession:
+    """This process's use of a code version. Paths are absolute. The patches call the methods through ``attempt``.
+
+    Attributes:
+        is_active: False after an error.
+        must_watch_writes: Whether the process uses a kept file that its training loop might rewrite.
+    """
+
+    def __init__(self, settings: CodeSettings, *, is_child: bool) -> None:
+        self.settings = settings
+        self.version = KeptVersion(settings.directory)
+        self.version.refresh()
+        self.paths = ProgramPaths()
+        self.is_active = True
+        self.must_watch_writes = False
+        self._is_child = is_child
+        self._has_ended_setup = False
+        self._inherited = set(self.version.entries)
+        self._reads: dict[str, _SetupRead] = {}
+        self._aliases: dict[str, str] = {}  # the paths in ``_reads``, by their resolved paths
+        self._loaded: set[tuple[str, str]] = set()
+        self._warnings: set[str] = set()
+        self._digest = (-1, "")
+
+    def attempt(self, action: Callable[..., T], *args: object) -> T | None:
+        """Call a function that uses the copies. Return None if they are unusable."""
+        if not self.is_active:
+            return None
+        try:
+            return action(*args)
+        except (OSError, ValueError) as error:
+            self.is_active = False
+            warn_of_failure(error)
+            return None
+
+    def program_path(self, file: str) -> str | None:
+        """Return a file's absolute path, or None if the file cannot belong to the program."""
+        try:
+            path = absolute(file)
+        except (OSError, ValueError):  # the working directory was deleted, or the path is invalid
+            return None
+        if path in self.version.entries or ("\0" not in path and self.paths.contains(path)):
+            return path
+        return None
+
+    @property
+    def is_in_setup(self) -> bool:
+        """Whether the setup is running. For a child of ``multiprocessing``, that is the import of the main module."""
+        if not self._is_child:
+            return not self._has_ended_setup
+        process = sys.modules.get("multiprocessing.process")
+        return process is not None and hasattr(process.current_process(), "_inheriting")
+
+    def on_fork(self) -> None:
+        self._is_child = True
+
+    def digest(self) -> str:
+        revision, digest = self._digest
+        if revision != self.version.revision:
+            digest = self.version.digest()
+            self._digest = (self.version.revision, digest)
+        return digest
+
+    # -- source files --------------------------------------------------------------------------------------------------
+
+    def load_source(self, name: str, path: str) -> bytes | None:
+        """Return the source to execute as the module ``name``, or None to leave the file to the interpreter."""
+        self.version.refresh()
+        if (name, path) in self._loaded and not self.is_in_setup:
+            self.follow_disk(path)
+        self._loaded.add((name, path))
+        self._follow_if_regenerated(path)
+
+        if path not in self.version.entries:
+            content = read_disk(path)
+            if content is not None:
+                self._keep(path, SOURCE, content, changed_at(path))
+
+        source = self.version.read(path)
+        if source and self.is_in_setup:
+            is_plain_data = b"=" in source and not any(word in source for word in (b"def ", b"class ", b"import "))
+            self.must_watch_writes |= is_plain_data or self.version.entries[path].is_recent
+        return source
+
+    def follow_disk(self, path: str) -> None:
+        """Make a kept file live if it differs on the disk."""
+        content = self.version.read(path)
+        if content is not None and content != read_disk(path):
+            self._mark_live(path)
+
+    def is_new(self, path: str) -> bool:
+        """Return whether a file that the version lacks appeared or changed under an earlier generation of workers."""
+        return path not in self.version.entries and self.settings.began_s < changed_at(path) < self.settings.launched_s
+
+    # -- configuration files -------------------------------------------------------------------------------------------
+
+    def on_read(self, path: str) -> str | None:
+        """Record that the program opens a file for reading. Return the copy to open instead, if any."""
+        read = self._reads.get(path)
+        if self.version.is_live(path):
+            return None
+        if not self.is_in_setup:
+            if read is not None and _call_site() in read.call_sites:  # the first iteration was taken for setup
+                self._mark_live(path)
+            return None
+
+        if is_state_or_credential(path):
+            return None
+        entry = self.version.entries.get(path)
+        is_source = entry is not None and entry.kind == SOURCE
+        if not is_source:
+            self._record_read(path)
+        if not is_source and path not in self._inherited:
+            return None
+
+        self.version.refresh()
+        self._follow_if_regenerated(path)
+        copy = self.version.copy_of(path)
+        if copy is not None:
+            os.stat(copy)  # a lost copy must not raise in the program
+        return copy
+
+    def _record_read(self, path: str) -> None:
+        read = self._reads.get(path)
+        if read is None:
+            is_kept = path in self.version.entries
+            if not is_kept and len(self._reads) >= code.MAX_FILES[CONFIG]:
+                self._warn_of_limit(path, f"a job keeps at most {code.MAX_FILES[CONFIG]} {CONFIG} files")
+                return
+            read = _SetupRead(path)
+            is_data = path.endswith(".json") and len(read.content or b"") > code.MAX_FILE_BYTES
+            if not is_kept and (read.content is None or is_data):
+                return
+            self._reads[path] = read
+            self._aliases[os.path.realpath(path)] = path
+
+        call_site = _call_site()
+        if call_site in read.call_sites and read.content != read_disk(path):  # the setup has waited for this change
+            self._mark_live(path)
+        read.call_sites.add(call_site)
+
+    def on_write(self, path: str) -> None:
+        """Record that the program is about to write or replace a file."""
+        if self.version.is_live(path) or is_state_or_credential(path):
+            return
+        path = self._aliases.get(os.path.realpath(path), path)
+        is_known = path in self._reads or path in self.version.entries
+        # Another rank may read the file. A new file of the loop needs no entry, because its time gives it away.
+        may_be_kept = self.is_in_setup or path.endswith(".py") or os.path.exists(path)
+        if is_known or (may_be_kept and self.version.has_room(LIVE)):
+            self._mark_live(path)
+
+    def end_setup(self) -> None:
+        """Keep the configuration files that the setup has read."""
+        if self._has_ended_setup or self._is_child:
+            return
+        self.version.refresh()
+        for path, read in self._reads.copy().items():
+            if read.content is not None and path not in self.version.entries and not self.settings.is_restart:
+                self._keep(path, CONFIG, read.content, read.changed_s)
+            read.content = None
+        self._has_ended_setup = True
+        self.must_watch_writes |= any(entry.kind == CONFIG for entry in self.version.kept().values())
+        self.version.mark_setup_completed()
+
+    # -- both ----------------------------------------------------------------------------------------------------------
+
+    def _keep(self, path: str, kind: str, content: bytes, changed_s: float) -> None:
+        """Add a file to the version, unless the job may have written it.
+
+        Args:
+            path: The file's path.
+            kind: ``SOURCE`` or ``CONFIG``.
+            content: The bytes that this process uses.
+            changed_s: When the file last changed before it was read.
+        """
+        is_recent = changed_s > self.settings.began_s
+        if is_recent and not self._may_be_edit(path, kind, content):
+            return
+        is_new_json = path.endswith(".json") and changed_s > self.settings.job_began_s
+        if is_new_json and not self.paths.is_argument(path):
+            return
+        try:
+            self.version.add(path, kind, content, is_recent=is_recent)
+        except code.LimitExceeded as error:
+            self._warn_of_limit(path, str(error))
+
+    def _may_be_edit(self, path: str, kind: str, content: bytes) -> bool:
+        """Return whether a file that changed after the version began is more likely a finished edit than an output."""
+        if self.settings.is_restart and self.is_in_setup:
+            return False
+        if not self.is_in_setup and not self.must_watch_writes:  # the program may have written it unobserved
+            return False
+        if kind == CONFIG:
+            return self.paths.is_argument(path)
+
+        folders = tuple(f"{os.path.dirname(kept)}/" for kept in self.version.kept() if kept.endswith(".py"))
+        if folders and not path.startswith(folders):
+            return False
+        try:
+            compile(content, path, "exec", dont_inherit=True)
+        except (SyntaxError, ValueError):  # keeping a half-written file would make every restart fail
+            return False
+        return True
+
+    def _follow_if_regenerated(self, path: str) -> None:
+        entry = self.version.entries.get(path)
+        if entry is not None and entry.is_recent and changed_at(path) > self.settings.launched_s:
+            self.follow_disk(path)
+
+    def _mark_live(self, path: str) -> None:
+        self.version.mark_live(path)
+        getattr(sys.modules.get("linecache"), "cache", {}).pop(path, None)
+
+    def _warn_of_limit(self, path: str, limit: str) -> None:
+        if limit not in self._warnings and not self._is_child:
+            self._warnings.add(limit)
+            write_log_line(
+                f"lmres: no copy of {path!r} is kept, because {limit}. A recovery reads the files beyond this limit "
+                "from the disk, so do not edit them while the job runs"
+            )
+
+
+def changed_at(path: str) -> float:
+    """Return when a file was last written or renamed, or 0 if it does not exist."""
+    try:
+        return os.stat(path).st_ctime
+    except OSError:
+        return 0.0
+
+
+def _call_site() -> int:
+    """Return a hash of the current stack. Only a loop reaches the same stack twice."""
+    lines = []
+    frame = sys._getframe().f_back
+    while frame is not None:
+        if not str(frame.f_globals.get("__name__")).startswith("lmres."):
+            lines.append((frame.f_code.co_filename, frame.f_lineno))
+        frame = frame.f_back
+    return hash(tuple(lines))
+
+
+def warn_of_failure(error: Exception) -> None:
+    write_log_line(
+        f"lmres: failed to use the job's copies of the program's files: {error}. This process reads the disk, so "
+        "edits there can take effect"
+    )
+
+
+_session: CodeSession | None = None
+
+
+def start(settings: CodeSettings, *, is_child: bool) -> CodeSession:
+    global _session
+    _session = CodeSession(settings, is_child=is_child)
+    os.register_at_fork(after_in_child=_session.on_fork)
+    return _session
+
+
+def current() -> CodeSession | None:
+    """Return this process's session, or None if the process reads the disk."""
+    if _session is not None and _session.is_active:
+        return _session
+    return None
+
+
+def end_setup() -> None:
+    """Report that the training loop begins. Later calls do nothing."""
+    if _session is not None:
+        _session.attempt(_session.end_setup)
+
+
+def pinned_path(file: str) -> str:
+    """Return where the running version of a file can be read: the location of its copy, or else ``file`` itself."""
+    session = current()
+    if session is None:
+        return file
+    copy = session.version.copy_of(session.program_path(file) or "")
+    if copy is None or not os.path.exists(copy):
+        return file
+    return copy
+
+
+def version_digest() -> str:
+    """Return a digest of the files that this node has kept so far, or "" if the process reads the disk."""
+    session = current()
+    if session is None:
+        return ""
+    return session.digest()
+
+
+def edited_files() -> list[tuple[str, bytes, bytes]]:
+    """In the trial of an update, return each changed file's path, old content and new content (empty if absent)."""
+    session = current()
+    if session is None or not session.settings.previous:
+        return []
+    previous = KeptVersion(f"{os.path.dirname(session.settings.directory)}/{session.settings.previous}")
+    return session.attempt(_compare, previous, session.version) or []
+
+
+def _compare(old: KeptVersion, new: KeptVersion) -> list[tuple[str, bytes, bytes]]:
+    old.refresh()
+    edits = []
+    for path in sorted(old.kept().keys() | new.kept().keys()):
+        before = old.read(path) or b""
+        after = new.read(path) or b""
+        if before != after and not new.is_live(path):
+            edits.append((path, before, after))
+    return edits

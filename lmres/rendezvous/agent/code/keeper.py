@@ -1,0 +1,361 @@
+"""Keep the code versions that this node may have to run, and launch workers with the version of their plan.
+
+A background thread exchanges the versions with the other nodes. The first slot publishes its files immediately. The
+other active nodes wait for a random time, after which they rarely have anything to add. Only standbys poll the store.
+A launch uses the store only if the node is new to the version, or if a file differs on its disk.
+"""
+
+import contextlib
+import logging
+import math
+import random
+import shutil
+import socket
+import threading
+import time
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from lmres.errors import StoreError, StoreUnavailable
+from lmres.link.code import CODE_DIR, CodeSettings
+from lmres.link.environment import CODE_VARIABLE
+from lmres.rendezvous.agent.code import command as commands
+from lmres.rendezvous.agent.code.disk import DiskDigests, describe_files, looks_like_output
+from lmres.rendezvous.agent.code.staging import StagedFiles, copy_from_disk
+from lmres.rendezvous.agent.code.summary import AREA, SUMMARY_KEY, CodeSummary
+from lmres.rendezvous.agent.code.version import NodeVersion
+from lmres.rendezvous.agent.context import AgentContext, start_thread
+from lmres.rendezvous.agent.shared_files import SharedFiles
+from lmres.rendezvous.protocol.plan import CodeVersion, Plan, UpdateTrial
+from lmres.rendezvous.protocol.records import Update
+from lmres.store.api import StoreClient
+
+log = logging.getLogger("lmres")
+
+TICK_S = 0.5
+SUMMARY_INTERVAL_S = 2.0
+_DELAY_PER_NODE_S = 0.01
+_CLOSE_TIMEOUT_S = 2.0
+_FAILURES = (StoreError, OSError, ValueError, zlib.error, msgspec.MsgspecError)
+
+
+@dataclass(frozen=True, slots=True)
+class _Role:
+    """The newest plan, this node's run-wide slot in it, and the version to which an open trial may return."""
+
+    plan: Plan
+    slot: int | None
+    previous: CodeVersion | None
+
+
+def _name_of(code: CodeVersion) -> str:
+    """Return a version's name. The number alone is ambiguous, because the number of a declined update is reused."""
+    return f"{code.number}.{code.request}"
+
+
+class CodeKeeper:
+    """Manages the code versions of one agent. Thread-safe. Failures are logged, and the workers then read the disk.
+
+    Args:
+        context: The agent's shared state.
+        store: A dedicated store connection, which ``close`` closes.
+        is_trusted: Whether the store may carry files and arguments.
+    """
+
+    def __init__(self, context: AgentContext, store: StoreClient, *, is_trusted: bool) -> None:
+        self._is_enabled = context.attaches_to_workers and context.policy.workers.code == "pinned"
+        self._is_trusted = is_trusted
+        self._directory = context.state_dir / CODE_DIR
+        self._root = str(Path("/proc/self/cwd").resolve())
+        self._shared = SharedFiles(store, context.agent.keys, AREA)
+        self._wake = threading.Event()
+        self._is_closing = False
+        self._role: _Role | None = None
+        self._launch_plan: Plan | None = None
+
+        self._lock = threading.Lock()
+        """Guards the fields below. It is held during I/O, so the control thread never takes it."""
+        self._disk = DiskDigests()
+        self._versions: dict[str, NodeVersion] = {}
+        self._staged = CodeVersion()
+        self._launched: NodeVersion | None = None
+        self._settings: CodeSettings | None = None
+        self._prepared_generation = 0
+        self._command: Sequence[str] = ()
+        self._publish_at_s = math.inf
+        self._summary: CodeSummary | None = None
+        self._logged: dict[str, str] = {}
+
+    def start(self) -> None:
+        shutil.rmtree(self._directory, ignore_errors=True)
+        if self._is_enabled:
+            start_thread("lmres-code", self._run, self._log_failure)
+
+    def close(self) -> None:
+        self._is_closing = True
+        self._wake.set()
+        self._shared.close()
+        is_locked = self._lock.acquire(timeout=_CLOSE_TIMEOUT_S)
+        shutil.rmtree(self._directory, ignore_errors=True)
+        if is_locked:
+            self._lock.release()
+
+    def follow(self, plan: Plan, slot: int | None, trial: UpdateTrial | None) -> None:
+        """Record the newest plan, this node's slot in it, and the trial if it is still open. Never blocks."""
+        is_new = self._role is None or self._role.plan.generation != plan.generation
+        if slot is not None:
+            slot += plan.first_slot
+        self._role = _Role(plan, slot, trial.previous if trial is not None else None)
+        if is_new:
+            self._wake.set()
+
+    # -- launching -----------------------------------------------------------------------------------------------------
+
+    def begin_generation(self, plan: Plan) -> None:
+        """Set the plan of the workers that are launched next. Never blocks."""
+        self._launch_plan = plan
+
+    def prepare_launch(self, command: Sequence[str], env: dict[str, str], local_rank: int) -> Sequence[str]:
+        """Return a worker's command for the plan's version, and add the version to the worker's ``env``."""
+        plan = self._launch_plan
+        env.pop(CODE_VARIABLE, None)
+        if plan is None or not self._is_enabled:
+            return command
+
+        with self._lock, self._logging_failures():
+            self._command = command
+            if self._is_trusted:
+                command = commands.with_arguments(command, plan.code_version.arguments, local_rank)
+            elif plan.code_version.arguments is not None:
+                self._log_once("arguments", "ignoring the new arguments in the plan, because this run has no secret")
+
+            if self._prepared_generation != plan.generation:
+                self._prepared_generation = plan.generation
+                self._settings = None
+                self._settings = self._prepare_version(plan)
+            if self._settings is not None and self._launched is not None:
+                env[CODE_VARIABLE] = self._settings.encode()
+                command = commands.with_kept_script(command, self._launched.files)
+        return command
+
+    def _prepare_version(self, plan: Plan) -> CodeSettings:
+        version = self._version_to_launch(plan)
+        version.is_own = True
+        self._launched = version
+        self._report_missing(version, "this node's workers run DIFFERENT CODE than the job has run so far")
+
+        differing = self._disk.differing(version.files)
+        outputs = [path for path in differing if looks_like_output(version.files, path)]
+        for path in outputs:
+            version.files.mark_live(path)
+        if outputs:
+            names = describe_files(outputs, self._root)
+            log.warning("the workers read %s from the disk, because the changes look like a program's output", names)
+        edits = [path for path in differing if path not in outputs]
+        if edits and plan.rejected_code is None:
+            self._log_once(
+                "edits",
+                f"the workers keep code version {plan.code_version.number} and ignore the edits on disk to "
+                f"{describe_files(edits, self._root)}; run lmres update to apply them",
+            )
+
+        previous = ""
+        if plan.trial is not None:
+            previous = self._version(plan.trial.previous).name
+        return CodeSettings(
+            version.files.directory,
+            previous=previous,
+            job_began_s=version.job_began_s,
+            began_s=version.began_s,
+            launched_s=time.time(),
+            is_restart=version.files.has_completed_setup,
+            has_deletions=not all(map(self._disk.get, edits)),
+        )
+
+    def _version_to_launch(self, plan: Plan) -> NodeVersion:
+        code = plan.code_version
+        running = self._launched
+        version = self._version(code)
+        if running is not None and plan.trial is not None:  # the old workers have trained on since the staging
+            for path in filter(running.files.is_live, self._version(plan.trial.previous).files.entries):
+                version.files.mark_live(path)
+
+        if version.is_own:
+            if version.missing or self._disk.differing(version.files):
+                with self._logging_failures():
+                    self._exchange(version)  # another node may know that the job has written the file
+        elif running is not None and running.name != version.name and not code.request and not version.is_in_store:
+            copy_from_disk(running, version)
+        elif plan.action != "start" or running is not None:
+            with self._logging_failures():
+                version.adopt(self._disk)
+            is_new_version = code.number > 1 and not code.request and code.from_step == plan.recovery_step
+            if not version.is_in_store and plan.recovery_step and not is_new_version:
+                log.error("no other node has shared code version %d, so this node's workers read the disk", code.number)
+        return version
+
+    # -- staging -------------------------------------------------------------------------------------------------------
+
+    def stage(self, update: Update) -> StagedFiles:
+        """Copy the files on this node's disk as the version that an update asks for. Blocks during the I/O."""
+        role = self._role
+        problem = self._refusal(update)
+        if problem or role is None or role.slot is None:  # a standby gets the files of the active nodes
+            return StagedFiles(problem=problem)
+
+        with self._lock:
+            try:
+                running = self._version(role.plan.code_version)
+                self._exchange(running)
+                self._staged = CodeVersion(number=update.version, request=update.number)
+                self._versions.pop(_name_of(self._staged), None)
+                new = self._version(self._staged)
+                new.per_host = set(running.per_host)
+                staged = copy_from_disk(running, new)
+                if update.dry_run or staged.problem:
+                    self._versions.pop(new.name).remove()
+                elif role.slot == 0:  # from now on, the version survives the loss of this host
+                    new.publish()
+            except _FAILURES as error:
+                return StagedFiles(problem=f"failed to copy the program's files: {error}")
+        return staged
+
+    def _refusal(self, update: Update) -> str:
+        if not self._is_enabled:
+            return (
+                "the job keeps no copy of its code to return to, which needs a policy with workers.code: pinned; "
+                "use lmres rehearse to restart from the disk"
+            )
+        if update.arguments is None:
+            return ""
+        if not self._is_trusted:
+            return "new arguments need a run with a secret, or a store on the loopback address; edit a file instead"
+        if commands.arguments_start(self._command) is None:
+            return "the arguments are part of a shell's -c text, where they cannot be replaced; edit a file instead"
+        return ""
+
+    # -- background thread ---------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        summary_at_s = 0.0
+        while not self._is_closing:
+            has_new_plan = self._wake.wait(TICK_S)
+            self._wake.clear()
+            # The control thread reports an unavailable store, and the next tick tries again.
+            with self._lock, self._logging_failures(), contextlib.suppress(StoreUnavailable):
+                role = self._role
+                if role is None or self._is_closing:
+                    continue
+                version = self._versions.get(_name_of(role.plan.code_version))
+                if role.slot is None:
+                    self._follow_as_standby(role)
+                elif version is None or self._launched is None or version.name != self._launched.name:
+                    continue  # the launch may still need the older version
+                else:
+                    version = self._version(role.plan.code_version)
+                    self._publish_if_due(version, role, is_urgent=has_new_plan)
+                    is_due = time.monotonic() >= summary_at_s
+                    if role.slot == 0 and (is_due or not self._is_summarized(version)):
+                        summary_at_s = time.monotonic() + SUMMARY_INTERVAL_S
+                        self._publish_summary(version, role.plan.code_version.number)
+                self._prune(role)
+
+    def _follow_as_standby(self, role: _Role) -> None:
+        self._summary = None
+        self._launched = None
+        if role.previous is not None:
+            self._version(role.previous).adopt(self._disk)
+        version = self._version(role.plan.code_version)
+        version.adopt(self._disk)
+        self._report_missing(version, "this standby would run different code if it took over")
+
+    def _publish_if_due(self, version: NodeVersion, role: _Role, *, is_urgent: bool) -> None:
+        if not version.has_unpublished_changes:
+            return
+        now_s = time.monotonic()
+        if self._publish_at_s == math.inf and version.files.has_completed_setup:
+            self._publish_at_s = now_s + TICK_S + random.uniform(0, _DELAY_PER_NODE_S * len(role.plan.active))
+        if role.slot == 0 or is_urgent or now_s >= self._publish_at_s:
+            self._publish_at_s = math.inf
+            self._exchange(version)
+
+    def _is_summarized(self, version: NodeVersion) -> bool:
+        return self._summary is not None and self._summary.directory == version.files.directory
+
+    def _publish_summary(self, version: NodeVersion, number: int) -> None:
+        if version.files.has_completed_setup:
+            version.adopt(self._disk)
+        blank = CodeSummary(
+            number=number, host=socket.gethostname(), root=self._root, directory=version.files.directory
+        )
+        summary = blank.compared(version.files, self._disk)
+        if summary != self._summary and self._shared.put(SUMMARY_KEY, msgspec.json.encode(summary).decode()):
+            self._summary = summary
+
+    def _prune(self, role: _Role) -> None:
+        needed = [role.plan.code_version, role.previous]
+        if self._staged.number > (role.plan.rejected_code or role.plan.code_version).number:
+            needed.append(self._staged)
+        for name in self._versions.keys() - {_name_of(code) for code in needed if code is not None}:
+            if role.slot == 0:
+                self._shared.delete_folder(name)
+            self._versions.pop(name).remove()
+
+    # -- helpers; the caller holds the lock ----------------------------------------------------------------------------
+
+    def _version(self, code: CodeVersion) -> NodeVersion:
+        """Return a version with its current entries. Create it if it is new, and rebuild it if it was damaged."""
+        name = _name_of(code)
+        known = self._versions.get(name)
+        if known is not None:
+            try:
+                known.files.refresh()
+                return known
+            except (OSError, ValueError) as error:
+                self._log_once("damage", f"the job's copies of its files are damaged, and are fetched again: {error}")
+
+        version = NodeVersion(self._directory / name, self._root, self._shared, is_trusted=self._is_trusted)
+        self._versions[name] = version
+        if known is not None:
+            version.adopt(self._disk)
+        return version
+
+    def _exchange(self, version: NodeVersion) -> None:
+        version.publish()
+        if version.files.has_completed_setup:  # until then, the workers may still read this host's own files
+            version.adopt(self._disk)
+
+    def _report_missing(self, version: NodeVersion, consequence: str) -> None:
+        if version.missing:
+            self._log_once(
+                "missing",
+                f"{consequence}: it cannot get the job's version of {describe_files(version.missing, self._root)}. "
+                "Restore the files on this host, or switch all nodes to the disk with lmres rehearse. Only a run with "
+                "a secret sends files between hosts",
+                logging.ERROR,
+            )
+
+    @contextlib.contextmanager
+    def _logging_failures(self) -> Iterator[None]:
+        try:
+            yield
+        except _FAILURES as error:
+            self._log_failure(error)
+
+    def _log_failure(self, error: BaseException) -> None:
+        if not self._is_closing:
+            reason = getattr(error, "strerror", None) or error
+            self._log_once(
+                "failure",
+                f"failed to keep or share the job's copies of its files in {self._directory}: {reason}; training "
+                "continues, but a recovery may use edits on the disk",
+            )
+
+    def _log_once(self, topic: str, text: str, level: int = logging.WARNING) -> None:
+        if self._logged.get(topic) != text:
+            self._logged[topic] = text
+            log.log(level, "%s", text)
