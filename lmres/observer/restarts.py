@@ -34,12 +34,13 @@ from lmres.rendezvous.protocol.planner.restarts import (
     rollback_blocked_reason,
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Recovered, Rehearsal, Rollback
+from lmres.rendezvous.protocol.records import Recovered, Rehearsal, Rollback, Update
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
 Result = TypeVar("Result")
-ResultReader = Callable[[StoreView, Request, str, str], Result | None]
+AnyRequest = TypeVar("AnyRequest", Rehearsal, Rollback, Update)
+ResultReader = Callable[[StoreView, AnyRequest, str, str], Result | None]
 """A function of ``(view, request, run_id, cutoff_text)`` that returns a request's result, or None while it is pending.
 
 A non-empty ``cutoff_text``, such as "within 900 s", means that the wait is over and a result must be returned.
@@ -99,7 +100,7 @@ class RollbackResult:
     message: str
 
 
-def _refusal_reason(view: StoreView, run_id: str, rule: Callable[[StoreView, Plan, Checkpointing], str]) -> str:
+def refusal_reason(view: StoreView, run_id: str, rule: Callable[[StoreView, Plan, Checkpointing], str]) -> str:
     """Return why a request cannot be submitted according to ``rule``, or an empty string if it can.
 
     Raises:
@@ -143,7 +144,7 @@ def _submit(observer: Observer, new_request: Request) -> tuple[RunSnapshot, Requ
     return snapshot, request
 
 
-def _withdraw(observer: Observer, request: Request, reason: str) -> StoreView:
+def withdraw(observer: Observer, request: AnyRequest, reason: str) -> StoreView:
     """Mark a request as declined, unless it already is or a new plan was committed. Return the updated records."""
     declined = request.declined(reason)
     next_plan_key = observer.keys.key(Plan, request.generation + 1)
@@ -158,11 +159,11 @@ def _withdraw(observer: Observer, request: Request, reason: str) -> StoreView:
     return snapshot.view
 
 
-def _await_result(
+def await_result(
     observer: Observer,
     snapshot: RunSnapshot,
-    request: Request,
-    read_result: ResultReader[Request, Result],
+    request: AnyRequest,
+    read_result: ResultReader[AnyRequest, Result],
     timeout_s: float,
 ) -> Result:
     """Poll the run until a request has a result, the run ends, or the timeout expires.
@@ -185,9 +186,9 @@ def _await_result(
         elif time.monotonic() >= deadline_s:
             cutoff_text = f"within {timeout_s:g} s"
             reason = f"it did not start {cutoff_text}"
-            if isinstance(request, Rehearsal):
+            if not isinstance(request, Rollback):
                 reason += "; it requires that the workers complete steps and that no other restart is pending"
-            view = _withdraw(observer, request, reason)
+            view = withdraw(observer, request, reason)
         else:
             try:
                 observer.wait((keys.ctl, keys.reg, keys.reports), 1_000)
@@ -223,10 +224,10 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
     """
     run_id = observer.run.run_id
     view = observer.read().view
-    if obstacle := _refusal_reason(view, run_id, pause_blocked_reason):
+    if obstacle := refusal_reason(view, run_id, pause_blocked_reason):
         return _rehearsal_not_started(run_id, obstacle)
     snapshot, request = _submit(observer, Rehearsal(number=1, generation=view.generation, reason=reason))
-    return _await_result(observer, snapshot, request, rehearsal_result, timeout_s)
+    return await_result(observer, snapshot, request, rehearsal_result, timeout_s)
 
 
 def rehearsal_result(view: StoreView, request: Rehearsal, run_id: str, cutoff_text: str = "") -> RehearsalResult | None:
@@ -338,7 +339,9 @@ def _rehearsal_not_started(run_id: str, reason: str) -> RehearsalResult:
 # -- Rollbacks ---------------------------------------------------------------------------------------------------------
 
 
-def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip: int = 0) -> RollbackResult:
+def roll_back(
+    observer: Observer, step: int, reason: str, timeout_s: float, skip: int = 0, *, from_disk: bool = False
+) -> RollbackResult:
     """Roll the run back to a saved step, and wait for the result.
 
     Args:
@@ -348,13 +351,14 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
         timeout_s: How long to wait. On a timeout or a ``KeyboardInterrupt``, the request is withdrawn unless a plan has
             already been committed.
         skip: The number of optimizer updates to skip after ``step``.
+        from_disk: Whether to continue with the program's files as they are on disk, without a trial.
 
     Raises:
         NoSuchRun: If the run is over or unreachable.
     """
     run_id = observer.run.run_id
     view = observer.read().view
-    if obstacle := _refusal_reason(view, run_id, rollback_blocked_reason):
+    if obstacle := refusal_reason(view, run_id, rollback_blocked_reason):
         return _rollback_not_started(run_id, step, obstacle)
 
     with ExitStack() as stack:
@@ -363,16 +367,23 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
         with suppress(VaultError):
             stack.enter_context(RunVaults.from_view(observer.run, view).hold(step))
 
-        new_request = Rollback(number=1, generation=view.generation, step=step, reason=reason, skip=skip or None)
+        new_request = Rollback(
+            number=1,
+            generation=view.generation,
+            step=step,
+            reason=reason,
+            skip=skip or None,
+            from_disk=from_disk or None,
+        )
         snapshot, request = _submit(observer, new_request)
-        if (request.step, request.skip) != (step, new_request.skip):
+        if (request.step, request.skip, request.from_disk) != (step, new_request.skip, new_request.from_disk):
             conflict = f"a rollback to step {request.step} is already in progress ({request.reason})"
             return _rollback_not_started(run_id, step, conflict)
 
         try:
-            return _await_result(observer, snapshot, request, rollback_result, timeout_s)
+            return await_result(observer, snapshot, request, rollback_result, timeout_s)
         except KeyboardInterrupt:
-            _withdraw(observer, request, "the command was interrupted")
+            withdraw(observer, request, "the command was interrupted")
             raise
 
 

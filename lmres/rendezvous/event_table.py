@@ -73,6 +73,10 @@ _PLAN_FIELDS = {
     "steps_made": "the number of steps that the run had completed; 0 if unknown",
     "rehearsal": "whether the plan is a rehearsal",
     "rollback": "whether the operator requested a rollback; `action` is then `restart`",
+    "code_version": "the number of the code version that the workers run",
+    "update": "whether the plan starts the trial of that version; `action` is then usually `restart`",
+    "changed": "for an update, the files that differ from the previous version",
+    "rejected_version": "the code version that the plan rolls back, if any",
     "skipped": "the first and last step of each range whose optimizer updates are skipped",
     "trouble_step": "after `bad_numbers`, the step at which the numerical fault began",
     "charged": "the nodes that use up one of their `--max-restarts`",
@@ -171,6 +175,26 @@ RECOVERY_EVENTS = {
     ),
     "rehearsal_declined": EventDescription("a rehearsal was declined; no worker was restarted", _REASON_FIELDS),
     "rollback_declined": EventDescription("`lmres rollback` was declined; no worker was restarted", _REASON_FIELDS),
+    "update_declined": EventDescription("`lmres update` was declined; no worker was restarted", _REASON_FIELDS),
+    "update_accepted": EventDescription(
+        "the trial of a new code version ended, and the run keeps that version",
+        {
+            "version": "",
+            "step": "the last step of the previous version",
+            "changed": "the changed files",
+            "applied": "the changed settings that took effect; empty with new arguments, which may hold secrets",
+            "overridden": "the changed settings that a checkpoint or the restored state replaced; likewise",
+            "problem": "how the version failed, if it could not be rolled back; otherwise empty",
+        },
+    ),
+    "update_rolled_back": EventDescription(
+        "a new code version did not complete its trial, and the run returned to the previous version",
+        {"version": "the rejected version", "step": "the last step of the previous version", "reason": ""},
+    ),
+    "waiting_for_update": EventDescription(
+        "the run would have ended with exit code 76, and waits for `lmres update` instead",
+        {"reason": "", "timeout_s": "`recovery.wait_for_update_s`"},
+    ),
 }
 _SNAPSHOT_KEY_FIELDS = {"step": "", "origin": ""}
 STATE_EVENTS = {

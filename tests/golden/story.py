@@ -19,6 +19,7 @@ from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commi
 from lmres.rendezvous.protocol.planner.preemption import pending_writers
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
+    AwaitingUpdate,
     Banned,
     Done,
     Evidence,
@@ -38,6 +39,8 @@ from lmres.rendezvous.protocol.records import (
     RunKeys,
     SaveResult,
     StopRequest,
+    UpdateAccepted,
+    UpdateDeclined,
     UserCheckpointUse,
 )
 from lmres.rendezvous.protocol.view import StoreView
@@ -423,6 +426,8 @@ class Story:
         decision = self.decides(**observed)
         assert isinstance(decision, Commit), decision
         self.put(self.keys.key(Plan, decision.plan.generation), decision.plan)
+        if decision.awaited is not None:
+            self.put(self.keys.key(AwaitingUpdate), decision.awaited)
         return decision.plan
 
     def waits(self, **observed: Any) -> Wait:
@@ -482,6 +487,12 @@ def told(decision: Decision) -> list[str]:
                 ]
             if isinstance(decision.record, GrowthDeclined):
                 return [*lines, f"   no growth: {decision.record.reason}"]
+            if isinstance(decision.record, UpdateDeclined):
+                return [*lines, f"   no update: {decision.record.reason or decision.record.outcome}"]
+            if isinstance(decision.record, UpdateAccepted):
+                return [*lines, f"   keeps the update: {decision.record.problem or 'it has passed'}"]
+            if isinstance(decision.record, AwaitingUpdate):
+                return [*lines, "   stops the workers"]
             return lines + ([f"   no rehearsal: {decision.record.reason}"] if decision.record else [])
         case Finished() as record:
             return [f"=> finish: {record.outcome} with {record.exit_code}: {record.reason}"]
@@ -505,6 +516,8 @@ def _plan_told(decision: Commit) -> list[str]:
         "outage": f"{plan.outage.failures} x" if plan.outage else "",
         "pause": f"{plan.pause_ms} ms" if plan.pause_ms else "",
         "resumes": _resumes(plan) if plan.recovery_step and plan.action != "stop" else "",
+        "code version": str(plan.code.number) if plan.code else "",
+        "trial": f"until step {plan.trial.until_step}" if plan.trial else "",
         "new job": "yes" if plan.is_new_job else "",
         "falls back": _falls_back(plan),
         "sets aside": "step {}/{}".format(*plan.set_aside) if plan.set_aside else "",

@@ -763,6 +763,15 @@ def _schedule_resizing(world: World) -> None:
         at_ms += 10_000
 
 
+def _schedule_updates(world: World) -> None:
+    """Request updates every few seconds. A host crashes during some of them."""
+    chance = world.updates.chance
+    for at_ms in range(chance.randint(4_000, 8_000), world.scenario.safety_ms - 5_000, 5_000):
+        world.after(at_ms, world.updates.request)
+        if chance.random() < 0.2:
+            world.after(at_ms + chance.randint(0, 5_000), lambda: crash_host(world))
+
+
 def schedule(world: World) -> None:
     """Draws the faults of the safety phase."""
     s = world.scenario
@@ -779,6 +788,8 @@ def schedule(world: World) -> None:
             _schedule_own(world, world.findings.chance, FINDING_FAULTS)
     if s.theme == "resizing":
         _schedule_resizing(world)
+    if s.theme == "updates":
+        _schedule_updates(world)
     if s.theme == "success":
         stop_at_the_end(world)
     if s.theme == "large":

@@ -97,6 +97,9 @@ class Findings:
         before = oracle.plan(plan.from_generation)
         if plan.fallback.reason and before is not None:
             self.taints.append(Taint(oracle.run_number, SnapshotKey(0, 0), before.origin, plan))
+        if plan.rejected_code is not None and before is not None:
+            restored = SnapshotKey(before.recovery_step, before.recovery_origin)
+            self.taints.append(Taint(oracle.run_number, restored, before.origin))
         if plan.rollback and before is not None:
             self.taints.append(
                 Taint(oracle.run_number, SnapshotKey(plan.recovery_step, plan.recovery_origin), before.origin)

@@ -42,6 +42,8 @@ class Pauses:
 
     def kind(self, workers: Workers) -> Kind:
         key = (workers.group, workers.slot)
+        if self.world.scenario.theme == "updates" and self.world.seed % 4:
+            return "good"  # or most updates would be declined
         if key not in self.kinds:
             self.kinds[key] = self.chance.choices(KINDS, weights=(6, 1, 1, 1))[0]
         return self.kinds[key]

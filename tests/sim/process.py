@@ -21,7 +21,7 @@ from lmres.rendezvous.protocol.control_cycle import (
     LeaveRun,
     SaveStep,
 )
-from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
+from lmres.rendezvous.protocol.plan import Cause, CodeVersion, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.ordering import ORDER_WAIT_MS
 from lmres.rendezvous.protocol.planner.preemption import Notice, notice_after_signal
 from lmres.rendezvous.protocol.records import (
@@ -64,6 +64,7 @@ class Workers:
         self.slot = slot
         self.state = "starting"
         self.vault: Vault | None = None
+        self.code: CodeVersion | None = None
         self.moved_ms = 0
         self.word = self.ignored = 0
         self.stands_at: int | None = None
@@ -237,6 +238,7 @@ class Process:
             return
         self._poked = False
         more = (self.world.findings.health(self), self.hang_report, self.stands, self.stepped)
+        more += tuple(self.world.updates.reports(self))
         peer_losses = sorted(self.peer_losses.values(), key=lambda p: p.number)
         inputs = CycleInputs(
             now_ms=self.clock_ms,
@@ -468,13 +470,14 @@ class Process:
         self.waiting = False
         self.workers_generation = generation
         self.workers = Workers(self.round_run, generation, slot)
+        assert self.outcome is not None and self.outcome.plan is not None
+        self.workers.code = self.outcome.plan.code
         self.paused_word = self.stands = None
         self.world.oracle.starts(self, generation, slot)
         self.world.program.joined(self, self.workers)
         if self.world.hangs.on:
             self.world.hangs.watch(self, self.workers)
         if self.states.on:
-            assert self.outcome is not None and self.outcome.plan is not None
             self._prepare(self.workers, self.outcome.plan)
 
     def _end(self, outcome: CycleOutcome) -> None:

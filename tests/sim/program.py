@@ -100,13 +100,17 @@ class Program:
         world, rng = self.world, self.world.rng
         self.step += 1
         self._moved(name)
-        is_hurt = self.flaw == "hurts the end" and world.oracle.plans[name].recovery_step > 0
-        if self.step == world.scenario.poison_step or (is_hurt and self.step == world.scenario.total_steps):
+        plan = world.oracle.plans[name]
+        is_hurt = self.flaw == "hurts the end" and plan.recovery_step > 0
+        has_bug = self.step == world.scenario.poison_step or world.updates.raises(plan, self.step)
+        if has_bug or (is_hurt and self.step == world.scenario.total_steps):
             self.step -= 1
             process, workers = group[0]
             process.worker_failed(workers, exception=("ValueError", "this sample can not be read"))
             return
         for _, (_, workers) in sorted(group.items()):
+            if world.updates.capture_in_trial(plan, workers, self.step):
+                continue
             if workers.vault is not None and world.states.chance.random() > 0.05:
                 workers.vault.capture(self.step)
         if self.step >= world.scenario.total_steps:

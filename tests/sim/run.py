@@ -64,6 +64,15 @@ def run_resizing(seed: int, *, trace: bool = False) -> World:
     return run_seed(seed, scenario=resizing_scenario_of(random.Random(seed)), trace=trace)
 
 
+def run_updates(seed: int, *, trace: bool = False) -> World:
+    """A longer run that keeps states, and whose operator updates its code again and again."""
+    drawn = scenario_of(random.Random(seed))
+    scenario = replace(
+        drawn, theme="updates", total_steps=drawn.total_steps + 40, safety_ms=drawn.safety_ms + 20_000, faults=seed % 4
+    )
+    return run_seed(seed, scenario=scenario, trace=trace)
+
+
 def run_as_large(seed: int, *, trace: bool = False) -> World:
     """An ordinary seed, with its faults, under the rules of a large run: two agents decide, and read in tiny pages."""
     with as_large():

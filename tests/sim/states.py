@@ -309,7 +309,7 @@ class States:
     def of(world: World) -> States:
         chance = random.Random(f"states of {world.seed}")
         on = chance.random() < 0.5 and world.scenario.theme != "large"  # there more are killed than two copies survive
-        on = on or world.scenario.theme in ("resizing", "replay")
+        on = on or world.scenario.theme in ("resizing", "replay", "updates")
         interval = 3 if world.scenario.theme == "replay" else chance.choice((None, None, 10, 25))
         disk = random.Random(f"disk of {world.seed}")
         return States(

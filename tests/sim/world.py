@@ -30,6 +30,7 @@ from tests.sim.program import Program
 from tests.sim.racks import Racks
 from tests.sim.scenario import Scenario, scenario_of
 from tests.sim.states import States
+from tests.sim.updates import Updates
 
 
 @dataclass(slots=True)
@@ -66,6 +67,7 @@ class World:
         self.hangs = Hangs.of(self)
         self.findings = Findings.of(self)
         self.pauses = Pauses.of(self)
+        self.updates = Updates.of(self)
         self.oracle = Oracle(self)
         self.program = Program(self)
         self.now_ms = 0

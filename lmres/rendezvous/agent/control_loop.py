@@ -26,10 +26,12 @@ from pathlib import Path
 from lmres.errors import LmresError, StoreError, StoreLost
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.link.code import CODE_DIR
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
-from lmres.link.messages import LinkMessage, Losses
+from lmres.link.messages import LinkMessage, Losses, UpdatedSettings
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
+from lmres.rendezvous.agent.code.keeper import CodeKeeper
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.detectors.detectors import Detectors
@@ -41,6 +43,9 @@ from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.agent.readiness import Readiness
 from lmres.rendezvous.agent.registration import make_member, make_settings, process_is_dead
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
+from lmres.rendezvous.agent.shared_files import may_carry_code
+from lmres.rendezvous.agent.trial_monitor import TrialMonitor
+from lmres.rendezvous.agent.update_stager import UpdateStager
 from lmres.rendezvous.agent.vault_controller import VaultController, worker_settings
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions
@@ -57,7 +62,6 @@ from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_vault_plan
 from lmres.rendezvous.torch_agent import WorkerSpec
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.system.addresses import is_loopback_host
 
 log = logging.getLogger("lmres")
 
@@ -121,7 +125,7 @@ class ControlLoop:
             attaches_to_workers=policy is not None,
             agent=agent,
             events=events,
-            guardian=Guardian(token=token, timeout_s=guardian_timeout_s),
+            guardian=Guardian(token=token, timeout_s=guardian_timeout_s, private_dirs=(state_dir / CODE_DIR,)),
             state_dir=state_dir,
             local_world_size=worker_spec.local_world_size,
             wake=lifecycle.wake,
@@ -136,7 +140,8 @@ class ControlLoop:
             connection.store.clone(), agent, wake=lifecycle.wake, retry_s=effective_policy.heartbeat.interval_s
         )
         self._reporter = AgentReporter(context)
-        is_trusted = connection.secret is not None or all(is_loopback_host(host) for host, _ in options.store.endpoints)
+        is_trusted = may_carry_code(options.store.endpoints, has_secret=connection.secret is not None)
+        self._code = CodeKeeper(context, connection.store.clone(), is_trusted=is_trusted)
         trusted_store = connection.store if is_trusted else None
         self._readiness = Readiness(context, token=token, launch=worker_spec.launch, store=trusted_store)
         self.workers = WorkerGroup(
@@ -147,6 +152,7 @@ class ControlLoop:
             on_error=self.fail,
             on_out_of_memory=self._on_out_of_memory,
             lmres_pids=self._lmres_pids,
+            prepare_launch=self._code.prepare_launch,
         )
         self._vault: VaultController | None = None
         if Checkpointing.from_policy(policy).enabled:
@@ -157,6 +163,8 @@ class ControlLoop:
                 get_step=lambda: self.workers.step,
             )
         self._detectors = Detectors(context, self.workers)
+        self._trial = TrialMonitor(context, self.workers)
+        self._stager = UpdateStager(context, self._code, self._trial, self.fail)
         self._master_port = MasterPort(options.ports)
 
         self._restarts_left: int | None = None
@@ -180,7 +188,7 @@ class ControlLoop:
 
     def start(self, on_cycle: Callable[[CycleOutcome, CycleInputs], None]) -> None:
         """Start the components and threads. The control thread calls ``on_cycle`` after each control cycle."""
-        for component in (self._vault, self.context.guardian, self._readiness, self.workers, self._peers):
+        for component in (self._vault, self.context.guardian, self._code, self._readiness, self.workers, self._peers):
             if component is not None:
                 component.start()
         self._lifecycle.enter(AgentState.RUNNING)
@@ -199,6 +207,8 @@ class ControlLoop:
         self._reporter.on_worker_message(worker, message)
         if isinstance(message, Losses):
             self._losses = with_losses(self._losses, worker.identity.generation, message)
+        elif isinstance(message, UpdatedSettings):
+            self._trial.on_settings(worker.identity.generation, message)
 
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
         """Dispatch a vault event to the other components. Runs in the vault client's thread."""
@@ -248,6 +258,7 @@ class ControlLoop:
         if plan.recovery_step:
             restored = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         self.workers.faults.expect_step_after(self._unresolved_error(plan))
+        self._code.begin_generation(plan)
         self.workers.begin_generation(
             plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin
         )
@@ -260,6 +271,8 @@ class ControlLoop:
         if config is None or config.restarts_without_state != 0 or self.context.is_quorum_mode:
             return None
         cause = plan.cause
+        if plan.rejected_code is not None:
+            return None
         if cause is None or cause.failure_class != "user_exception" or cause.in_set_up:
             return None
         return cause.exception
@@ -293,6 +306,7 @@ class ControlLoop:
             lambda: self._report_left(torch_state),
             self.workers.close,
             self._readiness.close,
+            self._code.close,
             self._detectors.close,
             self._peers.close,
             self._close_vault,
@@ -428,6 +442,7 @@ class ControlLoop:
             reports=(
                 *workers.reports,
                 *self._reporter.reports,
+                *filter(None, (self._stager.report, self._trial.report)),
                 *detectors.reports,
                 *self._readiness.reports,
                 *self._peers.loss_reports,
@@ -456,10 +471,14 @@ class ControlLoop:
 
         if self._vault is not None:
             self._update_vault(self._vault, outcome)
+        if outcome.plan is not None:
+            self._code.follow(outcome.plan, outcome.slot, agent.view.open_trial())
         self._detectors.on_cycle(outcome)
         self._peers.set_members(agent.me, agent.cache.peers())
         vault_summary = self._vault.summary if self._vault is not None else None
         self._reporter.on_cycle(outcome, workers, vault_summary, warm_workers=self._readiness.warm_workers or 0)
+        self._trial.check(outcome.plan, self._reporter.recoveries.resume, vault_summary)
+        self._stager.on_cycle(outcome)
         self._readiness.on_cycle(outcome, has_had_workers=workers.generation > 0)
 
         delivery = agent.view.get(SignalDelivery)

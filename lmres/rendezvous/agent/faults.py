@@ -119,8 +119,18 @@ class NodeFaults:
             records.append(self._output)
         return tuple(records)
 
+    @property
+    def safe_step(self) -> int:
+        """The step of this generation's latest forced snapshot that is safe, or 0."""
+        return self._safe_step
+
+    @property
+    def _is_trial(self) -> bool:
+        """Whether a new code version is on trial. Wrong results then discredit neither a node nor a snapshot."""
+        return self._context.agent.view.open_trial() is not None
+
     def record_safe_step(self, step: int) -> None:
-        """Record that all ranks have captured the final step of the training loop."""
+        """Record that all ranks have captured a forced snapshot, such as that of the training loop's final step."""
         self._safe_step = step
         self._context.wake()
 
@@ -216,6 +226,8 @@ class NodeFaults:
                 trusted=charge.trusted,
                 attributed=charge.attributed,
             )
+        if self._is_trial:
+            evidence = replace(evidence, evict=False, trusted=None)
 
         kind = _similarity_key(evidence)
         with self._lock:
@@ -432,7 +444,7 @@ class NodeFaults:
     def on_nonfinite(self, worker: WorkerProcess, step: int) -> None:
         """Ban the restored snapshot and its descendants if parameters became non-finite soon after the restore."""
         restored = self._restored
-        if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS:
+        if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS and not self._is_trial:
             derived_keys = [SnapshotKey(later_step, self._origin) for later_step in range(restored.step + 1, step + 1)]
             reason = f"parameters of rank {worker.identity.rank} were not finite at step {step}, soon after a restore"
             self._ban([restored, *derived_keys], reason, logging.WARNING)

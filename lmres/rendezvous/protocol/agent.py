@@ -26,13 +26,13 @@ from lmres.rendezvous.protocol.control_cycle import (
 )
 from lmres.rendezvous.protocol.decider import Decider, must_inspect
 from lmres.rendezvous.protocol.events import EventDeriver
-from lmres.rendezvous.protocol.groups import all_groups_restarting, group_of, group_view, without_groups
+from lmres.rendezvous.protocol.groups import group_of, group_view, records_before_start
 from lmres.rendezvous.protocol.joining import RunJoiner
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Wait
-from lmres.rendezvous.protocol.planner.replicas import Decisions
+from lmres.rendezvous.protocol.planner.replica_rules import Decisions
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
     KEY_PATTERNS,
@@ -314,6 +314,9 @@ class Agent:
             was_published = self.view.get(records.PeerLoss, report.node_id, self.me.node_id) is not None
             return report.back and not was_published
 
+        if isinstance(report, records.CodeStaged):  # answers a request to the whole run, not to one replica group
+            return report.generation != self.view.generation
+
         generation = getattr(report, "generation", newest_generation)
         if not KEY_PATTERNS[type(report)].outlives_generation:
             return generation != newest_generation
@@ -408,7 +411,7 @@ class Agent:
         plan = self.group_records.newest_plan()
         slot = self._slot()
         me = self.me
-        if plan is None or slot is None:
+        if plan is None or slot is None or self.view.awaited_update() is not None:
             return
 
         generation = plan.generation
@@ -450,27 +453,9 @@ class Agent:
         Returns:
             Whether the epoch is now clear. False if a concurrent write made the update fail.
         """
-        view = self.view
-        plan = view.get(Plan, group_plan.generation)
-        parts = plan.parts if plan is not None else ()
-        starting_groups = []
-        for part in parts:
-            subview = group_view(view, part.group)
-            if subview.generation == group_plan.generation and not subview.formed(subview.generation):
-                starting_groups.append(subview.group)
-
-        changes: list[object] = []
-        epoch = view.get(records.Epoch)
-        if epoch is not None:
-            next_epoch = without_groups(epoch, starting_groups)
-            if next_epoch is not None:
-                changes.append(next_epoch)
-
-        all_start_together = group_plan.group in starting_groups and (len(parts) > 1 or all_groups_restarting(view))
-        if all_start_together and view.get(records.TrainingStarted) == records.TrainingStarted(has_begun=True):
-            # Make all replicas wait for each other again, so that they resume from the newest saved state.
-            changes.append(records.TrainingStarted(has_begun=False))
-
+        quorum = self.settings.quorum
+        has_fixed_ranks = quorum is not None and quorum.world == "fixed"
+        changes = records_before_start(self.view, group_plan, has_fixed_ranks=has_fixed_ranks)
         if not changes:
             return True
         return (yield from self.cache.compare_and_set(*changes))
@@ -733,7 +718,7 @@ class Agent:
             newest_generation = self.view.generation
         else:
             newest_generation = self.group_records.generation
-        is_outdated = inputs.workers_generation < newest_generation
+        is_outdated = inputs.workers_generation < newest_generation or self.view.awaited_update() is not None
         is_replaced = not self.cache.registered and not self._has_left
         if not is_outdated and not is_replaced and self.pending_exit is None:
             return ()

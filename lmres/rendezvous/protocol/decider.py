@@ -17,8 +17,9 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import min_report_revision
 from lmres.rendezvous.protocol.planner.preemption import Phase, PreemptionTimer, preempted_nodes
-from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
-from lmres.rendezvous.protocol.records import DeciderRequest, Done, Epoch, Finished, Member
+from lmres.rendezvous.protocol.planner.replica_rules import Decisions
+from lmres.rendezvous.protocol.planner.replicas import decide_run
+from lmres.rendezvous.protocol.records import DeciderRequest, Done, Epoch, Finished, Member, UpdateAccepted
 from lmres.rendezvous.protocol.roster import build_roster
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.timing import DecisionTimers
@@ -206,14 +207,18 @@ class Decider:
         return delay_ms <= 0
 
     def _commit(self, decision: Commit, clock_s: float | None) -> StoreRequests:
-        """Commit the plan, unless the run has finished or the request for it was declined."""
+        """Commit the plan, unless the run has finished, its request was declined, or a trial has ended meanwhile."""
         cache = self._cache
         plan = replace(decision.plan, time=clock_s)
         conflicting_keys = [cache.keys.key(Finished)]
         if decision.request is not None:
             conflicting_keys.append(cache.keys.record_key(decision.request.declined("")))
+        if cache.view.open_trial() is not None:
+            conflicting_keys.append(cache.keys.key(UpdateAccepted, cache.view.generation))
 
         records: list[object] = [plan]
+        if decision.awaited is not None:
+            records.append(decision.awaited)
         if plan.generation == 1:
             records.append(build_roster(cache.view, plan))
         yield from cache.compare_and_set(*records, unless_changed=tuple(conflicting_keys))

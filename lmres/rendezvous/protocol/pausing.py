@@ -68,6 +68,8 @@ def target_step(view: StoreView, plan: Plan) -> int:
 
 def can_pause(view: StoreView, plan: Plan) -> bool:
     """Return whether the group has workers and no agent has reported that its workers cannot pause."""
+    if view.open_trial() is not None or view.awaited_update() is not None:
+        return False  # the snapshot of a pause would replace the one that a rollback needs, or the workers are stopped
     has_workers = bool(plan.parts or view.formed(plan.generation))
     return has_workers and not failure_reason(view, plan)
 

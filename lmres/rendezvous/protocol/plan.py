@@ -216,12 +216,14 @@ class CodeVersion:
         from_step: The step that was restored when the version took over, so its first step is the next one.
         arguments: The program's arguments, or None for those of the job's command.
         changed: The files that differ from the previous version. A long list is truncated.
+        request: The number of the ``Update`` for which the nodes copied the files, or 0 if they are read from the disk.
     """
 
     number: int = 1
     from_step: int = 0
-    arguments: tuple[str, ...] | None = None
+    arguments: tuple[str, ...] | None = field(default=None, repr=False)
     changed: tuple[str, ...] = ()
+    request: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,11 +234,17 @@ class UpdateTrial:
         previous: The version that continues if the trial fails.
         until_step: The trial has passed when a snapshot of this step or a later one is safe.
         same: Whether the repeated steps must have the same results as with the previous version.
+        start_timeout_ms: How long the workers may take to complete their first step, or 0 for no limit.
+        step_timeout_ms: How long they may take for each later step, or 0 for no limit.
+        follows_wait: Whether the run was waiting for this update, and waits again if the trial fails.
     """
 
     previous: CodeVersion
     until_step: int
     same: bool = False
+    start_timeout_ms: int = 0
+    step_timeout_ms: int = 0
+    follows_wait: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -382,9 +390,19 @@ class Plan:
         return (self.group or 0) * len(self.active)
 
     @property
+    def has_all_nodes(self) -> bool:
+        """Whether each slot has a node. A replica group with an empty slot does not start."""
+        return all(node.node_id for node in self.active)
+
+    @property
     def code_version(self) -> CodeVersion:
         """The code version that the workers run."""
         return self.code or CodeVersion()
+
+    @property
+    def has_new_arguments(self) -> bool:
+        """Whether this plan starts an update that changes the program's arguments."""
+        return self.trial is not None and self.trial.previous.arguments != self.code_version.arguments
 
     @property
     def repeats_abandoned_steps(self) -> bool:

@@ -387,15 +387,68 @@ class Update:
         arguments: The program's new arguments, or None to keep the current ones.
         same: Whether the new version must repeat some steps with the same results.
         dry_run: Whether the nodes only compare and compile the files.
+        step_timeout_ms: Replaces the trial's automatic time limits for the start and for each step.
     """
 
     number: int
     generation: int
     reason: str
     version: int
-    arguments: tuple[str, ...] | None = None
+    arguments: tuple[str, ...] | None = field(default=None, repr=False)
     same: bool = False
     dry_run: bool = False
+    step_timeout_ms: int | None = None
+
+    def declined(self, reason: str) -> UpdateDeclined:
+        return UpdateDeclined(generation=self.generation, number=self.number, reason=reason)
+
+
+@store_record("reg/no-update/{generation}/{number}")
+class UpdateDeclined:
+    """Answers the ``Update`` with the same ``number`` without restarting the workers.
+
+    Attributes:
+        outcome: ``declined`` for a problem, ``checked`` after a dry run, or ``unchanged`` if there is nothing to do.
+        changed: After a dry run, the files that differ from the running version.
+    """
+
+    generation: int
+    number: int
+    reason: str
+    outcome: Literal["declined", "checked", "unchanged"] = "declined"
+    changed: tuple[str, ...] = ()
+
+
+@store_record("reg/updated/{generation}")
+class UpdateAccepted:
+    """Ends the trial of ``generation``. Its code version can no longer be rolled back (see ``planner/trials.py``).
+
+    Attributes:
+        applied: The changed settings that took effect.
+        overridden: The changed settings that a user checkpoint or the restored state has replaced.
+        problem: How the version failed, if it stays only because the previous version's snapshot is gone.
+    """
+
+    generation: int
+    applied: tuple[str, ...] = ()
+    overridden: tuple[str, ...] = ()
+    problem: str = ""
+
+
+@store_record("ctl/awaiting-update")
+class AwaitingUpdate:
+    """Suspends a run while ``generation`` is the newest one (see ``planner/update_wait.py``).
+
+    Attributes:
+        reason: Why the run would have ended.
+        cause: The first cause of the last failure.
+        step: The number of steps that the run had completed at that failure.
+    """
+
+    generation: int
+    reason: str
+    cause: Cause | None = None
+    step: int = 0
 
 
 @store_record("reg/rollback")
@@ -405,6 +458,7 @@ class Rollback:
     Attributes:
         number: The sequence number of the request, starting at 1.
         skip: The number of optimizer updates to skip after ``step``.
+        from_disk: Whether the workers continue with the program's files as they are on disk.
     """
 
     number: int
@@ -412,6 +466,7 @@ class Rollback:
     step: int
     reason: str
     skip: int | None = None
+    from_disk: bool | None = None
 
     def declined(self, reason: str) -> RollbackDeclined:
         return RollbackDeclined(number=self.number, reason=reason)
@@ -911,12 +966,33 @@ class CodeStaged(GenerationRecord):
         changes_digest: A digest of the paths and new contents of all changed files. Empty if nothing has changed.
         changed: The files that differ from the running version. A long list is truncated.
         problem: Why the files cannot be used, such as a syntax error. Empty if they can.
+        longest_start_ms: The longest time that the node's workers have needed for their first step, or 0 if unknown.
+        longest_step_ms: The longest time between two later steps, including any evaluation, or 0 if unknown.
     """
 
     number: int
     changes_digest: str = ""
     changed: tuple[str, ...] = ()
     problem: str = ""
+    longest_start_ms: int = 0
+    longest_step_ms: int = 0
+
+
+@store_record("rep/trial/{generation}/{node_id}")
+class TrialReport(GenerationRecord):
+    """A node's findings about a new code version. ``applied`` and ``overridden`` are as in ``UpdateAccepted``.
+
+    Attributes:
+        has_passed: Whether the trial's last step is safe.
+        problem: Why the version must be rolled back, although no worker has failed.
+        is_overdue: Whether that problem is an exceeded time limit.
+    """
+
+    has_passed: bool = False
+    problem: str = ""
+    is_overdue: bool = False
+    applied: tuple[str, ...] = ()
+    overridden: tuple[str, ...] = ()
 
 
 @store_record("rep/signalled/{generation}/{node_id}")
@@ -967,7 +1043,7 @@ class GrowthDeclined:
     reason: str
 
 
-RestartRequest = Rehearsal | Rollback | Growth
+RestartRequest = Rehearsal | Rollback | Growth | Update
 """A request to restart the workers although nothing has failed (``planner/restarts.py``)."""
 
 
@@ -1050,11 +1126,13 @@ class Epoch:
 
     Attributes:
         finished: The indices of the replica groups that have completed training.
+        code_version: The only code version whose workers may join. Set by the agents from the first update on.
     """
 
     number: int
     members: tuple[EpochMember, ...]
     finished: tuple[int, ...] = ()
+    code_version: int | None = None
 
     def __post_init__(self) -> None:
         slots = self.slots
@@ -1081,11 +1159,15 @@ class TrainingStarted:
 
     Until then, all replicas wait for each other and start the program together. Afterwards, a new worker must be healed
     from another replica.
+
+    Attributes:
+        groups: The replica groups that start together after a change of the code version. Empty means all groups.
     """
 
     TAG = "Begun"
 
     has_begun: bool
+    groups: tuple[int, ...] = ()
 
 
 @store_record("rep/stepped/{generation}/{node_id}")

@@ -11,7 +11,7 @@ from lmres.rendezvous.protocol.control_cycle import AgentSettings
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import pause_timeout_ms
 from lmres.rendezvous.protocol.plan import Outage, Plan
-from lmres.rendezvous.protocol.planner import elastic, growth, network
+from lmres.rendezvous.protocol.planner import elastic, growth, network, updates
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import (
     HANG_REPORT_TIMEOUT_MS,
@@ -55,6 +55,8 @@ class _GenerationTimers:
         abandoned_replacement: The latest abandoned node replacement, and when it was abandoned.
         inventory_requested_ms: When each pending inventory was requested, by node id and incarnation.
         inspection_requested_ms: When each pending ``HangReport`` was requested, by node id.
+        staging_ms: When the nodes could begin to stage the pending update, by the number of the request.
+        update_wait_ms: When this agent first saw that the run waits for an update.
     """
 
     generation: int
@@ -70,6 +72,8 @@ class _GenerationTimers:
     abandoned_replacement: tuple[str, int] = ("", 0)
     inventory_requested_ms: dict[tuple[str, str], int] = field(default_factory=dict)
     inspection_requested_ms: dict[str, int] = field(default_factory=dict)
+    staging_ms: dict[int, int] = field(default_factory=dict)
+    update_wait_ms: int | None = None
 
 
 @dataclass(slots=True)
@@ -115,6 +119,8 @@ class DecisionTimers:
             self._timers = _GenerationTimers(generation=generation, plan_ms=self.cache.leases.online_ms(now_ms))
         if self._timers.formed_ms is None and self.view.formed(generation) is not None:
             self._timers.formed_ms = now_ms
+        if self._timers.update_wait_ms is None and self.cache.view.awaited_update() is not None:
+            self._timers.update_wait_ms = now_ms
 
     def is_start_delayed(self, plan: Plan, now_ms: int) -> bool:
         """Return whether the newest plan's start delay (``Plan.pause_ms``) has yet to elapse."""
@@ -194,7 +200,25 @@ class DecisionTimers:
             awaits_substitute=may_delay_start and not timed_out(self._enough_nodes_ms, settings.substitute_wait_ms),
             standby_ms=self._update_standby_waits(online_ms),
             reconnects=self._count_reconnects(online_ms) if self.group is None else None,
+            staging_overdue=timed_out(self._staging_start_ms(online_ms), updates.STAGING_TIMEOUT_MS),
+            update_wait_over=self._is_update_wait_over(now_ms),
         )
+
+    def _staging_start_ms(self, online_ms: int) -> int | None:
+        """Return since when the pending update could be staged. Nodes first let their workers complete a step."""
+        view = self.view
+        plan = view.newest_plan()
+        request = updates.pending_update(view)
+        if plan is None or request is None:
+            return None
+        if self._newest_step() > plan.recovery_step or view.awaited_update() is not None:
+            return self._timers.staging_ms.setdefault(request.number, online_ms)
+        self._timers.staging_ms.clear()
+        return None
+
+    def _is_update_wait_over(self, now_ms: int) -> bool:
+        since_ms = self._timers.update_wait_ms
+        return since_ms is not None and now_ms - since_ms >= 1000 * self.settings.recovery.wait_for_update_s
 
     def _unconfirmed_nodes(self, plan: Plan | None) -> frozenset[str]:
         """Return the other active nodes, except those that sent a heartbeat after the first evidence of a failure."""

@@ -14,7 +14,7 @@ from lmres.errors import RecordError
 from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import decode, tag_of
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, UpdateTrial
 from lmres.rendezvous.protocol.records import KEY_PATTERNS, RECORD_TYPES, Evidence, Gone, Member, PeerLoss, RunKeys
 from lmres.scout.failures import FailureClass
 from lmres.store.api import Compare, StoreEntry
@@ -361,6 +361,22 @@ class StoreView:
     def is_over(self) -> bool:
         """Whether the run has finished, or its newest plan stops it."""
         return self.finished is not None or (self._newest_plan is not None and self._newest_plan.action == "stop")
+
+    def open_trial(self) -> UpdateTrial | None:
+        """Return the newest plan's trial of a new code version, unless that version has been accepted."""
+        plan = self._newest_plan
+        if plan is None or plan.trial is None or self.group is not None:  # a trial concerns the whole run
+            return None
+        if self.get(records.UpdateAccepted, plan.generation) is not None:
+            return None
+        return plan.trial
+
+    def awaited_update(self) -> records.AwaitingUpdate | None:
+        """Return the record of the run's wait for ``lmres update``, or None if the run is not waiting."""
+        awaited = self.get(records.AwaitingUpdate)
+        if awaited is None or awaited.generation != self.generation:
+            return None
+        return awaited
 
     def stop_request(self) -> records.StopRequest | None:
         return self.get(records.StopRequest)

@@ -22,6 +22,7 @@ from tests.sim.invariants.nothing_dropped import NothingDropped
 from tests.sim.invariants.old_workers_gone import OldWorkersGone
 from tests.sim.invariants.one_owner import OneOwner
 from tests.sim.invariants.one_plan import OnePlan
+from tests.sim.invariants.one_version import OneVersion
 from tests.sim.invariants.only_the_fit import OnlyTheFit
 from tests.sim.invariants.only_the_stuck import OnlyTheStuck
 from tests.sim.invariants.only_trusted_states import OnlyTrustedStates
@@ -39,6 +40,7 @@ from tests.sim.oracle import Invariant
 
 ALL: tuple[type[Invariant], ...] = (
     OnePlan,
+    OneVersion,
     CommittedFirst,
     StableSlots,
     SlotsInOrder,

@@ -12,9 +12,9 @@ from tests.sim.oracle import Invariant
 class NoStepLost(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         states = self.world.states
-        if plan.rehearsal and previous is not None:
+        if previous is not None and (plan.rehearsal or (plan.trial is not None and plan.code != previous.code)):
             self._check_rehearsal(plan, previous)
-        if previous is None or not states.on or plan.action != "replace":
+        if previous is None or not states.on or plan.action != "replace" or plan.rejected_code is not None:
             return
         read, group = self.oracle.read(plan), (self.oracle.run_number, previous.generation)
         forced = any(e.reaction == "recover" for e in read.evidence) or "in time" in plan.reason

@@ -1,8 +1,8 @@
 """Every plan needs a reason.
 
 Valid reasons are evidence that requests a plan, an alarm, a node loss, a drain, an unhealthy, late or preempted node, a
-stop, and a request for a rehearsal or a rollback. Report-only findings are not, nor are suspect steps that blame no
-node and request no recovery. An available standby may restart only a group that has shrunk.
+stop, and a request for a rehearsal, a rollback or an update. Report-only findings are not, nor are suspect steps that
+blame no node and request no recovery. An available standby may restart only a group that has shrunk.
 """
 
 from lmres.rendezvous.protocol.plan import Plan
@@ -14,6 +14,8 @@ from lmres.rendezvous.protocol.records import (
     Rollback,
     RollbackDeclined,
     StopRequest,
+    Update,
+    UpdateDeclined,
 )
 from tests.sim.oracle import Invariant
 
@@ -33,6 +35,11 @@ class QuietStandbys(Invariant):
                 r.generation == previous.generation and r.number not in declined for r in oracle.of_kind(Rehearsal)
             ):
                 self.fail(f"{plan.plan_id} is a rehearsal that is not asked for, or was declined")
+            return
+        if plan.trial is not None and plan.code != previous.code:
+            numbers = {r.number for r in oracle.of_kind(Update)} - {d.number for d in oracle.of_kind(UpdateDeclined)}
+            if plan.code_version.request not in numbers:
+                self.fail(f"{plan.plan_id} is an update that is not asked for, or was declined")
             return
         if plan.rollback:
             asked = [(r.generation, r.step) for r in oracle.of_kind(Rollback)]

@@ -35,7 +35,7 @@ DISABLED_REASON = (
 NONFINITE_REASON = (
     "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training"
     " continues, but only the last finite state is kept: fix the cause, then roll back with lmres rollback STEP (lmres"
-    " checkpoints list shows the steps), or restart the job"
+    " checkpoints list shows the steps; --from-disk applies your edits), or restart the job"
 )
 TEMPORARILY_NONFINITE_REASON = (
     "no snapshot is taken while the model has NaN or infinite values (since step {step}). The last finite state is"
@@ -158,7 +158,8 @@ class ProtectionReporter:
             records = self._context.agent.view.by_node(Unprotected, plan.generation)
             peer_unprotected = any(record.reason for node_id, record in records.items() if node_id != local_node_id)
             local_ranks = [worker.identity.rank for worker in worker_group.current]
-            step = worker_group.step if self._has_stepped else None
+            expects_snapshots = self._has_stepped and self._context.agent.view.open_trial() is None
+            step = worker_group.step if expects_snapshots else None
             self._report(monitor.check(now_ms, step, summary, local_ranks, peer_unprotected=peer_unprotected))
             self._publish()
 

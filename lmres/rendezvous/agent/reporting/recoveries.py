@@ -67,6 +67,12 @@ class RecoveryReporter:
         self._reported_level = "exact"
         """The least exact resume level that has been reported for the current attempt."""
 
+    @property
+    def resume(self) -> ReportedResume | None:
+        """What the workers of the newest plan have reported about their resume so far."""
+        attempt = self._attempt
+        return attempt.result if attempt is not None else None
+
     def record_fault(self, generation: int, node_id: str, failure_class: str, group: int | None = None) -> None:
         """Record the time at which this agent first learned of a fault.
 
@@ -237,6 +243,8 @@ class RecoveryReporter:
         plan = attempt.plan
         if not resume.level or level_severity(resume.level) <= level_severity(self._reported_level):
             return
+        if plan.trial is not None and plan.recovery_step:
+            return  # An update is meant to change the training, and is rolled back if it loses steps.
 
         previous_level = "exact"
         if level_severity(self._previous_level) < level_severity(resume.level):
@@ -295,7 +303,7 @@ class RecoveryReporter:
             cause=timestamps.cause,
             exact=resume.level == "exact",
             level=resume.level,
-            reason=resume.reason,
+            reason=_public_reason(attempt.plan, resume),
             steps_lost=resume.steps_lost,
             verified=resume.verified,
             start_parts=start_parts,
@@ -314,6 +322,8 @@ class RecoveryReporter:
     def _log_completion(self, resume: ReportedResume, timestamps: RecoveryTimestamps, total_s: float) -> None:
         if self._context.is_quorum_mode:
             headline = "this replica trains again after"
+        elif self._attempt is not None and self._attempt.plan.trial is not None:
+            headline = "the updated program trains after"
         elif resume.level:
             headline = LEVELS[resume.level].completion_text
         else:
@@ -326,6 +336,13 @@ class RecoveryReporter:
         if timestamps.attempts > 1:
             attempts = f", after {timestamps.attempts} attempts"
         log.info("%s %.2f s%s (generation %d%s)", headline, total_s, details, timestamps.generation, attempts)
+
+
+def _public_reason(plan: Plan, resume: ReportedResume) -> str:
+    """Return why a resume was not exact, without the values of new arguments, which may be secrets."""
+    if resume.reason and plan.has_new_arguments:
+        return "the program has new arguments"
+    return resume.reason
 
 
 def _made_no_step(plans: Sequence[Plan], generation: int) -> bool:

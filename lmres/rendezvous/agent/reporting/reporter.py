@@ -20,6 +20,7 @@ from lmres.link import messages
 from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra
 from lmres.rendezvous.agent.reporting.protection import ProtectionReporter, ResumeWarningReporter
 from lmres.rendezvous.agent.reporting.recoveries import RecoveryReporter
+from lmres.rendezvous.agent.reporting.updates import UpdateReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome, PendingEvent
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
@@ -64,6 +65,7 @@ class AgentReporter:
         self._protection = ProtectionReporter(context)
         self._resume_warnings = ResumeWarningReporter(context)
         self._skipped_files = SkippedFileLogger()
+        self._updates = UpdateReporter(context)
         self._plan_generation = 0
         self._last_status_line = ""
         self._last_wait_line = ""
@@ -102,6 +104,7 @@ class AgentReporter:
         for pending in outcome.events:
             self._report_event(pending)
         self._has_seen_plan |= any(pending.event == "plan_committed" for pending in outcome.events)
+        self._updates.on_cycle()
         self._report_status(outcome)
 
         plan = outcome.plan

@@ -16,6 +16,7 @@ The planner asks these questions in order:
 6. Which standbys take the vacant slots?
 
 If nothing is wrong, it checks for a planned restart: a rollback, a rehearsal or a growth attempt (``restarts.py``).
+A code update (``updates.py``) is another planned restart. Failures during its trial follow ``trials.py`` instead.
 
 A node is blamed only on primary evidence, or on ambiguous evidence once every other active node has sent a heartbeat. A
 broken connection alone is blamed on neither a node nor the program (``network.py``).
@@ -48,6 +49,9 @@ from lmres.rendezvous.protocol.planner import (
     restarts,
     signals,
     store_host,
+    trials,
+    update_wait,
+    updates,
     vacancies,
 )
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, PlannerContext, Wait
@@ -60,7 +64,15 @@ from lmres.rendezvous.protocol.planner.resume import (
     unreported_nodes,
 )
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy
-from lmres.rendezvous.protocol.records import Done, Finished, Member, Rehearsal, Rollback, UserCheckpointUse
+from lmres.rendezvous.protocol.records import (
+    AwaitingUpdate,
+    Done,
+    Finished,
+    Member,
+    Rehearsal,
+    Rollback,
+    UserCheckpointUse,
+)
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
@@ -108,6 +120,25 @@ def decide(
     unreadable = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
     if unreadable:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unreadable} cannot be read; waiting to see whether it is alive")
+
+    is_trial = view.open_trial() is not None
+    if is_trial:
+        trial_wait = trials.accept_or_wait(view, newest)
+        if trial_wait.record is not None:
+            return trial_wait
+    decision = _decide_generation(rules, newest)
+    if is_trial and isinstance(decision, Commit):
+        return replace(decision, plan=trials.follow_snapshot(decision.plan, newest))
+    return update_wait.wait_instead_of_ending(rules, decision)
+
+
+def _decide_generation(rules: "RecoveryRules", newest: Plan) -> Decision:
+    """Decide whether the current generation is shut down, has succeeded, needs a recovery, or continues."""
+    view = rules.view
+    policy = rules.policy
+    observed = rules.observed
+    if (awaited := view.awaited_update()) is not None:
+        return _decide_update_wait(rules, newest, awaited)
 
     spare = vacancies.spare_count(view)
     others_wait = policy.on_no_standby != "fail"
@@ -542,6 +573,65 @@ def _with_checkpoint(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resu
     )
 
 
+def _decide_update_wait(rules: RecoveryRules, newest: Plan, awaited: AwaitingUpdate) -> Decision:
+    """Start the update for which the run is waiting, or end the run on a shutdown or after the timeout."""
+    view = rules.view
+    observed = rules.observed
+    shutdown = preemption.pending_shutdown(view, newest, spare=0, phase=observed.leaving, others_wait=True)
+    if shutdown is not None:
+        if wait := wait_to_leave(rules, newest, shutdown, pause=False):
+            return replace(wait, freeze=True)
+        stop = view.stop_request()
+        shutdown = replace(shutdown, sets_aside=stop is None or not stop.discard)  # as without the wait
+        return plan_shutdown(rules, newest, shutdown, pause=False)
+
+    if (request := updates.pending_update(view)) is not None:
+        return update_wait.continue_with_update(rules, newest, awaited, request)
+    if not observed.update_wait_over:
+        return update_wait.keep_waiting(rules, awaited)
+    if wait := rules.wait_for_inventories(observed.silent):
+        return wait
+
+    reason = f"{awaited.reason}; no update fixed this within {rules.policy.wait_for_update_s:g} s"
+    plan = planning.stop_plan(newest, observed.generation_ms, reason, ExitCode.NO_PROGRESS)
+    if awaited.cause is not None:
+        plan = replace(plan, cause=awaited.cause, failure_class=awaited.cause.failure_class)
+    state = rules.resume_point(newest, newest.active)
+    return Commit(plan=_with_state_preserved(rules, newest, plan, state, awaited.step), settle="now")
+
+
+def _end_trial(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> Decision:
+    """Retry, roll back or accept a code version whose trial was interrupted by a failure or a preemption."""
+    view = rules.view
+    trial = newest.trial
+    assert trial is not None
+    if wait := rules.wait_for_inventories(rules.observed.silent - {n.node_id for n in newest.active}):
+        return wait
+
+    base = trials.without_update(newest)
+    old_state = rules.resume_point(base, newest.active)
+    restored = (newest.recovery_step, newest.recovery_origin)
+    can_return = old_state is not None and (old_state.step, old_state.from_origin) == restored
+    state = case.state
+    if state is not None and state.from_origin == newest.origin:
+        has_passed = state.step >= trial.until_step and not trials.reported_faults(view, newest)
+        if has_passed or not can_return:
+            problem = ""
+            if not has_passed and case.cause is not None and not fallback.is_external(case.cause):
+                problem = case.cause.headline()
+            record = trials.acceptance(view, newest, problem)
+            return Wait(reason="the new code version has taken a snapshot", freeze=True, record=record)
+    elif can_return and not any(v.hard for v in case.vacancies) and trials.may_retry(newest, case.cause):
+        plan = trials.retried(planning.recovery_plan(view, newest, case, newest.active, SlotChanges()), newest)
+        return Commit(plan=with_plan_id(with_resume_point(plan, state)), settle="brief")
+
+    case = replace(case, state=old_state)
+    earlier_wait = view.get(AwaitingUpdate)
+    if trial.follows_wait and earlier_wait is not None:
+        return update_wait.wait_again(rules, base, case, earlier_wait)
+    return rules.fill_slots(base, case)
+
+
 def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
     """Keep a generation without faults running, unless a rehearsal or a growth attempt is due."""
     view = rules.view
@@ -570,6 +660,7 @@ def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
         attempt = None
 
     is_pending = not is_formed or rehearsal_step is not None or restarts.pending_request(view, Rehearsal) is not None
+    is_pending = is_pending or updates.pending_update(view) is not None
     is_steady = not (is_pending or may_grow or view.decode_errors or preemption.preempted_nodes(view, newest))
     reason = f"generation {newest.generation} is running"
     pause_at = rehearsal_step if checkpointing.enabled else None
@@ -594,21 +685,32 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     observed = rules.observed
     newest = numerical_faults.with_retry_outcome(view, newest)
     faults = blame.observed_faults(view, newest, done) + blame.late_node_faults(view, newest, observed.late)
+    is_trial = view.open_trial() is not None
+    if is_trial:
+        faults += trials.reported_faults(view, newest)
     vacant = vacancies.find_vacancies(view, newest, faults)
     to_fill = [v for v in vacant if v.node.node_id not in done]
     has_alarm = rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None
 
-    if view.formed(newest.generation) is not None:
+    if is_trial:  # planned restarts wait for the end of the trial
+        to_fill = [v for v in to_fill if v.hard or v.is_leaving]
+        if not faults and not to_fill and not has_alarm:
+            return trials.accept_or_wait(view, newest)
+    elif view.formed(newest.generation) is not None:
         request = restarts.pending_request(view, Rollback)
         if request is not None and not faults and not has_alarm and not any(v.hard for v in to_fill):
             return restarts.roll_back(rules, newest, request)
+        update = updates.pending_update(view)
+        is_disturbed = faults or has_alarm or any(v.hard or v.is_leaving for v in to_fill)
+        if update is not None and not is_disturbed and observed.step > newest.recovery_step:
+            return updates.update(rules, newest, update)
     if not faults and not to_fill and not has_alarm:
         return _decide_healthy(rules, newest)
 
     first_fault = blame.first_cause(faults)
     is_ambiguous = first_fault is not None and first_fault.weight != "primary"
     if (has_alarm and first_fault is None) or (rules.is_monitored and is_ambiguous):
-        hang_faults = _diagnose_hang(rules, newest, is_ambiguous=is_ambiguous)
+        hang_faults = diagnose_hang(rules, newest, is_ambiguous=is_ambiguous)
         if isinstance(hang_faults, Wait):
             return hang_faults
         faults += hang_faults
@@ -642,6 +744,8 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     case = replace(
         case, first_fault=first_fault, is_final=is_final, is_conclusive=blame.is_conclusive(first_fault, faults)
     )
+    if is_trial:
+        return _end_trial(rules, newest, case)
     if first_fault is not None and first_fault.cause.trouble:
         return _handle_numerical_fault(rules, newest, case, first_fault.cause.trouble)
     return _handle_failure(rules, newest, case)
@@ -670,6 +774,7 @@ def _handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCa
         return Commit(
             plan=_with_state_preserved(rules, newest, plan, case.state, rules.steps_made(newest, first_fault)),
             settle="brief",
+            failure=reason,
         )
 
     charged = None
@@ -800,7 +905,9 @@ def _stop_without_progress(
     steps_made = rules.steps_made(newest, case.first_fault)
     if wait := rules.wait_if_state_lost(newest, case.state, steps_made, has_failed=True):
         return wait
-    return Commit(plan=_with_state_preserved(rules, newest, plan, case.state, steps_made), settle="brief")
+    return Commit(
+        plan=_with_state_preserved(rules, newest, plan, case.state, steps_made), settle="brief", failure=reason
+    )
 
 
 def _check_progress_limits(
@@ -833,7 +940,7 @@ def _check_progress_limits(
     return f"{reason}: {cause.headline()}", fallback.exit_code_for(cause, ExitCode.NO_PROGRESS)
 
 
-def _diagnose_hang(rules: RecoveryRules, newest: Plan, *, is_ambiguous: bool) -> Wait | list[blame.ObservedFault]:
+def diagnose_hang(rules: RecoveryRules, newest: Plan, *, is_ambiguous: bool) -> Wait | list[blame.ObservedFault]:
     """Find the cause of a hang alarm or an ambiguous failure from the workers' progress reports.
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
@@ -1038,7 +1145,7 @@ def _stop_instead_of_fallback(
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     if not is_refused:
         plan = _with_state_preserved(rules, newest, plan, case.state, steps_made)
-    return Commit(plan=plan, settle="window")
+    return Commit(plan=plan, settle="window", failure=case.fallback.reason)
 
 
 def handle_no_standby(

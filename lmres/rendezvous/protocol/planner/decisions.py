@@ -49,6 +49,8 @@ class ClockObservations:
         standby_ms: How long each standby has been healthy, if the group has shrunk.
         reconnects: In ``mode: quorum``, how often and for how long the same replica groups have reconnected without
             completing a step.
+        staging_overdue: Whether the wait for the nodes to stage the files of an update has timed out.
+        update_wait_over: Whether ``recovery.wait_for_update_s`` has elapsed.
     """
 
     unconfirmed: frozenset[str] = frozenset()
@@ -70,6 +72,8 @@ class ClockObservations:
     awaits_substitute: bool = False
     standby_ms: Mapping[str, int] = field(default_factory=dict)
     reconnects: Outage | None = None
+    staging_overdue: bool = False
+    update_wait_over: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +91,8 @@ class Wait:
         pause: Whether the workers must pause at ``pausing.target_step``.
         pause_at: A future step at which the workers must pause.
         extra_steps: The number of steps that the workers run between capturing the requested step and pausing.
-        record: A record to write. It declines a restart, begins a growth attempt, or releases deferred signals.
+        record: A record to write. It declines a restart, begins a growth attempt, releases deferred signals, accepts
+            an update, or begins the wait for one.
         abandoned: The ``SlotChanges.signature`` of an optional replacement that would lose too many steps, according to
             the inventories of all nodes.
         may_exit: Preempted nodes that may exit now.
@@ -112,6 +117,9 @@ class Wait:
         | records.RollbackDeclined
         | records.Growth
         | records.SignalDelivery
+        | records.UpdateDeclined
+        | records.UpdateAccepted
+        | records.AwaitingUpdate
         | None
     ) = None
     abandoned: str = ""
@@ -130,12 +138,16 @@ class Commit:
         settle: How long to wait for more evidence before committing.
         pause: Whether the workers stay paused until the plan is committed.
         request: The restart request that the plan fulfills. The commit fails if another agent has declined it.
+        awaited: A record to commit with the plan, so that the plan starts no workers.
+        failure: For a stop plan, why the run cannot continue, without what the plan does with the state.
     """
 
     plan: Plan
     settle: EvidenceWait
     pause: bool = False
     request: records.RestartRequest | None = None
+    awaited: records.AwaitingUpdate | None = None
+    failure: str = ""
 
 
 Decision: TypeAlias = Wait | Commit | Finished

@@ -175,6 +175,7 @@ def recovery_plan(
         restarts_without_state=newest.restarts_without_state,
         skipped=newest.skipped,
         troubles=newest.troubles,
+        code=newest.code,
     )
 
 
@@ -318,6 +319,7 @@ def stop_plan(newest: Plan, generation_ms: int, reason: str, code: ExitCode, cas
         exit_code=int(code),
         reshard_refused=newest.reshard_refused,
         skipped=newest.skipped,
+        code=newest.code,
     )
     return with_plan_id(plan)
 
@@ -410,6 +412,9 @@ def merge_group_plans(view: StoreView, parts: Mapping[int, Plan], lead: int, *, 
         writers=writers,
         parts=tuple(group_plans),
         generations=generations,
+        code=lead_plan.code,
+        trial=lead_plan.trial,
+        rejected_code=lead_plan.rejected_code,
     )
     return with_plan_id(plan)
 

@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from lmres.gemini.protocol.inventory import SnapshotKey, newest_first
 from lmres.rendezvous.protocol import pausing
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan, format_names
+from lmres.rendezvous.protocol.plan import ActiveNode, CodeVersion, Plan, format_names
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.numerical_faults import describe_skipped, merge_step_ranges
 from lmres.rendezvous.protocol.planner.planning import (
@@ -31,7 +31,7 @@ from lmres.rendezvous.protocol.planner.planning import (
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, InventoryReports, ResumePoint, choose_resume_point
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges
-from lmres.rendezvous.protocol.records import Done, Rehearsal, RehearsalDeclined, RestartRequest, Rollback
+from lmres.rendezvous.protocol.records import Done, Rehearsal, RehearsalDeclined, RestartRequest, Rollback, Update
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
@@ -39,6 +39,7 @@ Request = TypeVar("Request", Rehearsal, Rollback)
 POLICY_REHEARSAL_NUMBER = 0
 """The request number of the ``recovery.rehearse_at_step`` rehearsal. The operator's requests are numbered from 1."""
 _MAX_LISTED = 20
+_AWAITS_UPDATE = "the run is waiting for lmres update"
 
 
 def pending_request(view: StoreView, kind: type[Request]) -> Request | None:
@@ -58,10 +59,28 @@ def decline_reason(view: StoreView, request: Rehearsal | Rollback) -> str | None
     return declined.reason
 
 
+def next_version_number(view: StoreView, newest: Plan) -> int:
+    """Return a code version number that the job has not used. A dry run does not use up its number."""
+    number = newest.code_version.number + 1
+    last_update = view.get(Update)
+    if last_update is None:
+        return number
+    return max(number, last_update.version if last_update.dry_run else last_update.version + 1)
+
+
+def version_from_disk(view: StoreView, newest: Plan, step: int) -> CodeVersion:
+    """Return a code version that no node has staged, so that the workers read the files on disk."""
+    return CodeVersion(
+        number=next_version_number(view, newest), from_step=step, arguments=newest.code_version.arguments
+    )
+
+
 def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpointing) -> str:
     """Return why the workers cannot pause and restart without losing steps, or an empty string if they can."""
     if not checkpointing.enabled:
         return "the state is not protected: no policy is given, or it disables checkpoint or workers.resume"
+    if view.awaited_update() is not None:
+        return _AWAITS_UPDATE
     if newest.fallback.hands_off:
         return "the state is not protected: the workers run without lmres, because the same failure kept recurring"
     if view.by_node(Done, newest.generation):
@@ -116,7 +135,7 @@ def planned_restart(
     return replace(plan, reason=reason, steps_made=state.step)
 
 
-def commit(request: RestartRequest, plan: Plan, state: ResumePoint) -> Commit:
+def commit(request: RestartRequest, plan: Plan, state: ResumePoint | None) -> Commit:
     """Return the decision that fulfills a restart request with this plan and resume point.
 
     The workers stay paused until the commit, except in a rollback, which never pauses them.
@@ -193,6 +212,8 @@ def rehearse(context: PlannerContext, newest: Plan, request: Rehearsal) -> Decis
         return replace(pause_result, extra_steps=pausing.REHEARSED_STEPS)
     plan = planned_restart(context, newest, newest.active, pause_result, reason)
     plan = replace(plan, rehearsal=True, steps_made=pause_result.step + pausing.REHEARSED_STEPS)
+    if request.number != POLICY_REHEARSAL_NUMBER:
+        plan = replace(plan, code=version_from_disk(context.view, newest, pause_result.step))
     return commit(request, plan, pause_result)
 
 
@@ -238,6 +259,8 @@ def roll_back(context: PlannerContext, newest: Plan, request: Rollback) -> Decis
     elif latest.from_origin > key.origin:
         set_aside = (latest.step, latest.from_origin)
     plan = replace(plan, rollback=True, steps_made=steps_made, set_aside=set_aside)
+    if request.from_disk:
+        plan = replace(plan, code=version_from_disk(view, newest, key.step))
     state = replace(
         state, description=f"resumes at step {key.step}, and abandons all later states{state.unreported_note}"
     )
@@ -246,6 +269,8 @@ def roll_back(context: PlannerContext, newest: Plan, request: Rollback) -> Decis
 
 def rollback_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpointing) -> str:
     """Return why the run cannot roll back to any step, or an empty string if rollbacks are possible."""
+    if view.awaited_update() is not None:
+        return _AWAITS_UPDATE
     if newest.generations:
         return (
             "in mode: quorum each replica keeps its own snapshots, so the replicas cannot roll back together;"

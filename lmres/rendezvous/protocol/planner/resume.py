@@ -60,12 +60,14 @@ class Checkpointing:
         replicas: The policy's ``checkpoint.replicas``.
         exact: Whether the run must stop if it cannot resume exactly.
         directory: The checkpoint directory, or None if snapshots are not persisted.
+        keep_every: The interval in steps between permanently retained checkpoints, or 0 if there are none.
     """
 
     enabled: bool = False
     replicas: int = 2
     exact: bool = False
     directory: str | None = None
+    keep_every: int = 0
 
     @staticmethod
     def from_policy(policy: Policy | None) -> Checkpointing:
@@ -73,11 +75,13 @@ class Checkpointing:
         if policy is None:
             return Checkpointing()
         enabled = policy.checkpoint.enabled and policy.workers.resume != "none"
+        durable = policy.checkpoint.durable
         return Checkpointing(
             enabled=enabled,
             replicas=policy.checkpoint.replicas,
             exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # replicas heal without a snapshot
-            directory=policy.checkpoint.durable.directory if enabled else None,
+            directory=durable.directory if enabled else None,
+            keep_every=(durable.keep_every or 0) if durable.directory else 0,
         )
 
 
