@@ -23,6 +23,13 @@ groups:
           summary: 'run {{ $labels.run_id }} has lost a node and has no standby'
           description: 'Start the same command on another host. Without one, the run ends after join_timeout (10 minutes).'
 
+      - alert: LmresWaitingForUpdate
+        expr: max by (run_id) (lmres_waiting_for_update) == 1
+        labels: {severity: page}
+        annotations:
+          summary: 'the program of run {{ $labels.run_id }} keeps failing'
+          description: 'lmres incidents shows the error. Fix it, and run lmres update within recovery.wait_for_update_s.'
+
       - alert: LmresStoreUnreachable
         expr: max by (run_id, node_id) (lmres_heartbeat_age_seconds) > 15
         labels: {severity: page}

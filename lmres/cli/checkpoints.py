@@ -8,28 +8,32 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import asdict, replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from lmres.cli.command import CommandOutput, add_json_option, number_in_range
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import format_bytes, format_table, output_width, sanitize
-from lmres.errors import ConfigError, StateError
+from lmres.cli.text import bullet_section, format_bytes, format_table, output_width, sanitize
+from lmres.errors import ConfigError, LmresError, StateError
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.running_job import RunningJob
 from lmres.export.steps import SavedStep, StepCatalog, choose_export_step, default_steps, select_steps, verify_step
 from lmres.export.target import ExportTarget
 from lmres.gemini.files.damage import REMEDIES, Damage, describe_damage
+from lmres.link.version_history import VersionSpan
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
-from lmres.system.formatting import join_truncated, pluralize
+from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
 HELP = "list or verify the saved steps, or export one for plain PyTorch"
 EXIT_DAMAGED = 1
 """The exit code of ``verify`` if a step is damaged or no step is complete."""
+_PARALLEL_READS = 8
 _NON_NEGATIVE_INT = number_in_range(int, 0, 1e18)
 _DIRECTORY_HINT = "DIRECTORY is the value of checkpoint.durable.directory, and --rdzv-id selects a run in it"
 
@@ -147,12 +151,20 @@ def _list(
     resume_steps = default_steps(steps)
     listed_steps = select_steps(steps, where=checkpoints.where, run_id=None, number=arguments.step)
 
+    with ThreadPoolExecutor(_PARALLEL_READS) as pool:  # each read from a bucket takes a round trip
+        histories = list(pool.map(partial(_read_history, checkpoints), listed_steps))
+
     entries = []
+    history_lines = []
     rows = [["run", "step", "generation", "ranks", "size", "state"]]
-    for step in listed_steps:
+    for step, (history, problem) in zip(listed_steps, histories, strict=True):
         entry = _step_to_dict(step)
         entry["default"] = any(step is resume_step for resume_step in resume_steps)
+        entry["code_versions"] = list(map(asdict, history))
+        entry["code_problem"] = problem
         entries.append(entry)
+        if entry["default"] or arguments.step is not None:
+            history_lines += _history_lines(step, history, problem)
         cells = (
             entry["run_id"],
             entry["step"],
@@ -169,11 +181,30 @@ def _list(
             lines.append(sanitize(describe_damage(step.damaged, fallback)))
 
     if listed_steps:
-        text = "\n".join(lines)
+        text = "\n".join(lines + history_lines)
     else:
         text = f"{sanitize(checkpoints.where)} has no steps"
     output.emit({"where": checkpoints.where, "steps": entries}, text)
     return 0
+
+
+def _read_history(checkpoints: StepCatalog, step: SavedStep) -> tuple[list[VersionSpan], str]:
+    """Return the code versions of a step, and why they cannot be read, which must not prevent the listing."""
+    if not step.is_complete:
+        return [], ""
+    try:
+        return checkpoints.code_history(step), ""
+    except LmresError as error:
+        return [], f"{error}; check the step with lmres checkpoints verify"
+
+
+def _history_lines(step: SavedStep, history: Sequence[VersionSpan], problem: str) -> list[str]:
+    """Format which code versions led to a step, or nothing if the step does not record that."""
+    items = [f"not known: {problem}"] if problem else []
+    for span in history:
+        files = f"digest {span.digest}" if span.digest else "files not pinned"
+        items.append(f"{format_step_ranges([(span.first_step, span.last_step)])}: version {span.version} ({files})")
+    return bullet_section(sanitize(f"code of run {step.run_id}, {step.key}"), items, output_width())
 
 
 def _describe_fallback(steps: Sequence[SavedStep], run_id: str, adjective: str) -> str:

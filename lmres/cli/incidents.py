@@ -253,6 +253,8 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
         title += f" at {incident.plan_at_s:+.2f} s"
     lines = wrap(f"{title}: {incident.action}", width=width, indent="  ")
     lines += wrap(incident.decision, width=width, indent="    ")
+    if code := _describe_code(incident):
+        lines += wrap_item(code, width, depth=4)
     if incident.exit_code is not None:
         lines.append(f"    the agents exit with code {incident.exit_code}")
 
@@ -270,6 +272,21 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
         charged_nodes = join_truncated(incident.charged, 20)
         lines += wrap(f"counts against --max-restarts on: {charged_nodes}", width=width, indent="    ")
     return lines
+
+
+def _describe_code(incident: Incident) -> str:
+    """Describe the code version that runs after a plan. The text is empty while the job has its original code."""
+    if incident.code_version == 1 and incident.rejected_version is None:
+        return ""
+
+    text = f"code: version {incident.code_version}"
+    if incident.recovery_step and incident.replica is None and incident.starts_workers:
+        text += f" from step {incident.recovery_step + 1}"
+    if incident.rejected_version is not None:
+        text += f"; version {incident.rejected_version} was rolled back"
+    if incident.changed:
+        text += f"; changed: {', '.join(incident.changed)}"
+    return text
 
 
 def _slot_lines(incident: Incident, width: int) -> list[str]:

@@ -17,7 +17,7 @@ from lmres.policy.messages import format_value
 HELP = {
     "drain": "take a node out of service until it is readmitted; a standby replaces it",
     "readmit": "allow a drained or quarantined node to be used again",
-    "rehearse": "test the resume by restarting the workers once and repeating three steps; exit 1 unless it is exact",
+    "rehearse": "test the resume: restart from the files on disk and repeat three steps; exit 1 unless it is exact",
     "rollback": "roll a run back to a saved step, and set its newest state aside; exit 1 unless training resumes there",
     "stop": "stop a run and all its agents; its state is saved to checkpoint.durable.directory, or set aside in files",
 }

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from lmres.cli.code_status import code_sections, format_code
 from lmres.cli.command import CommandOutput
 from lmres.cli.run_selection import select_run
 from lmres.cli.text import (
@@ -67,6 +68,8 @@ def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
     lines += replica_lines(status, width)
     lines += _node_lines(status, width)
     lines += _cost_lines(status, width)
+    if status.code is not None:
+        lines += code_sections(status.code, width)
 
     rejections = [f"{node.node_id} on host {node.host}: {node.reason}" for node in status.refused]
     findings = [f"{finding.failure_class}: {finding.detail}" for finding in status.findings]
@@ -113,6 +116,8 @@ def _summary_lines(status: RunStatus, width: int) -> list[str]:
     if status.min_nodes is not None:
         lines.append(f"world size  {_format_world_size(status, status.min_nodes)}")
 
+    if status.code is not None:
+        lines += labeled("code", format_code(status.code))
     if status.step is not None:
         lines.append(f"step        {status.step}")
     if status.losses is not None:

@@ -18,6 +18,7 @@ from itertools import pairwise
 import msgspec
 
 from lmres.cli import status as status_format
+from lmres.cli.code_status import format_code
 from lmres.cli.command import CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.run_selection import select_run
@@ -104,6 +105,8 @@ def _summary_lines(view: LiveView, width: int) -> list[str]:
     lines = ["", *_metric_lines(view, width)]
     if status.replicas:
         lines += wrap(f"mode {status_format.format_mode(status)}", width=width)
+    if status.code is not None and status.code.is_pinned:
+        lines.append(truncate(f"code {format_code(status.code)}", width))
     lines += [truncate(f"resume {status_format.format_resume(status.way_back)}", width), ""]
     if status.losses is not None:
         lines += _loss_lines(status.losses, width)

@@ -4,6 +4,7 @@
 
 const PHASES = ["detect", "decide", "stop", "rendezvous", "start", "restore", "first_step"];
 const MAX_NODES = 5; // A recovery's timeline shows only the slowest nodes.
+const MAX_FILES = 20; // A longer list of edited files is truncated.
 const LATE_HEARTBEAT_S = 3; // Older heartbeats are highlighted.
 const ACTION_LABELS = {
   restart: "workers restarted",
@@ -151,6 +152,10 @@ function incidentList(incidents) {
 function actionText(incident) {
   if (incident.rehearsal) return "rehearsal";
   if (incident.rollback) return "rollback";
+  if (isSet(incident.rejected_version) && incident.action !== "stop") {
+    return `update to version ${incident.rejected_version} rolled back`;
+  }
+  if (incident.update) return `update to version ${incident.code_version}`;
   if (incident.newcomers?.length) return "more nodes";
   return ACTION_LABELS[incident.action] || incident.action;
 }
@@ -309,12 +314,19 @@ function workerItem(worker, {isBlamed}) {
     h("summary", null, title), codeBlock(worker.stack, name));
 }
 
+function codeAfterPlan({code_version: version, recovery_step: step, replica, action}) {
+  const restartsRun = step > 0 && !isSet(replica) && action !== "stop";
+  return restartsRun ? `version ${version} from step ${formatNumber(step + 1)}` : `version ${version}`;
+}
+
 function planSection(incident) {
   const moved = incident.moves.filter((move) => isSet(move.before) && move.before !== move.after);
   const unlessRepeated = (reason) => (incident.reason.includes(reason) ? "see the decision" : reason);
   const exclusion = incident.failure_class === "drain" ? "Drained" : "Quarantined";
   const rows = [
     ["Decision", incident.decision || incident.reason],
+    isSet(incident.code_version) && ["Code", codeAfterPlan(incident)],
+    incident.changed.length > 0 && ["Changed files", incident.changed.join(", ")],
     ...moved.map((move) => [`Slot ${move.slot}`, `${move.before} → ${move.after || "empty"}`]),
     isSet(incident.healed_from) && ["Healed from", `replica ${incident.healed_from}`],
     ...incident.quarantined.map((item) => [`${exclusion} ${item.node_id}`, unlessRepeated(item.reason)]),
@@ -398,6 +410,8 @@ function stepChart({points, interruptions, removed}) {
       incidentCosts(interruptions, removed, end)));
 }
 
+const incidentTone = (incident) => (incident.kind === "update" ? ".planned" : ".bad");
+
 function incidentBands(interruptions, x, pixels) {
   let lastLabelX = Infinity; // An incident's label is omitted if it would overlap the label of a newer incident.
   return [...interruptions].reverse().map((incident) => {
@@ -408,7 +422,7 @@ function incidentBands(interruptions, x, pixels) {
     if (hasRoom) lastLabelX = left;
 
     const title = `${humanize(incident.kind)}: ${incident.cost}`;
-    const band = h("div.band", {title}, hasRoom && tag(incident.name, ".bad"));
+    const band = h(`div.band${incidentTone(incident)}`, {title}, hasRoom && tag(incident.name, incidentTone(incident)));
     return positioned(band, {left, width: right - left});
   });
 }
@@ -422,7 +436,7 @@ function incidentCosts(interruptions, removed, now) {
   if (removed) omittedText += `, ${removed} of them not marked`;
 
   const items = newest.map((incident) => h("li", null,
-    tag(incident.name, ".bad"),
+    tag(incident.name, incidentTone(incident)),
     h("span", null,
       `${formatTime(incident.time, now)} `,
       h("strong", null, humanize(incident.kind)),
@@ -540,6 +554,7 @@ function runSummary(view) {
     ["Verified step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
     ["Training waits", formatPercent(run.waiting_share), h("small", null, "for captures and replays")],
     ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
+    run.code?.is_pinned && ["Code", `version ${run.code.version}`, h("small", null, codeNote(run.code))],
     ["Standbys", run.standbys],
     ["Ranks", formatNumber(run.world_size)],
     ["Mode", run.mode, h("small", null, isSet(run.epoch) && `epoch ${run.epoch}`)],
@@ -559,6 +574,8 @@ function runSections(view, incidents, fetchError) {
     run.losses && lossChart(run.losses),
     replicaTable(run.replicas),
     nodeTable(view),
+    run.code && versionTable(run.code),
+    run.code?.pinned && differingFiles(run.code.pinned),
     incidentList(incidents),
     listSection("Reported", run.findings.map((item) => `${humanize(item.failure_class)}: ${item.detail}`)),
     listSection("Could not join", run.refused.map((item) => `${item.node_id} on host ${item.host}: ${item.reason}`)),
@@ -588,6 +605,35 @@ function table(title, columns, rows) {
     h("table", null,
       h("thead", null, h("tr", null, columns.map((name) => h("th", {scope: "col"}, name)))),
       h("tbody", null, rows.map(bodyRow))));
+}
+
+function codeNote({trial_until_step: trialEnd, pinned}) {
+  if (isSet(trialEnd)) return `on trial until step ${formatNumber(trialEnd)}`;
+  return pinned?.num_differing > 0 && `${pluralize(pinned.num_differing, "file differs", "files differ")} on disk`;
+}
+
+function versionState(version, code) {
+  if (version.rolled_back) return "rolled back";
+  if (version.number !== code.version) return "replaced";
+  return isSet(code.trial_until_step) ? "on trial" : "current";
+}
+
+function versionTable(code) {
+  const rows = code.versions.map((version) => [
+    version.rolled_back ? "gone" : "version",
+    version.number,
+    versionState(version, code),
+    version.steps.map((range) => range.map(formatNumber).join(" to ")).join(", ") || "–",
+    version.changed.join(", ") || "–",
+  ]);
+  return rows.length > 1 && table("Code", ["Version", "State", "Steps", "Changed files"], rows);
+}
+
+function differingFiles({differing, num_differing: total, host}) {
+  const paths = differing.slice(0, MAX_FILES);
+  if (total > paths.length) paths.push(`and ${formatNumber(total - paths.length)} more`);
+  const title = ["Files that differ on disk ", h("small", null, `on ${host}; lmres update applies them`)];
+  return listSection(title, paths);
 }
 
 function replicaTable(replicas) {

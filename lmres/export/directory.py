@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError, DurableError, RecordError
+from lmres.export.code_history import read_code_history
 from lmres.export.steps import SavedStep
 from lmres.gemini.files import layout
 from lmres.gemini.files.damage import Damage
@@ -20,6 +21,7 @@ from lmres.gemini.files.storage import Storage, open_storage
 from lmres.gemini.files.storage_path import StoragePath, to_storage_path
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey
 from lmres.gemini.reading import CheckpointSource
+from lmres.link.version_history import VersionSpan
 from lmres.policy import paths
 
 _RUN_PATTERN = re.compile(r"[\w-]+-[0-9a-f]{24}")
@@ -61,6 +63,10 @@ class CheckpointDirectory:
     def source(self, step: SavedStep) -> contextlib.AbstractContextManager[CheckpointSource]:
         folder = self._folders[step.run_id, step.key]
         return contextlib.nullcontext(CheckpointSource(self._path, step.run_id, step.key, step.copies, folder=folder))
+
+    def code_history(self, step: SavedStep) -> list[VersionSpan]:
+        with self.source(step) as source:
+            return read_code_history(source)
 
     def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
         return str(layout.data_file(self._folders[step.run_id, step.key], copy))

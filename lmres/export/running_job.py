@@ -12,12 +12,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError, LmresError, VaultAway
+from lmres.export.code_history import read_code_history
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.steps import SavedStep
 from lmres.gemini.client.source import StepHold, VaultSource, query_vaults
 from lmres.gemini.files.layout import run_folder
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey
 from lmres.gemini.reading import StepSource
+from lmres.link.version_history import VersionSpan
 from lmres.observer.client import NoSuchRun, Observer, RunAddress
 from lmres.observer.run import run_policy, run_state
 from lmres.observer.vaults import RunVaults
@@ -88,11 +90,7 @@ class RunningJob:
                 else:
                     hold = self._hold_in_memory(step.key.step)
                 stack.callback(self._release, step.key.step)
-                source = stack.enter_context(
-                    VaultSource(
-                        vaults.peers, vaults.name, step.key, secret=vaults.secret, preferred_nodes=vaults.nodes_of_rank
-                    )
-                )
+                source = stack.enter_context(self._memory_source(step.key))
 
             try:
                 yield source
@@ -102,6 +100,12 @@ class RunningJob:
                         f"step {step.key.step} became unavailable while it was being read; try again. Cause: {reason}"
                     ) from error
                 raise
+
+    def code_history(self, step: SavedStep) -> list[VersionSpan]:
+        if self._directory is not None and step.key in self._checkpoints:
+            return self._directory.code_history(self._checkpoints[step.key])
+        with self._memory_source(step.key) as source:
+            return read_code_history(source)
 
     def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
         if self._directory is not None and step.key in self._checkpoints:
@@ -117,6 +121,10 @@ class RunningJob:
         if self._hold is not None:
             self._hold.close()
             self._hold = None
+
+    def _memory_source(self, key: SnapshotKey) -> VaultSource:
+        vaults = self._vaults
+        return VaultSource(vaults.peers, vaults.name, key, secret=vaults.secret, preferred_nodes=vaults.nodes_of_rank)
 
     def _hold_in_memory(self, step: int | None) -> StepHold:
         """Hold a step (None for the safe step) in the vaults' memory, and then release the previous hold."""

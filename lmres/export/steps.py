@@ -16,6 +16,7 @@ from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.damage import Damage
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StatePart, newest_first
 from lmres.gemini.reading import StepSource
+from lmres.link.version_history import VersionSpan
 from lmres.system.formatting import join_truncated
 
 _REPLICA_RUN_PATTERN = re.compile(r"(.*)\.\d+")
@@ -88,6 +89,9 @@ class StepCatalog(Protocol):
 
     def source(self, step: SavedStep) -> AbstractContextManager[StepSource]:
         """Open the snapshots of a step for reading."""
+
+    def code_history(self, step: SavedStep) -> list[VersionSpan]:
+        """Return the code versions that led to a complete step, or raise ``LmresError``. Thread-safe."""
 
     def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
         """Describe for messages where a part is stored, in a file or in memory."""

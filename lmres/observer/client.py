@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from urllib.parse import unquote
 
+import msgspec
+
 from lmres.errors import (
     ExitCode,
     LmresError,
@@ -22,10 +24,12 @@ from lmres.errors import (
     StoreRefused,
     StoreUnavailable,
 )
+from lmres.observer.code import PinnedFiles
 from lmres.observer.live import HeartbeatTracker
 from lmres.observer.run import LeaseEntry, RunSnapshot
 from lmres.observer.status import LATE_HEARTBEAT_INTERVALS, LeaseAge, RunStatus, build_status, heartbeat_interval_s
 from lmres.policy.messages import format_value
+from lmres.rendezvous.agent.code.summary import read_summary
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Lease, RemovedKeys, RunConfig, RunKeys
@@ -207,6 +211,14 @@ class Observer:
         (entries,) = self._transact(Txn(success=(Range(prefix=self.keys.leases),))).reads
         return self._decode_leases(entries)
 
+    def read_pinned_files(self) -> PinnedFiles | None:
+        """Return how the running code differs from the disk, or None if no agent has reported any pinned files."""
+        with self._translate_errors():
+            summary = read_summary(self._store, self.keys.base, timeout_ms=TIMEOUT_MS)
+        if summary is None:
+            return None
+        return msgspec.convert(summary, PinnedFiles, from_attributes=True)
+
     def status(self) -> RunStatus:
         """Return the status of the run, after polling for up to ``MAX_WATCH_S`` to measure the heartbeat ages."""
         snapshot = self.read()
@@ -215,7 +227,7 @@ class Observer:
         if view.is_over or not live_nodes:
             return build_status(snapshot, {})
         heartbeats = watch_heartbeats(self.read_leases, nodes=live_nodes, interval_s=heartbeat_interval_s(view))
-        return build_status(self.read(), heartbeats)
+        return build_status(self.read(), heartbeats, self.read_pinned_files())
 
     def update(self, change: Callable[[StoreView], tuple[object, tuple[str, ...]] | None]) -> tuple[RunSnapshot, bool]:
         """Perform a read-modify-write of one record, retrying if a concurrent writer interferes.

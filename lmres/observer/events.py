@@ -133,6 +133,12 @@ def _plan_fields(body: EventFields) -> dict[str, object]:
     active = [{"slot": slot, "node_id": node_by_slot.get(slot, ""), "incarnation": ""} for slot in range(slot_count)]
     quarantined = [{"node_id": node_id, "generation": generation, "reason": ""} for node_id in body["quarantined"]]
     plan = {**body, "from_generation": generation - 1, "active": active, "quarantined": quarantined}
+    plan["code"] = {"number": body.get("code_version", 1), "changed": body.get("changed", ())}
+    if body.get("update"):
+        plan["trial"] = {"previous": {}, "until_step": 0}
+    if body.get("rejected_version") is not None:
+        plan["rejected_code"] = {"number": body["rejected_version"]}
+
     is_legacy_replica = "replica" in body and "replicas" not in body
     return {"plan": plan, "parts": parts, "is_of_own_run": is_legacy_replica}
 

@@ -165,6 +165,11 @@ class Incident:
         verified: What all nodes compared with the run before the failure: ``weights``, ``batches`` or ``none``. None
             until a node has reported.
         decision: The reason without the text that repeats the evidence, for views that show both.
+        recovery_step: The step that the plan restores, or None without a plan.
+        code_version: The number of the code version that runs after the plan, or None without a plan.
+        update: Whether the plan starts that version because of ``lmres update``.
+        changed: The files that the update changes.
+        rejected_version: The number of the code version that the plan rolls back.
     """
 
     id: int
@@ -200,10 +205,15 @@ class Incident:
     verified: str | None = None
     largest_part: LargestPart | None = None
     decision: str = ""
+    recovery_step: int | None = None
+    code_version: int | None = None
+    update: bool = False
+    changed: tuple[str, ...] = ()
+    rejected_version: int | None = None
 
     @property
     def kind(self) -> str:
-        """The category to display: the failure class, or ``stop``, ``growth``, ``rehearsal`` or ``rollback``."""
+        """The category to display: the failure class, or the kind of a planned restart, such as ``update``."""
         if self.action == "stop" and self.failure_class == "none":
             return "stop"
         if self.newcomers:
@@ -212,6 +222,10 @@ class Incident:
             return "rehearsal"
         if self.rollback:
             return "rollback"
+        if self.rejected_version is not None:
+            return "update_rolled_back"
+        if self.update and self.failure_class == "none":
+            return "update"
         return self.failure_class
 
     @property
@@ -359,6 +373,11 @@ def with_plan(
         steps_lost=max((node.steps_lost for node in phases if node.steps_lost is not None), default=None),
         verified=max(verified, key=VERIFICATION_KINDS.index, default=None),
         largest_part=_largest_start_part(phases),
+        recovery_step=plan.recovery_step,
+        code_version=plan.code_version.number,
+        update=plan.trial is not None,
+        changed=plan.code_version.changed if plan.trial is not None else (),
+        rejected_version=plan.rejected_code.number if plan.rejected_code is not None else None,
     )
 
 

@@ -11,6 +11,7 @@ import time
 from dataclasses import replace
 
 from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
+from lmres.observer.code import PinnedFiles
 from lmres.observer.incidents import Incident, incidents_of_run
 from lmres.observer.live import HeartbeatTracker, LiveView, StepRateMeter, live_view, stale_view
 from lmres.observer.run import RunSnapshot
@@ -18,6 +19,8 @@ from lmres.observer.status import build_status
 
 POLL_INTERVAL_S = 1.0
 MIN_POLL_INTERVAL_S = 0.05
+FILES_INTERVAL_S = 5.0
+"""How often to ask which files differ from the running code, which may read all of them."""
 
 
 class LiveRun:
@@ -40,6 +43,8 @@ class LiveRun:
         self._snapshot: RunSnapshot | None = None
         self._heartbeats = HeartbeatTracker()
         self._step_rate = StepRateMeter()
+        self._pinned: PinnedFiles | None = None
+        self._pinned_due_s = 0.0
         self._incidents_version = 0
         self._last_read_s = 0.0
         self._gone_since_s: float | None = None
@@ -91,6 +96,9 @@ class LiveRun:
         else:
             snapshot = self._observer.read_changes(previous)
         self._snapshot = snapshot
+        if time.monotonic() >= self._pinned_due_s:
+            self._pinned = self._observer.read_pinned_files()
+            self._pinned_due_s = time.monotonic() + FILES_INTERVAL_S
 
         incidents = tuple(incidents_of_run(snapshot.view))
         if incidents != self.incidents:
@@ -102,6 +110,6 @@ class LiveRun:
         self._heartbeats.observe(snapshot.leases, self._last_read_s)
         live_nodes = [member.node_id for member in snapshot.view.live_members()]
         ages = self._heartbeats.ages(live_nodes, self._last_read_s)
-        status = build_status(snapshot, ages)
+        status = build_status(snapshot, ages, self._pinned)
         speed = self._step_rate.observe(status.generation, status.step, self._last_read_s)
         return live_view(self.run.run_id, self.run.endpoint, status, speed, self._incidents_version)

@@ -17,7 +17,7 @@ from lmres.rendezvous.protocol.control_cycle import AgentStatus, CycleInputs, Cy
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
 from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, VaultSummary
-from lmres.scout.failures import FAILURE_CLASSES
+from lmres.scout.failures import FAILURE_CLASSES, failure_traits
 
 MetricValues = dict[str, dict[tuple[str, ...], float]]
 """Metric values, keyed by metric name and then by the tuple of label values."""
@@ -56,6 +56,7 @@ METRICS = (
     Metric("lmres_restarts_left", "Worker restarts that this agent has left (see --max-restarts)."),
     Metric("lmres_heartbeat_age_seconds", "Time since the store last responded to this agent."),
     Metric("lmres_waiting_for_node", "1 while the run waits for an agent to join."),
+    Metric("lmres_waiting_for_update", "1 while the run waits for lmres update, because the program keeps failing."),
     # Training progress
     Metric("lmres_step", "Newest step completed by a worker on this node."),
     Metric("lmres_steps_total", "Completed steps, either new or repeated after a recovery.", {"steps": STEP_KINDS}),
@@ -65,15 +66,17 @@ METRICS = (
     Metric("lmres_loss", "Loss of the newest step, reported by one node of the run; absent if it is not finite."),
     Metric("lmres_update_size", "Root mean square of the newest step's update, over a sample of the parameters."),
     Metric("lmres_skipped_steps", "Steps whose optimizer updates are skipped, including those of earlier jobs."),
+    Metric("lmres_code_version", "Number of the code version that the workers run; each job starts at 1."),
+    Metric("lmres_updates_total", "Code updates that restarted the workers.", {"outcome": ("accepted", "rolled_back")}),
     # Failures
     Metric(
         "lmres_faults_total",
-        "Faults detected in the run.",
+        "Faults detected in the run. During the trial of an update, only the faults of nodes count.",
         {"failure_class": FAILURE_CLASSES, "verdict": ("attributed", "inconclusive")},
     ),
     Metric(
         "lmres_recoveries_total",
-        "Recovery plans of the run, excluding its start, its end, rehearsals, rollbacks and scale-ups.",
+        "Recovery plans of the run, excluding its start, its end, rehearsals, rollbacks, updates and scale-ups.",
         {"failure_class": FAILURE_CLASSES, "action": ACTIONS},
     ),
     Metric(
@@ -207,6 +210,9 @@ class MetricsAggregator:
         self._failure_classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
         self._requested_generations: set[int] = set()
+        self._trial_generation: int | None = None
+        """The generation of the newest update that has not been accepted."""
+        self._is_waiting_for_update = False
         self._step_tracker = StepTracker()
         self._vault_summary: VaultSummary | None = None
         self._vault_gauges: MetricValues = {}
@@ -219,14 +225,29 @@ class MetricsAggregator:
         if failure_class not in FAILURE_CLASSES:  # Agents of another lmres version may report other classes.
             failure_class = "unknown"
 
+        is_node_fault = failure_traits(failure_class).origin in ("node", "outside")
+        if event["event"] == "plan_committed":
+            self._is_waiting_for_update = False
+            if event.get("update"):
+                self._trial_generation = event["to_generation"]
+
         match event["event"]:
             case "training_resumed":
                 self._step_tracker.resume(event["generation"], event["step"])
-            case "fault_detected":
+            case "waiting_for_update":
+                self._is_waiting_for_update = True
+            case "update_accepted":
+                self._trial_generation = None
+                self._increment("lmres_updates_total", "accepted")
+            case "update_rolled_back":
+                self._increment("lmres_updates_total", "rolled_back")
+            case "fault_detected" if is_node_fault or event["generation"] != self._trial_generation:
                 self._increment("lmres_faults_total", failure_class, event["verdict"])
                 if "trouble" in event:
                     self._increment("lmres_bad_numbers_total", event["trouble"], event["reaction"])
             case "plan_committed" if event.get("rehearsal") or event.get("rollback") or event.get("newcomers"):
+                self._requested_generations.add(event["to_generation"])
+            case "plan_committed" if (event.get("update") or event.get("rejected_version")) and not is_node_fault:
                 self._requested_generations.add(event["to_generation"])
             case "plan_committed" if event["action"] in ACTIONS:
                 self._failure_classes[event["to_generation"]] = failure_class
@@ -284,6 +305,7 @@ class MetricsAggregator:
         if plan is not None:
             skipped_steps = sum(last - first + 1 for first, last in plan.skipped)
             gauges |= _unlabeled(lmres_generation=plan.generation, lmres_skipped_steps=skipped_steps)
+            gauges |= _unlabeled(lmres_code_version=plan.code_version.number)
             gauges |= _replica_gauges(plan, inputs)
         self._gauges = gauges
 
@@ -292,6 +314,7 @@ class MetricsAggregator:
         values = {name: dict(series) for name, series in self._counters.items()}
         values |= self._gauges
         values |= self._quorum_gauges
+        values |= _unlabeled(lmres_waiting_for_update=self._is_waiting_for_update)
         if self._last_cycle_ms:
             values |= _unlabeled(lmres_heartbeat_age_seconds=(now_ms - self._last_cycle_ms) / 1000)
 

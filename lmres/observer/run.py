@@ -12,12 +12,15 @@ from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.planner.decide import decide
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
-from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, has_leave_request
+from lmres.rendezvous.protocol.planner.replica_rules import Decisions, has_leave_request
+from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
 from lmres.rendezvous.protocol.view import StoreView
 
-RunStateName = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "stopped", "failed"]
+RunStateName = Literal[
+    "forming", "running", "recovering", "waiting_for_standby", "waiting_for_update", "succeeded", "stopped", "failed"
+]
 TERMINAL_STATES = ("succeeded", "stopped", "failed")
 ReplicaState = Literal[
     "starting", "healing", "training", "leaving", "left_out", "recovering", "lost", "empty", "finished", "stopped"
@@ -157,6 +160,8 @@ def run_state(view: StoreView) -> RunState:
         return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
     if plan is None:
         return RunState(name="forming", reason=decision.reason)
+    if view.awaited_update() is not None:
+        return RunState(name="waiting_for_update", reason=decision.reason)
 
     for group_decision in forecast_decisions(view).values():
         if isinstance(group_decision, Wait) and group_decision.for_standby:

@@ -14,6 +14,7 @@ from lmres.gemini.protocol.interval import blocking_fraction
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.link.messages import Participation
 from lmres.observer import run
+from lmres.observer.code import CodeStatus, PinnedFiles, code_status
 from lmres.observer.history import LossHistory, StepHistory, loss_history, step_history
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
 from lmres.observer.progress import (
@@ -148,7 +149,7 @@ class RunStatus:
     """The complete status of a run, as printed by ``lmres status --json``.
 
     Attributes:
-        advice: How to add the node that the run is waiting for, or when a shrunken group will grow again.
+        advice: How to end the run's wait for a node or an update, or when a shrunken group will grow again.
         plan: The newest plan.
         stop_requested: The reason of the stop request, if there is one.
         overhead_budget: The allowed protection overhead as a fraction of the step time, or None if the snapshot
@@ -170,6 +171,7 @@ class RunStatus:
             ranks). The total overhead is higher, but can be measured only against an unprotected run.
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
         single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
+        code: The code versions, or None before the first plan.
     """
 
     state: RunStateName
@@ -206,10 +208,13 @@ class RunStatus:
     losses: LossHistory | None = None
     verified_age_s: float | None = None
     single_point_of_failure: SinglePointOfFailure | None = None
+    code: CodeStatus | None = None
 
 
-def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
-    """Build the status of a run from its records and any heartbeat ages that were measured, by node id."""
+def build_status(
+    snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge], pinned: PinnedFiles | None = None
+) -> RunStatus:
+    """Build the status of a run from its records, any measured heartbeat ages by node id, and its pinned files."""
     view = snapshot.view
     config = view.config
     plan = view.newest_plan()
@@ -304,6 +309,7 @@ def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> R
         restorable_step=restorable_step,
         losses=loss_history(snapshot),
         single_point_of_failure=store_host,
+        code=code_status(view, step, pinned),
     )
     return _with_health(status, view, policy)
 
@@ -651,7 +657,7 @@ def _node_status(
 
 
 def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
-    """Explain how to add a node that the run is waiting for, or whether and when a shrunken group will grow.
+    """Explain how to end the run's wait for a node or an update, or whether and when a shrunken group will grow.
 
     Args:
         view: The run's records.
@@ -666,6 +672,9 @@ def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], polic
     plan = view.newest_plan()
     if state.name == "running" and plan is not None and policy is not None and policy.mode != "quorum":
         return _growth_advice(view, plan, policy)
+
+    if state.name == "waiting_for_update":
+        return "lmres incidents shows the error; fix the program and run lmres update, or end the run with lmres stop"
 
     joined = sum(1 for node in nodes if node.role == "joined")
     has_too_few_nodes = plan is None and config is not None and joined < config.min_nodes

@@ -11,7 +11,18 @@ from tests.e2e.commands import lmres, value_of
 from tests.support.messages import mentions
 from tests.support.pages import PAGES, commands
 
-TESTED_ELSEWHERE = ("bench", "checkpoints", "drill", "lighthouse", "rehearse", "rollback", "run", "stop", "top")
+TESTED_ELSEWHERE = (
+    "bench",
+    "checkpoints",
+    "drill",
+    "lighthouse",
+    "rehearse",
+    "rollback",
+    "run",
+    "stop",
+    "top",
+    "update",
+)
 
 
 def roles(c: Cluster) -> dict[str, str]:

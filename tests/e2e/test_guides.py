@@ -149,6 +149,42 @@ def test_a_framework(tmp_path: Path, guide: str, tensor: str) -> None:
     assert guide != "lightning" or [path.name for path in tmp_path.glob("*/lightning_logs/*")] == ["version_0"]
 
 
+def test_an_update_and_its_history_in_the_next_job(tmp_path: Path) -> None:
+    with reading("update", tmp_path, Path(sys.executable), {}) as reader:
+        _, _, launch = reader.blocks[0].partition("\n")
+        reader.paste()
+        reader.wait_for("checkpoint_captured")
+        reader.wait_restorable(3)
+        assert "- char_lm.py" in reader.paste()
+
+        applied = reader.paste()
+        assert "- char_lm.py" in applied and "0.001" in applied and "NOT" not in applied, applied
+        switch = reader.events("plan_committed")[-1]["recovery_step"]
+        rejected = reader.paste()
+        assert "loss.backwards()" in rejected and "exit code 1" in rejected, rejected
+        reader.paste()
+        reader.wait_restorable(reader.events("plan_committed")[-1]["recovery_step"])
+        assert f"version 2: steps {switch + 1}-" in reader.type("lmres status")
+        assert "update_rolled_back" in reader.type("lmres incidents")
+        assert f"steps 1-{switch}: version 1" in reader.paste()
+
+        reader.type("wait $! || true")
+        stopped = reader.events("checkpoint_saved")[-1]["step"]
+        reader.type(launch)
+        wait_until("the next job", lambda: any(e["step"] > stopped for e in reader.events("training_resumed")), WAIT_S)
+        reader.wait_restorable(stopped)
+        newest = reader.ask("checkpoints list")["steps"][0]
+        reader.type("lmres stop --wait; wait $! || true")
+
+        history = newest["code_versions"]
+        assert [(span["version"], span["first_step"], span["last_step"]) for span in history] == [
+            (1, 1, switch),
+            (2, switch + 1, stopped),
+            (1, stopped + 1, newest["step"]),
+        ]
+        assert history[0]["digest"] != history[1]["digest"] == history[2]["digest"]
+
+
 def test_slurm(tmp_path: Path) -> None:
     with slurm(tmp_path / "slurm", "h1", "h2", "h3") as cluster:
         login, config = cluster.hosts.named(CONTROLLER, cluster.folder), str(cluster.folder / "slurm.conf")

@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 
 from tests.e2e.cluster import Cluster, cluster
+from tests.e2e.commands import lmres, value_of
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.replicas import training
 from tests.support.webhook_server import SECRET, chat
@@ -83,3 +84,23 @@ def test_the_loss_of_the_store_and_its_host_is_posted_once(tmp_path: Path) -> No
             os.kill(store, signal.SIGKILL)
             assert [node.wait_exit() for node in others] == [75, 75]
             assert [body.get("failure_class") for body in server.bodies] == ["store_lost"], server.bodies
+
+
+def test_the_wait_for_an_update_is_posted_once(tmp_path: Path) -> None:
+    script = tmp_path / "broken.py"
+    script.write_text("raise KeyError('a typo')\n")
+    with chat() as server:
+        policy = f"observe: {{webhook: '{server.url}'}}\nrecovery: {{wait_for_update_s: 600, no_progress_limit: 1}}"
+        with cluster(tmp_path / "run", program=[str(script)], nnodes="2:2", policy=policy) as c:
+            nodes = c.form("a", "b")
+            text = server.wait("waiting_for_update")["text"]
+            assert "a typo" in text and "lmres update" in text
+            assert value_of(c, "status")["state"] == "waiting_for_update"
+            assert "a typo" in lmres(c, "incidents")
+            lmres(c, "stop")
+            for node in nodes:
+                node.wait_exit()
+            assert [name for name in server.events if name != "plan_committed"] == [
+                "waiting_for_update",
+                "run_finished",
+            ]

@@ -16,7 +16,7 @@ format release     differences from the next row
 8                  no learning rates with the state of a ``Manager``; fewer process identifiers in ``life``
 9                  with ``lmres.enable``, each rank's files hold all parts, and gradients are in the rank-local part
 10                 no structure changes, no source counts, and no completed futures
-11     0.7.0       no training identity; no setup loops, late objects and hooks, or states of DDP's hooks
+11     0.7.0       no training identity or code versions; no setup loops, late objects and hooks, or DDP hook states
 12
 ====== =========== ===================================================================================================
 

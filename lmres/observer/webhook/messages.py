@@ -13,7 +13,9 @@ from lmres.policy.schema import Policy
 from lmres.scout.failures import failure_traits
 from lmres.system.formatting import format_step_ranges, pluralize
 
-EVENTS = frozenset({"fault_detected", "plan_committed", "protection_armed", "protection_off", "run_finished"})
+EVENTS = frozenset(
+    {"fault_detected", "plan_committed", "protection_armed", "protection_off", "waiting_for_update", "run_finished"}
+)
 FAULT_DELAY_S = 30.0
 """How long to wait for a plan before posting a fault by itself."""
 NODE_LOSS_DELAY_S = 5.0
@@ -107,6 +109,10 @@ class MessageRules:
                     self._ready.append(
                         Message(key, "protection is off", detail, event, repeat_after_s=PROTECTION_REPEAT_S)
                     )
+            case "waiting_for_update":
+                self._suppress_all_faults(token, event["generation"])
+                title = f"the program keeps failing, the run waits {event['timeout_s']:g} s for lmres update"
+                self._ready.append(Message((token, "update", event["generation"]), title, event["reason"], event))
             case "run_finished":
                 if event.get("stopped"):
                     title = "the run was stopped"
@@ -128,12 +134,7 @@ class MessageRules:
         if not reason or self._is_over:
             return
 
-        generations: dict[int | None, int] = {None: generation}
-        for (category, *_), (_, delayed) in self._delayed.items():
-            if category == "fault":
-                generations[delayed.event.get("replica")] = delayed.event["generation"]
-        self._suppress_faults(token, generations)
-
+        self._suppress_all_faults(token, generation)
         if needs_standby:
             name = "no_standby"
             title = "no standby left, training waits"
@@ -220,7 +221,9 @@ class MessageRules:
             key = ("plan", event["generation"])
 
         outcome = _ACTION_TEXTS[action]
-        if failure_class == "bad_numbers":
+        if event.get("rejected_version") is not None:
+            outcome = f"the update to code version {event['rejected_version']} is rolled back"
+        elif failure_class == "bad_numbers":
             newly_skipped = sorted(self._skipped - previously_skipped)
             if newly_skipped:
                 outcome = f"the run rolls back and skips {format_step_ranges(newly_skipped)}"
@@ -244,6 +247,14 @@ class MessageRules:
         self._ready.append(Message(key, title, detail, event))
         self._is_over = True
         self._delayed.clear()
+
+    def _suppress_all_faults(self, token: str, generation: int) -> None:
+        """Cancel the delayed fault messages of all worker groups, because a message about a wait covers them."""
+        generations: dict[int | None, int] = {None: generation}
+        for (category, *_), (_, delayed) in self._delayed.items():
+            if category == "fault":
+                generations[delayed.event.get("replica")] = delayed.event["generation"]
+        self._suppress_faults(token, generations)
 
     def _suppress_faults(self, token: str, generations: Mapping[int | None, int]) -> None:
         """Cancel the delayed fault messages of the given replicas, and ignore further faults up to each generation.

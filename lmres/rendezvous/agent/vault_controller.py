@@ -732,6 +732,7 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         skipped=[(first, last) for first, last in plan.skipped if last >= plan.recovery_step],
         compares_replicas=context.policy.detection.enabled,
         differed_at_step=mismatch_step,
+        code_version=plan.code_version.number,
         trial_until_step=plan.trial.until_step if plan.trial is not None else 0,
         must_repeat_results=plan.trial is not None and plan.trial.same,
         follows_rejected_update=plan.rejected_code is not None,

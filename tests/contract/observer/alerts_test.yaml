@@ -27,6 +27,7 @@ tests:
       - {series: 'lmres_active_seconds_total{run_id="waits", node_id="a"}', values: '0+60x150'}
       - {series: 'lmres_kept_step{run_id="waits", node_id="a", state="restorable"}', values: '0+60x60 3600x90'}
       - {series: 'lmres_waiting_for_node{run_id="waits", node_id="a"}', values: '0x60 1x90'}
+      - {series: 'lmres_waiting_for_update{run_id="waits", node_id="a"}', values: '0x60 1x90'}
       - {series: 'lmres_heartbeat_age_seconds{run_id="waits", node_id="a"}', values: '0.4x140 30x10'}
 
       # It fails every ten minutes, and its newest steps are not kept.
@@ -46,6 +47,7 @@ tests:
         exp_samples:
           - {labels: '{run_id="waits", alertname="LmresNoNewStep", severity="page"}', value: 1}
           - {labels: '{run_id="waits", alertname="LmresWaitingForNode", severity="page"}', value: 1}
+          - {labels: '{run_id="waits", alertname="LmresWaitingForUpdate", severity="page"}', value: 1}
           - {labels: '{run_id="waits", alertname="LmresStoreUnreachable", severity="page"}', value: 1}
           - {labels: '{run_id="waits", alertname="LmresNoStandby", severity="ticket"}', value: 1}
           - {labels: '{run_id="waits", alertname="LmresLowGoodput", severity="ticket"}', value: 1}

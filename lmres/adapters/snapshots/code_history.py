@@ -1,0 +1,18 @@
+"""Add this process's steps to the history of code versions that each snapshot contains."""
+
+import msgspec
+
+from lmres.adapters.code.session import version_digest
+from lmres.adapters.program.engine import ProgramEngine
+from lmres.link.version_history import HISTORY_KEY, VersionSpan, extend_history
+
+
+def record_code_version(engine: ProgramEngine, version: int) -> None:
+    """Attribute all steps since this process started training to its code version. Call it before each capture."""
+    if engine.started_at is None:
+        return
+    history = msgspec.convert(engine.learned.get(HISTORY_KEY, []), list[VersionSpan])
+    newest = VersionSpan(
+        version=version, digest=version_digest(), first_step=engine.started_at + 1, last_step=engine.steps
+    )
+    engine.learned[HISTORY_KEY] = msgspec.to_builtins(extend_history(history, newest))

@@ -1,0 +1,46 @@
+"""Read from a saved step which code versions made its steps, without importing torch or reading any tensor."""
+
+import json
+
+import msgspec
+
+from lmres.errors import StateError
+from lmres.gemini.reading import StepSource
+from lmres.link.version_history import HISTORY_KEY, MAX_SPANS, VersionSpan
+
+_LENGTH_BYTES = 8
+_MAX_HEADER_BYTES = 256 << 20
+
+
+class _Learned(msgspec.Struct):
+    history: list[VersionSpan] = msgspec.field(name=HISTORY_KEY, default_factory=list)
+
+
+class _SnapshotMetadata(msgspec.Struct):
+    learned: _Learned = msgspec.field(default_factory=_Learned)
+
+
+def read_code_history(source: StepSource) -> list[VersionSpan]:
+    """Return the history in the snapshot header of rank 0 (see ``adapters.capture.layout``). No digest is checked.
+
+    The history is empty before format 12, and in the states of ``lmres.enable`` and of a ``Manager``.
+
+    Raises:
+        VaultError: If the header cannot be read or is invalid.
+    """
+    prefix = bytearray(_LENGTH_BYTES)
+    source.read(0, "own", 0, memoryview(prefix))
+    length = int.from_bytes(prefix, "little")
+    limit = min(_MAX_HEADER_BYTES, source.snapshot_info(0).own.length - _LENGTH_BYTES)
+    if length > limit:
+        raise StateError(f"the header of rank 0 claims {length} bytes, but can have at most {limit}")
+
+    header = bytearray(length)
+    source.read(0, "own", _LENGTH_BYTES, memoryview(header))
+    try:
+        extra = json.loads(json.loads(header)["__metadata__"]["lmres"])["extra"]
+        if not isinstance(extra, str):
+            return []
+        return msgspec.convert(json.loads(extra), _SnapshotMetadata).learned.history[-MAX_SPANS:]
+    except (msgspec.ValidationError, LookupError, TypeError, ValueError, RecursionError) as error:
+        raise StateError(f"the header of rank 0 is not valid: {error!s:.200}") from error
