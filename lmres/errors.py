@@ -40,7 +40,11 @@ AGENT_EXITS = {
         " or `lmres` itself failed, for example during a resume",
         "start the same command again on all hosts (requeue the job)",
     ),
-    ExitCode.NO_PROGRESS: ("no progress: the program itself keeps failing", "fix the program first; do not requeue"),
+    ExitCode.NO_PROGRESS: (
+        "no progress: the program itself keeps failing",
+        "fix the program first; do not requeue. With `recovery.wait_for_update_s`, a run waits for `lmres update`"
+        " before it ends",
+    ),
 }
 """The meaning and recommended action for each exit code of an agent, shown by ``lmres explain`` and the manual."""
 
@@ -154,6 +158,10 @@ class ReshardRefused(ResumeError):
 
 class Unproved(ResumeError):
     """The resume strategy would not continue the same training. The snapshot is intact; try the next strategy."""
+
+
+class UpdateDiffers(ResumeError):
+    """The new code does not repeat the old code's results, which ``lmres update --same`` demands. Roll it back."""
 
 
 class NotExact(ResumeError):

@@ -58,6 +58,7 @@ NEEDS = {
     "e2e/test_export.py::test_from_pretrained_loads_the_export_of_a_trainer": "frameworks",
     "e2e/test_framework_loaders.py": "frameworks",
     "e2e/test_frameworks.py": "frameworks",
+    "e2e/test_update.py::test_a_framework_that_loads_its_own_checkpoint": "frameworks",
     "e2e/test_guides.py::test_a_framework": "frameworks",
     "e2e/test_guides.py::test_slurm": "slurm",
     "e2e/test_hosts.py": "namespaces",

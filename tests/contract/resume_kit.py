@@ -426,6 +426,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         report_restored=note("restored"),
         report_resume_level=note("returned"),
         report_verified=note("proved"),
+        report_updated_settings=lambda settings: note("updated")(settings.applied, settings.overridden),
         report_nonfinite=note("nonfinite"),
         send=lambda message: (
             note("numbers")(message.detail) if hasattr(message, "trouble") else note("losses")(*message.losses)
@@ -462,6 +463,11 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         if "KIT_KEEPS_HASHES" in os.environ:  # as a real vault does; they hold what this attempt has learned
             Path(job["images"], f"{job['later']}-hashes{rank}").write_bytes(vault.step_hashes)
         os._exit(1)
+
+    if previous := os.environ.pop("KIT_PREVIOUS_SOURCE", ""):  # an agent would have kept both versions
+        from lmres.adapters.resume import update
+
+        update.edited_files = lambda: [(job["program"], previous.encode(), Path(job["program"]).read_bytes())]
 
     watched = os.environ.pop("KIT_WATCHED", "")
     if watched == "first":

@@ -8,7 +8,7 @@ import copy
 import itertools
 import math
 import warnings
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
@@ -21,6 +21,8 @@ from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import same_value
 
 _PATH_SEPARATOR = " of "
+_RATE_KEYS = ("lr", "base_lrs")
+_SCALED_GROUP_KEYS = ("lr", "initial_lr", "max_lr", "min_lr")
 _ParamGroups = list[dict[str, Any]]
 _SchedulerStates = list[tuple[LRScheduler, object]]
 
@@ -72,12 +74,23 @@ def read_hyperparameters(instance: Optimizer | LRScheduler) -> dict[str, object]
 
 def initial_settings(objects: ProgramObjects) -> dict[str, object]:
     """Return the initial settings of all optimizers and schedulers, by a display name like "lr of optimizer 0"."""
-    settings = {}
+    return {
+        f"{key}{_PATH_SEPARATOR}{name}": value
+        for name, _, settings in _named_instances(objects)
+        for key, value in settings.items()
+    }
+
+
+def _named_instances(objects: ProgramObjects) -> Iterator[tuple[str, Any, dict[str, object]]]:
+    """Yield each optimizer and scheduler between its display name and its initial settings."""
     for kind, registry in (("optimizer", objects.optimizers), ("scheduler", objects.schedulers)):
-        for index, (number, _, _) in enumerate(registry.entries()):
-            for key, value in registry.initial_settings.get(number, {}).items():
-                settings[f"{key}{_PATH_SEPARATOR}{kind} {index}"] = value
-    return settings
+        for index, (number, _, instance) in enumerate(registry.entries()):
+            yield f"{kind} {index}", instance, registry.initial_settings.get(number, {})
+
+
+def key_of(change: VariableDifference) -> str:
+    """Return the name of a changed setting within its optimizer or scheduler."""
+    return change.path.partition(_PATH_SEPARATOR)[0]
 
 
 def diff_settings(old: Mapping[str, object], new: Mapping[str, object]) -> list[VariableDifference]:
@@ -111,6 +124,108 @@ class HyperparameterUpdater:
         nested_ids = {id(child) for scheduler in schedulers for child in getattr(scheduler, "_schedulers", ())}
         outermost = [scheduler for scheduler in schedulers if id(scheduler) not in nested_ids]
         self._initial_scheduler_states = [(scheduler, _copy_state(scheduler)) for scheduler in outermost]
+        self._schedulers = schedulers
+        self._instances = {name: instance for name, instance, _ in _named_instances(objects)}
+
+    def has_progress(self) -> bool:
+        """Return whether an optimizer or a scheduler has the state of earlier steps."""
+        has_state = any(optimizer.state for optimizer, _ in self._initial_groups)
+        return has_state or any(_step_count(scheduler) > 0 for scheduler, _ in self._initial_scheduler_states)
+
+    def _owner(self, change: VariableDifference) -> Any:
+        return self._instances[change.path.partition(_PATH_SEPARATOR)[2]]
+
+    def _schedulers_of(self, optimizer: Optimizer) -> list[LRScheduler]:
+        groups = optimizer.param_groups
+        return [scheduler for scheduler in self._schedulers if scheduler.optimizer.param_groups is groups]
+
+    def _initial_states_of(self, optimizer: Optimizer) -> _SchedulerStates:
+        schedulers = self._schedulers_of(optimizer)
+        return [(scheduler, state) for scheduler, state in self._initial_scheduler_states if scheduler in schedulers]
+
+    def changes_schedule(self, change: VariableDifference) -> bool:
+        """Return whether a changed setting affects the learning rates that a scheduler computes from its step."""
+        owner = self._owner(change)
+        if isinstance(owner, Optimizer):
+            return key_of(change) == "lr" and bool(self._schedulers_of(owner))
+        return owner in self._schedulers
+
+    def replay_schedules(self) -> None:
+        """Step all schedulers from their state at the end of setup to their restored positions."""
+        for optimizer, groups in self._initial_groups:
+            if schedulers := self._initial_states_of(optimizer):
+                _step_to(optimizer, groups, schedulers, tuple(_step_count(scheduler) for scheduler, _ in schedulers))
+
+    def overwrite(self, changed: Collection[VariableDifference]) -> list[VariableDifference]:
+        """Write new settings into the restored objects, and return the changes that have taken effect.
+
+        Unlike ``apply``, this does not use the state at the end of setup, which a user checkpoint may have replaced. So
+        it can scale a schedule, but can reshape only one that is a function of the step, such as ``LambdaLR``.
+        """
+        applied = []
+        rates = {}
+        for change in changed:
+            owner = self._owner(change)
+            key = key_of(change)
+            if key in _RATE_KEYS:  # the base rates of a scheduler come later, and take precedence
+                optimizer = owner if key == "lr" else owner.optimizer
+                if not isinstance(optimizer, Optimizer):
+                    continue
+                rates[id(optimizer.param_groups)] = optimizer, change
+            elif isinstance(owner, Optimizer):
+                for group, old, new in _changes_by_group(owner, change):
+                    if old != new:
+                        group[key] = new
+            elif isinstance(owner, ReduceLROnPlateau):
+                setattr(owner, key, change.live)
+            elif isinstance(owner, LambdaLR) and key not in vars(owner):  # an argument of the schedule's function
+                _evaluate_schedule(owner)
+            else:
+                continue
+            applied.append(change)
+
+        for optimizer, change in rates.values():
+            self._rescale(optimizer, change)
+        return applied
+
+    def _rescale(self, optimizer: Optimizer, change: VariableDifference) -> None:
+        """Give an optimizer new base learning rates, and preserve the decay that training has applied to them."""
+        schedulers = self._schedulers_of(optimizer)
+        for index, (group, old, new) in enumerate(_changes_by_group(optimizer, change)):
+            if old == new:
+                continue
+            base = group.get("initial_lr", old)
+            for key in _SCALED_GROUP_KEYS:
+                if key in group:
+                    group[key] = new if group[key] == base or not base else group[key] * new / base
+            for scheduler in schedulers:
+                if index < len(getattr(scheduler, "base_lrs", ())):
+                    scheduler.base_lrs[index] = new
+
+        if len(schedulers) == 1 and isinstance(schedulers[0], LambdaLR):
+            _evaluate_schedule(schedulers[0])
+        for scheduler in schedulers:
+            scheduler._last_lr = [group["lr"] for group in optimizer.param_groups]
+
+    def apply_assignments(
+        self, is_edited: Callable[[str, object], bool], changed: Collection[VariableDifference]
+    ) -> list[VariableDifference]:
+        """Repeat new assignments of the setup to parameter groups, such as ``group["lr"] = 1e-4``, and return them.
+
+        Args:
+            is_edited: Called with a key and its value. Returns whether the user has added that assignment.
+            changed: The settings that differ already at construction, which are not assignments.
+        """
+        changed_keys = set(map(key_of, changed))
+        applied = []
+        for optimizer, setup_groups in self._initial_groups:
+            for index, (group, setup_group) in enumerate(zip(optimizer.param_groups, setup_groups, strict=False)):
+                for key, value in setup_group.items():
+                    is_new = type(value) is float and value and not same_value(value, group.get(key))
+                    if is_new and key not in changed_keys and is_edited(key, value):
+                        applied.append(VariableDifference(f"{key} of parameter group {index}", group.get(key), value))
+                        group[key] = value
+        return applied
 
     def apply(
         self, changed: Collection[VariableDifference], epoch_change: EpochChange, *, is_total_rescaled: bool = False
@@ -126,18 +241,14 @@ class HyperparameterUpdater:
             epoch_change: How the epoch length has changed.
             is_total_rescaled: Whether a step total in the program's variables has scaled with the epoch length.
         """
-        change_by_key = {change.path.partition(_PATH_SEPARATOR)[0]: change for change in changed}
+        change_by_key = {key_of(change): change for change in changed}
         integer_changes = [change for change in changed if type(change.saved) is int and type(change.live) is int]
         ratios = [change.live / change.saved for change in integer_changes if change.saved]
         if not is_total_rescaled:
             is_total_rescaled = any(math.isclose(ratio, epoch_change.ratio, rel_tol=0.05) for ratio in ratios)
 
         for optimizer, groups in self._initial_groups:
-            schedulers = [
-                (scheduler, state)
-                for scheduler, state in self._initial_scheduler_states
-                if scheduler.optimizer.param_groups is optimizer.param_groups
-            ]
+            schedulers = self._initial_states_of(optimizer)
             if not schedulers:
                 _update_groups(optimizer, groups, change_by_key)
                 continue
@@ -152,6 +263,23 @@ class HyperparameterUpdater:
             # Recompute only if necessary, because that discards any changes made by the training loop.
             if changed or epoch_change.ratio == 1 or list(targets) != counts:
                 _step_to(optimizer, groups, schedulers, targets)
+
+
+def _changes_by_group(optimizer: Optimizer, change: VariableDifference) -> Iterator[tuple[dict[str, Any], Any, Any]]:
+    """Yield each parameter group with the old and the new value of a setting."""
+    groups = optimizer.param_groups
+    is_per_group = isinstance(change.live, list) and (len(groups) > 1 or key_of(change) == "base_lrs")
+    if is_per_group and isinstance(change.saved, list):
+        return zip(groups, change.saved, change.live, strict=False)
+    return iter([(groups[0], change.saved, change.live)])
+
+
+def _evaluate_schedule(scheduler: LambdaLR) -> None:
+    """Set the learning rates to the values of the scheduler's functions at its current step."""
+    groups = scheduler.optimizer.param_groups
+    for group, base, function in zip(groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=False):
+        group["lr"] = base * function(scheduler.last_epoch)
+    scheduler._last_lr = [group["lr"] for group in groups]
 
 
 def _copy_groups(optimizer: Optimizer) -> _ParamGroups:

@@ -82,7 +82,9 @@ class ResumeAttempt:
     @property
     def must_use_snapshot(self) -> bool:
         """Whether the snapshot must be restored even if a user checkpoint of a later step exists."""
-        return self.settings.distrusts_log or self.settings.is_rehearsal or self.settings.reruns_numerical_fault
+        settings = self.settings
+        is_planned = settings.is_rehearsal or settings.is_update or settings.follows_rejected_update
+        return is_planned or settings.distrusts_log or settings.reruns_numerical_fault
 
     @property
     def stop(self) -> LoopStop:

@@ -32,7 +32,8 @@ from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
 from lmres.adapters.variables.compare import VariableDifference
-from lmres.link.referenced_env import CONFIG_SUFFIXES, changed_names, value_digests
+from lmres.link.code import CONFIG_SUFFIXES
+from lmres.link.referenced_env import changed_names, value_digests
 
 MAX_MANUAL_SEED = 1_000_000
 """If the seeds of both jobs exceed this value, they are assumed to come from a clock or from system entropy."""

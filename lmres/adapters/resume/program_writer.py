@@ -130,12 +130,13 @@ class ProgramWriter(VariableWriter):
             changed_settings=[*changes.process_id_pairs, *((diff.saved, diff.live) for diff in settings)],
             process_ids=changes.process_id_pairs,
             forces_write=changes.is_from_user_checkpoint,
-            has_new_length=(changes.is_new_job or not has_loaded)
-            and (donor_rules is None or donor_rules.uses_local_loop_length),
+            has_new_length=changes.may_change_loop_length
+            and (donor_rules is None or donor_rules.uses_local_loop_length or changes.edit is not None),
             move_pass=self.mover,
             creates_library_objects=not is_last_attempt,
-            may_be_disabled=changes.is_new_job and any(diff.live in (None, MISSING, 0) for diff in settings),
+            may_be_disabled=changes.expects_new_settings and any(diff.live in (None, MISSING, 0) for diff in settings),
             has_same_settings=not changes.is_new_job and donor_rules is None and not changes.changed_arguments,
+            is_edited=changes.is_edited,
         )
         self._tensors = TensorWriter(
             *captured.tensors(), on_backward=lambda: verifier.record_difference(_STALE_AUTOGRAD_GRAPH)
@@ -160,9 +161,9 @@ class ProgramWriter(VariableWriter):
             changes: Classifies the differences from the captured setup.
 
         Raises:
-            StateMismatch: If a new job has created a parameter with a different shape.
+            StateMismatch: If a new job or an update has created a parameter with a different shape.
         """
-        if attempt.settings.is_new_job:
+        if changes.expects_new_settings:
             restore.check_parameter_shapes(attempt.captured, setup_walk.graph)
 
         output_names = ranks.rank0_output_names() if attempt.follows_rank0 else ()
@@ -553,7 +554,7 @@ class ProgramWriter(VariableWriter):
 
         if move_iterators and arguments is None:
             self._check_sources(walk, matches)
-        if move_iterators and not self._has_read_resume_step:
+        if move_iterators and not self._has_read_resume_step and self._changes.edit is None:
             self._check_settings(differences)
         self._check_loaders()
         self._check_variables(differences, move_iterators=move_iterators)

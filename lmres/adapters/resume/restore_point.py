@@ -19,6 +19,7 @@ from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume import resizing, restore
 from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
+from lmres.adapters.resume.update import ProgramUpdate
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.snapshots import stop_cause
 from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH
@@ -38,6 +39,7 @@ class RestorePoint:
         writer: Writes the program's variables. None if no writer could be created.
         schedules: Applies changed settings to the optimizers and schedulers that the setup has built.
         user_checkpoint_step: The step of the user checkpoint that the program has loaded, or 0.
+        update: Applies the changed settings instead, if this is the first resume after ``lmres update``.
     """
 
     def __init__(
@@ -46,11 +48,13 @@ class RestorePoint:
         writer: VariableWriter | None,
         schedules: hyperparameters.HyperparameterUpdater,
         user_checkpoint_step: int,
+        update: ProgramUpdate | None = None,
     ) -> None:
         self.writer = writer or VariableWriter(attempt.captured, LoaderRestorer(attempt.contents.passes, []))
         self.user_checkpoint_step = user_checkpoint_step
         self._attempt = attempt
         self._schedules = schedules
+        self._update = update
         self._has_variables = writer is not None
         self._saved_stop_flags: stop_cause.ValuesByVariable | None = None
 
@@ -143,8 +147,11 @@ class RestorePoint:
                 engine.guarded(functools.partial(writer.check, frame, arguments, move_iterators=move_iterators))
             with attempt.best_effort("the model structure"):
                 self._check_structure(frame, has_warmup=has_warmup)
-            with attempt.best_effort("the new settings"):
-                engine.guarded(self._apply_new_settings)
+            with attempt.best_effort("the new settings", required=self._update is not None):
+                if self._update is None:
+                    engine.guarded(self._apply_new_settings)
+                else:
+                    self._update.apply(frame)
                 self.restore_stop_flags(frame)
         for restore_rng in rng_restorers:
             restore_rng()
@@ -188,6 +195,7 @@ class RestorePoint:
             return
 
         may_differ = attempt.resize_rules is not None or not self._has_variables or self.writer.has_new_settings
+        may_differ |= self._update is not None
         faults = attempt.contents.structure_differences(changes, frame, has_new_settings=may_differ)
         attempt.verifier.findings.faults.extend(faults)
         attempt.hashes.retry_hints.record(other_structure=bool(faults) and has_warmup)

@@ -42,6 +42,7 @@ from lmres.adapters.resume.restore_point import RestorePoint
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.resume.update import ProgramUpdate, read_edit
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots import user_checkpoints
@@ -187,6 +188,8 @@ class Resumer:
         self._state: _InSetup | _Seeking | None = _InSetup(attempt)
         """None once the resume is over and the program is training."""
 
+        if settings.follows_rejected_update:
+            hashes.retry_hints.discard_previous()
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
         self._hide_checkpoints()
@@ -195,12 +198,7 @@ class Resumer:
                 captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
             )
 
-        # A snapshot taken at the loop exit always needs its call path, because no forward pass may follow.
-        can_seek = self._move_iterators and not settings.direct and captured.call_path.running
-        if can_seek or captured.call_path.exit:
-            call_path = captured.call_path
-        else:
-            call_path = CallPath((), ())
+        call_path = self._call_path_to_follow(captured.call_path)
         match_any_caller = settings.failures > 0
         # A seeking rank waits for the shared part later, when the ranks synchronize at the end of the setup.
         if not (call_path.running and self._move_iterators and captured.has_graph):
@@ -222,6 +220,20 @@ class Resumer:
             deferred_reads.install()
         with attempt.best_effort("the position in the training loop"):
             attempt.writer_class.prepare(self._attempt, self._seeker, move_iterators=self._move_iterators)
+
+    def _call_path_to_follow(self, captured: CallPath) -> CallPath:
+        """Return the captured call path, or an empty one to restore the snapshot at the first forward pass.
+
+        Raises:
+            ResumeError: If an update would lose the position in the loop, which the old code can still restore.
+        """
+        can_seek = self._move_iterators and captured.running
+        # A snapshot taken at the loop exit always needs its call path, because no forward pass may follow.
+        if captured.exit or (can_seek and not self._settings.direct):
+            return captured
+        if can_seek and self._settings.is_update:
+            raise ResumeError(f"the new code does not reach the training loop {captured.running[-1]}")
+        return CallPath((), ())
 
     def _await_shared_part(self) -> None:
         """Wait for the snapshot's shared part. The setup can run before this, because it only needs the metadata.
@@ -251,7 +263,7 @@ class Resumer:
         """
         hints = self._attempt.hashes.retry_hints
         should_hide = hints.previous.get("hides")
-        if self._settings.has_set_up_failed:
+        if self._settings.has_set_up_failed and not self._settings.follows_rejected_update:
             should_hide = should_hide is None
             hints.record(hides=should_hide)
 
@@ -391,6 +403,8 @@ class Resumer:
                 iterations_ahead = writer.iterations_ahead(frame, loop)
                 if self._use_user_checkpoint_if_ahead(iterations_ahead):
                     return
+            if state.warmup_controller is not None:
+                state.warmup_controller.back_up_new_variables(frame, loop)
             if self._seeker.is_in_warmup:
                 return
 
@@ -528,20 +542,25 @@ class Resumer:
         if rank0_step:
             attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
+        changes = SetupChanges(
+            captured_setup,
+            contents.setup_metadata,
+            attempt.user_checkpoints.variables_before_load,
+            self._settings.is_new_job,
+        )
+        if self._settings.is_update:
+            changes = replace(changes, edit=read_edit(changes))
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
-            changes = SetupChanges(
-                captured_setup,
-                contents.setup_metadata,
-                attempt.user_checkpoints.variables_before_load,
-                self._settings.is_new_job,
-            )
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
             self._compare_jobs(writer)
 
         step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
         user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
-        restore_point = RestorePoint(attempt, writer, schedules, user_checkpoint_step)
+        update = None
+        if self._settings.is_update and writer is not None:
+            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint_step)
+        restore_point = RestorePoint(attempt, writer, schedules, user_checkpoint_step, update)
         state = _Seeking(attempt, restore_point)
         self._state = state
         if writer is not None:
@@ -588,7 +607,7 @@ class Resumer:
         If the user chose the run id, the job may have different settings. Such a job is rejected only if the run has
         already finished and the job would not run any step.
         """
-        if not self._settings.is_new_job:
+        if not self._settings.is_new_job or self._settings.is_update:
             return
 
         changed: list[object] = []

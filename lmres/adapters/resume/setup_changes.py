@@ -16,11 +16,13 @@ import contextlib
 import math
 import os
 import re
+import sys
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from lmres.adapters.program.process import TIME_NAME_PATTERN
+from lmres.adapters.resume.edit import Edit, setting_name
 from lmres.adapters.snapshots.captured import SetupMetadata
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
@@ -45,12 +47,26 @@ class SetupChanges:
         before_load: The (name, value) pairs of the plain variables when the program began to load a user checkpoint.
             None if it has not loaded one.
         is_new_job: Whether an earlier job took the snapshot.
+        edit: What ``lmres update`` has changed, or None if this resume is no update.
     """
 
     old_setup: SetupMetadata
     new_setup: SetupMetadata
     before_load: Collection[tuple[str, object]] | None
     is_new_job: bool
+    edit: Edit | None = None
+
+    @property
+    def expects_new_settings(self) -> bool:
+        """Whether the user may have changed settings since the snapshot."""
+        return self.is_new_job or self.edit is not None
+
+    @property
+    def may_change_loop_length(self) -> bool:
+        """Whether a new end of the outermost loop is a setting, rather than an effect of a user checkpoint."""
+        if self.is_new_job or self.before_load is None:
+            return True
+        return self.edit is not None and (self.edit.replaces_numbers or bool(self.changed_arguments))
 
     @property
     def process_id_pairs(self) -> list[tuple[Any, Any]]:
@@ -93,6 +109,8 @@ class SetupChanges:
             if (old, new) in self.process_id_pairs:
                 return "process"
             return "name"
+        if self.is_edited(diff.path, old, new):
+            return "setting"
         if not diff.is_user_code or self._is_process_specific(diff):
             return "process"
         if self.before_load is not None:
@@ -132,6 +150,16 @@ class SetupChanges:
             return False
 
         return [diff for diff in differences if diff.is_from_setup and is_data(diff)]
+
+    def is_edited(self, path: object, old: object, new: object) -> bool:
+        """Return whether this resume is an update whose edit or command line accounts for a changed value."""
+        if self.edit is None or new is MISSING:
+            return False
+        if type(new) is bool:
+            options = (argument.partition("=")[0] for argument in sys.argv[1:])
+            if setting_name(path) in map(setting_name, options):
+                return True
+        return self.edit.explains(path, old, new)
 
     def _is_changed_argument(self, value: object) -> bool:
         return any(value == argument.live for argument in self.changed_arguments)
@@ -173,8 +201,8 @@ class SetupChanges:
     def is_from_user_checkpoint(self, name: object, old: object, new: object) -> bool:
         """Return whether a changed value came from a user checkpoint, so that the snapshot should overwrite it.
 
-        In a new job the value could also be a new setting. There it counts only if the old value is typical of a start
-        without a checkpoint, such as 0 or None.
+        In a new job or an update, the value could also be a new setting. There it counts only if the old value is
+        typical of a start without a checkpoint, such as 0 or None.
         """
         if self.before_load is None or type(old) is str:
             return False
@@ -183,7 +211,7 @@ class SetupChanges:
             return False
         if type(new) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
-        return not self.is_new_job or old in _INITIAL_VALUES
+        return not self.expects_new_settings or old in _INITIAL_VALUES
 
 
 def _are_output_names(old: str, new: str) -> bool:

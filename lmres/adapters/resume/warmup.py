@@ -36,6 +36,7 @@ from lmres.adapters.program.engine import ITERATION_START_KEY, ForwardArguments,
 from lmres.adapters.program.source import SourceLoop, function_for_frame
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume.attempt import ResumeAttempt
+from lmres.adapters.resume.new_variables import NewVariables
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.sandbox import PLACEHOLDER, placeholder_for, wrap_call
 from lmres.adapters.resume.seeker import Seeker, matches_loop
@@ -113,6 +114,7 @@ class WarmupController:
         """The step ranges that remain to be rerun. None until the first warm-up iteration has ended."""
         self._loop_builds_model = _is_model_built_in_loop(captured)
         self._array_backups: list[tuple[Any, Any]] = []
+        self._new_variables: NewVariables | None = None
         self._batches: list[Any] = []
         self._has_seen_forward = False
         self._retained_classes: set[type] = set()
@@ -169,6 +171,12 @@ class WarmupController:
             if type(obj) in (numpy.ndarray, numpy.memmap) and obj.flags.writeable and obj.nbytes <= remaining_bytes:
                 remaining_bytes -= obj.nbytes
                 self._array_backups.append((obj, numpy.array(obj)))
+
+    def back_up_new_variables(self, frame: FrameType, loop: SourceLoop) -> None:
+        """Back up the variables that an update has added, before the first step. Call this at each loop head."""
+        is_due = self._attempt.settings.is_update and self._new_variables is None and self._pending_ranges is None
+        if is_due and matches_loop(self._captured.call_path.running[-1], frame, loop):
+            self._new_variables = NewVariables(self._captured, self._contents.walk(scopes(frame), []))
 
     def begin(self) -> None:
         """Start the first warm-up iteration, unless the loop builds the model. Call this at the first loop."""
@@ -340,11 +348,14 @@ class WarmupController:
             self._retained_classes.update(map(type, self._contents.walk(scopes(frame), []).objects))
 
     def _finish(self) -> None:
-        """Undo the warm-up's changes to NumPy arrays, and switch to the writer for the restore point."""
+        """Undo the warm-up's changes to NumPy arrays and new variables, and switch to the restore point's writer."""
         self._attempt.hashes.retry_hints.record(in_round=False)
         for array, backup in self._array_backups:
             if array.shape == backup.shape and array.tobytes() != backup.tobytes():
                 array[...] = backup
+        if self._new_variables is not None:
+            self._new_variables.reset()
+            self._new_variables = None
 
         objects = self._engine.objects
         models = {f"{SYNTHETIC_PREFIX}{index}": model for index, model in enumerate(objects.roots)}

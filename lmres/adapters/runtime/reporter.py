@@ -66,6 +66,9 @@ class Reporter:
     def report_verified(self, strategy: str, step: int) -> None:
         self._session.send(messages.VerificationEnded(strategy, step))
 
+    def report_updated_settings(self, settings: messages.UpdatedSettings) -> None:
+        self._session.send(settings)
+
     def report_cannot_seek(self, reason: str) -> None:
         self._session.send(messages.CannotSeek(reason))
 

@@ -100,10 +100,14 @@ class SnapshotSchedule:
         return Urgency.NONE
 
     def is_forced(self, step: int) -> bool:
-        """Return whether ``step`` requires a forced snapshot, to compare replicas again or to keep it permanently."""
-        if step == self._settings.differed_at_step:
+        """Return whether ``step`` requires a forced snapshot: to compare replicas, accept an update, or be kept."""
+        if step == self._settings.differed_at_step or 0 < step == self._settings.trial_until_step:
             return True
         return self.tuner.is_permanent(step)  # a multiple of ``keep_every``
+
+    def is_in_trial(self, step: int) -> bool:
+        """Return whether an update is on trial, so that the old code's snapshot must remain the newest one."""
+        return step < self._settings.trial_until_step
 
     def request(self) -> None:
         """Request a best-effort snapshot at the next step boundary at which a capture is possible."""
@@ -227,6 +231,8 @@ class SnapshotSchedule:
         extra_step = self._vault.agreed_steps.extra_step
         past_extra_step = extra_step if extra_step < step else 0
         due_step = max(self.tuner.previous_due_step(step), past_extra_step)
+        if due_step < self._settings.trial_until_step < step:
+            due_step = self._settings.trial_until_step
         if due_step > max(self._last_step, start_step):
             return due_step
         if self._holder_pid != self._vault.pid:

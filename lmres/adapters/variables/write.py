@@ -84,6 +84,7 @@ class WriteRules:
         process_ids: The (saved, live) values that identify the two processes, such as their restart counts.
         forces_write: Called with a location's name, saved value and live value. Returns whether to restore the saved
             value even though the training loop never changed it.
+        is_edited: Called like ``forces_write``. Returns whether the user is known to have made this change.
         skipped_nodes: The indices of the nodes that are not restored. Their locations keep the live objects.
         in_place: The objects that a warm-up iteration has attached to a model, by id. They are filled in place.
         has_new_length: Whether the outermost loop keeps this process's end instead of the captured end.
@@ -101,6 +102,7 @@ class WriteRules:
     changed_settings: Collection[tuple[object, object]] = ()
     process_ids: Collection[tuple[object, object]] = ()
     forces_write: Callable[[Any, Any, Any], bool] = lambda name, saved, live: False
+    is_edited: Callable[[Any, Any, Any], bool] = lambda name, saved, live: False
     skipped_nodes: Collection[int] = ()
     in_place: Mapping[int, object] = field(default_factory=dict)
     has_new_length: bool = False
@@ -227,6 +229,9 @@ class _Baselines:
         """
         if not compare.is_unchanged(self._graph, part, self.old, baseline.old):
             return False
+        is_new_atom = type(live) in ATOMS and same_value(baseline.new, live) and not same_value(part, live)
+        if is_new_atom and self._rules.is_edited(name, MISSING if is_node(part) else part, live):
+            return True
         if live is None:
             if self._rules.has_same_settings and type(part) in (int, float):
                 return False
@@ -815,7 +820,7 @@ class GraphWriter:
         if (
             view is not None
             and self._baselines.has_new_size(node, baseline)
-            and not self._rules.forces_write("", None, None)
+            and not self._is_resized_by_checkpoint(baseline)
         ):
             keys = view.keys or [None] * len(view.items)
             live_entries = zip(view.item_keys(), keys, view.items, strict=True)
@@ -825,6 +830,13 @@ class GraphWriter:
         if node.keys is None:
             return None, items
         return [key for key, _ in entries.values()], items
+
+    def _is_resized_by_checkpoint(self, baseline: _BaselineNodes) -> bool:
+        """Return whether a container owes its new size to a user checkpoint rather than to a changed setting."""
+        if not self._rules.forces_write("", None, None):
+            return False
+        old, new = (_plain_entries(node) for node in baseline)
+        return not self._rules.is_edited("", old, new)
 
     # -- tensors -------------------------------------------------------------------------------------------------------
 
@@ -1036,6 +1048,13 @@ class GraphWriter:
             self._has_moved = True
             next(generator, None)
         return False
+
+
+def _plain_entries(node: GraphNode | None) -> set[object]:
+    """Return the plain keys of a mapping, or the plain items of another container."""
+    if node is None:
+        return set()
+    return {part for part in node.keys or node.items if not is_node(part)}
 
 
 def _new_generator(label: str, libraries: Collection[str]) -> object:

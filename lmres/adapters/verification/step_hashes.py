@@ -212,6 +212,11 @@ class RetryHints:
         self._current |= hints
         self._memory[:] = json.dumps(self._current).encode().ljust(len(self._memory), b"\0")
 
+    def discard_previous(self) -> None:
+        """Forget the hints of earlier processes, which ran another version of the program."""
+        self.previous = {}
+        self.clear()
+
     def clear(self) -> None:
         self._current = {}
         self.record()

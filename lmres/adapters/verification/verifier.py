@@ -17,6 +17,8 @@ An unverified finding needs two matching steps, because the snapshot may contain
 If a repeated step deviates and no finding explains that, the attempt fails and the next attempt uses a fallback. There
 are two exceptions, which lower the level to ``state``: the program is nondeterministic, or its data order differs with
 every strategy. A resume from an ordinary checkpoint would deviate in both cases too.
+
+The steps after ``lmres update`` are expected to differ, and are not compared. With ``--same`` they must all match.
 """
 
 import functools
@@ -45,7 +47,7 @@ from lmres.adapters.verification.step_hashes import (
     resolve_hash,
 )
 from lmres.adapters.verification.stored_findings import upgrade_finding
-from lmres.errors import NotExact, ResumeError, Unproved
+from lmres.errors import NotExact, ResumeError, Unproved, UpdateDiffers
 from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import write_log_line
 
@@ -165,6 +167,13 @@ class ResumeVerifier:
         """Continue at the level ``state`` although the policy asks for ``exact``."""
         self._is_strict = False
 
+    def record_updated_settings(self, settings: Sequence[str]) -> None:
+        """Name the settings of an update as differences. The user asked for them, so a strict policy allows them."""
+        if settings:
+            self.allow_lower_level()
+        if not self._settings.must_repeat_results:
+            self.findings.differences.extend(settings)
+
     def call_after_step(self, callback: Callable[[], None]) -> None:
         """Schedule a callback to run once, after the next step. It replaces any pending callback."""
         self._step_callback = callback
@@ -172,7 +181,8 @@ class ResumeVerifier:
     def load_expected(self, process: int) -> None:
         """Load an earlier process's step hashes for comparison, except for steps that may have been corrupted."""
         settings = self._settings
-        if process and not settings.distrusts_log:
+        may_differ = settings.is_update and not settings.must_repeat_results
+        if process and not (settings.distrusts_log or may_differ):
             last_step = settings.careful_since if settings.reruns_numerical_fault else math.inf
             self._comparison.load_expected(process, last_step)
 
@@ -338,6 +348,8 @@ class ResumeVerifier:
                 )
                 vote = vote._replace(has_next="", explained=encode_flag(True))
 
+        if self._settings.must_repeat_results:
+            self._require_same_results(verification, vote)
         if vote.deviation and not (vote.differences or vote.possible_differences or vote.explained):
             self._fail(Unproved(f"the resumed training diverged from the original run: {vote.deviation}"))
         if vote.explained == NONDETERMINISTIC:
@@ -354,7 +366,10 @@ class ResumeVerifier:
         else:
             verified = "none"
         if reasons or self._level == "state":
-            self._downgrade(reasons, verified)
+            if self._settings.must_repeat_results and vote.has_next:
+                self._verification = verification
+            else:
+                self._downgrade(reasons, verified)
             return
 
         if self._level is None:
@@ -370,6 +385,15 @@ class ResumeVerifier:
             reported_strategy = verification.strategy if verified_strategy == verification.strategy else ""
             self._reporter.report_verified(reported_strategy, step)
             self._comparison.reset()
+
+    def _require_same_results(self, verification: _Verification, vote: _Vote) -> None:
+        """Fail an update with ``--same`` if a repeated step deviates, or if no step gives evidence of equality."""
+        if vote.deviation:
+            message = f"the new code does not repeat the old code's results: {vote.deviation}"
+            is_data_suspect = verification.can_reread_data and not (vote.has_same_batch or self._settings.failures)
+            self._fail(Unproved(message) if is_data_suspect else UpdateDiffers(message))
+        if not (vote.has_next or vote.is_equal or verification.equal_steps):
+            self._fail(UpdateDiffers("no repeated step could be compared with the old code's; update without --same"))
 
     def _downgrade(self, reasons: Sequence[str], verified: str = "none") -> None:
         """Lower the resume level to ``state``, or fail the run if the policy requires ``exact``."""

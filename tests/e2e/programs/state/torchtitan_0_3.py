@@ -68,14 +68,14 @@ class PacedTrainer(Trainer):
         pace(self.step)
 
 
-def build(args):
+def build(args, optimizer=None):
     given = llama3_debugmodel()
     given.model_spec.model.layers = given.model_spec.model.layers[:2]
     given.loss.num_chunks = 2
     config = PacedTrainer.Config(
         model_spec=given.model_spec,
         loss=given.loss,
-        optimizer=given.optimizer,
+        optimizer=optimizer or given.optimizer,
         lr_scheduler=given.lr_scheduler,
         activation_checkpoint=None,
         tokenizer=Words.Config(),

@@ -1,0 +1,172 @@
+"""Make the new settings of ``lmres update`` take effect after the restore, and report those that do not.
+
+The restore keeps the new value of each variable that the training loop never changed (``variables.write``). Two kinds
+of settings need more:
+
+- Optimizers and schedulers get their old hyperparameters back with their state, so the new ones are applied again.
+- A user checkpoint or the training loop may have replaced an edited value. That is reported as *overridden*.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from types import FrameType
+
+from lmres.adapters.code.session import edited_files
+from lmres.adapters.program import hyperparameters
+from lmres.adapters.program.hyperparameters import HyperparameterUpdater
+from lmres.adapters.program.inputs import hash_files
+from lmres.adapters.resume.attempt import ResumeAttempt
+from lmres.adapters.resume.edit import Edit
+from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.compare import VariableDifference
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.verification.verifier import join_findings
+from lmres.errors import UpdateDiffers
+from lmres.link.messages import UpdatedSettings
+
+MAX_REPORTED_SETTINGS = 20
+MAX_LINE_CHARS = 300
+
+
+def read_edit(changes: SetupChanges) -> Edit:
+    """Compare this code version's files and numeric arguments with those of the previous version."""
+    edit = Edit((old.decode(errors="replace"), new.decode(errors="replace")) for _, old, new in edited_files())
+    edit.add_settings(changes.changed_arguments)
+    return edit
+
+
+class ProgramUpdate:
+    """Applies and reports the settings of an update. Create it at the end of the setup.
+
+    Args:
+        attempt: The first resume of the new code version.
+        changes: Classifies the differences from the previous version's setup.
+        setup_differences: How the variables after this setup differ from the snapshot.
+        schedules: Holds the optimizers and schedulers as this setup has left them.
+        user_checkpoint_step: The step of the user checkpoint that the program has loaded, or 0.
+    """
+
+    def __init__(
+        self,
+        attempt: ResumeAttempt,
+        changes: SetupChanges,
+        setup_differences: Sequence[VariableDifference],
+        schedules: HyperparameterUpdater,
+        user_checkpoint_step: int,
+    ) -> None:
+        assert changes.edit is not None
+        self._attempt = attempt
+        self._changes = changes
+        self._edit = changes.edit
+        self._setup_differences = setup_differences
+        self._schedules = schedules
+        self._has_loaded_progress = changes.before_load is not None and (
+            user_checkpoint_step > 0 or schedules.has_progress()
+        )
+        """Whether the setup has loaded a checkpoint of this training, as opposed to data or pretrained weights."""
+        if changes.before_load is not None:
+            settings = changes.select(setup_differences, "setting")
+            self._edit.add_settings(settings[:MAX_REPORTED_SETTINGS])
+        self._renew_identity()
+
+    def _renew_identity(self) -> None:
+        """Record the edited files as the training's inputs, so that a requeued job is not taken for another one."""
+        attempt = self._attempt
+        learned = attempt.engine.learned
+        if IDENTITY_KEY not in learned:
+            return
+        original = TrainingIdentity(**learned[IDENTITY_KEY])
+        with_weights = not (self._has_loaded_progress or attempt.deferred_reads)
+        current = describe_setup(attempt.engine.objects, attempt.contents.inputs, with_weights=with_weights)
+        if not with_weights:
+            current = replace(original, files=hash_files(original.files), sources=current.sources)
+        learned[IDENTITY_KEY] = vars(current)
+
+    def apply(self, frame: FrameType) -> None:
+        """Apply the new hyperparameters to the restored state, and report all changed settings to the agent.
+
+        Raises:
+            UpdateDiffers: If a hyperparameter has changed although the results must stay the same.
+        """
+        attempt = self._attempt
+        applied, kept = self._apply_hyperparameters()
+        if applied and attempt.settings.must_repeat_results:  # on a GPU, three steps may not reveal this
+            raise UpdateDiffers(f"the update changes the optimization: {join_findings(applied)}")
+
+        graph = attempt.contents.walk(scopes(frame)).graph
+        applied += self._changed_variables(graph)
+        overridden = [
+            f"{diff.path} stays {diff.saved!r} instead of {diff.live!r}, as the program loads its own checkpoint"
+            for diff in kept
+        ]
+        overridden += self._replaced_by_loop()
+        if self._has_loaded_progress:
+            overridden += self._replaced_by_checkpoint(graph)
+
+        report = UpdatedSettings(limit_lines(list(map(_describe, applied))), limit_lines(overridden))
+        attempt.reporter.report_updated_settings(report)
+        attempt.verifier.record_updated_settings([*report.applied, *report.overridden])
+
+    def _apply_hyperparameters(self) -> tuple[list[VariableDifference], list[VariableDifference]]:
+        """Return the changed hyperparameters that have taken effect, and those that keep their old values."""
+        schedules = self._schedules
+        changed = hyperparameters.diff_settings(self._changes.old_setup.built, self._changes.new_setup.built)
+        if not self._has_loaded_progress and any(map(schedules.changes_schedule, changed)):
+            schedules.overwrite([diff for diff in changed if not schedules.changes_schedule(diff)])
+            schedules.replay_schedules()
+            applied = changed
+        elif not self._has_loaded_progress:
+            applied = schedules.overwrite(changed)
+        else:  # a value that the edit does not explain may depend on the step at which the program starts
+            applied = schedules.overwrite([diff for diff in changed if self._is_edited(diff)])
+
+        kept = [diff for diff in changed if diff not in applied]
+        return [*applied, *schedules.apply_assignments(self._edit.assigns, changed)], kept
+
+    def _is_edited(self, diff: VariableDifference) -> bool:
+        return self._edit.explains(hyperparameters.key_of(diff), diff.saved, diff.live)
+
+    def _changed_variables(self, graph: nodes.Graph) -> Iterator[VariableDifference]:
+        """Yield the settings that differ from the snapshot both after the setup and after the restore."""
+        captured = self._attempt.captured
+        remaining = {diff.path for diff in compare.differences(captured.graph, captured.baseline_graph, graph)}
+        for diff in self._setup_differences:
+            if not diff.is_from_setup or diff.live is MISSING or diff.path not in remaining:
+                continue
+            if self._changes.classify(diff) == "setting" or self._edit.explains(diff.path, diff.saved, diff.live):
+                yield diff
+
+    def _replaced_by_loop(self) -> Iterator[str]:
+        """Describe the variables with an edited initial value that the training loop has assigned since."""
+        for diff in self._setup_differences:
+            if diff.is_from_setup or type(diff.live) not in (int, float) or not diff.is_user_code:
+                continue
+            if self._edit.replaces(diff.path, diff.initial) and self._edit.assigns(diff.path, diff.live):
+                yield f"{diff.path} stays {diff.saved!r} instead of {diff.live!r}, as the training loop assigns it"
+
+    def _replaced_by_checkpoint(self, graph: nodes.Graph) -> Iterator[str]:
+        """Describe the locations that have the name of an edited setting, but still hold its old value."""
+        for path, node in nodes.reachable_nodes(graph, [0]):
+            parts = node.parts()
+            if ("params",) in parts or path.endswith(".defaults"):  # an optimizer's settings, which are reported above
+                continue
+            for key, value in parts.items():
+                if type(key) is not int and type(value) in (int, float, bool) and self._edit.replaces(key, value):
+                    yield f"{nodes.path_of(path, node, key)} is still {value!r} after loading the checkpoint"
+
+
+def _describe(diff: VariableDifference) -> str:
+    """Describe a changed setting. Strings are left out, because they may be secrets."""
+    if str in (type(diff.saved), type(diff.live)):
+        return f"{diff.path} has changed"
+    return str(diff)
+
+
+def limit_lines(lines: Sequence[str]) -> tuple[str, ...]:
+    shown = [line[:MAX_LINE_CHARS] for line in lines[:MAX_REPORTED_SETTINGS]]
+    if len(lines) > MAX_REPORTED_SETTINGS:
+        shown.append(f"and {len(lines) - MAX_REPORTED_SETTINGS} more")
+    return tuple(shown)

@@ -1,0 +1,140 @@
+"""After an update, a program continues like one that makes the same change at that step, or says what it ignores."""
+
+import pytest
+
+from tests.contract.resume_kit import PROGRAMS, Trial
+
+STEP = 9
+TRIAL = {"trial_until_step": STEP + 5}
+SOURCE = (PROGRAMS / "updated.py").read_text()
+SAVES = pytest.mark.parametrize("saves", [(), ("--saves",)], ids=["plain", "own checkpoint"])
+GROUP = "optimizer.param_groups[0]"
+
+
+def edited(source, *edits):
+    for old, new in edits:
+        assert source.count(old) == 1, old
+        source = source.replace(old, new)
+    return source
+
+
+class Job:
+    """A program that has trained to ``STEP``."""
+
+    def __init__(self, nursery, folder, arguments=(), source=SOURCE):
+        self._source = source
+        self._script = folder / "updated.py"
+        self._script.write_text(source)
+        self.trial = Trial(nursery, folder, str(self._script), *arguments)
+        self.recorded = self.trial.recorded(STEP, STEP + 3)
+
+    def updated(self, *edits, same=False, settings=(), **given):
+        self._script.write_text(edited(self._source, *edits))
+        settings = {**TRIAL, "must_repeat_results": same, **dict(settings)}
+        return self.trial.resumed(
+            STEP, later=STEP + 3, settings=settings, env={"KIT_PREVIOUS_SOURCE": self._source}, **given
+        )
+
+    def changing(self, statements, *edits):
+        """Return the last words of a run without lmres that executes these statements after ``STEP``."""
+        self._script.write_text(edited(self._source, ("# loop head", f"if step == {STEP}: {statements}"), *edits))
+        return self.trial.clean().last_words
+
+
+def report(life):
+    assert life.codes == [0], (life.noted("failure"), life.err)
+    ((_, applied, overridden),) = life.noted("updated")
+    return "\n".join(applied), "\n".join(overridden)
+
+
+@SAVES
+def test_new_settings_take_effect_and_are_named(nursery, tmp_path, saves):
+    job = Job(nursery, tmp_path, saves)
+    longer = ("epochs = 4", "epochs = 5")
+    life = job.updated(
+        ("lr = 0.01", "lr = 3e-3"),
+        ("penalty = 0.0", "penalty = 0.2"),
+        ("clip = 0.75", "clip = None"),
+        ("CrossEntropyLoss()", "CrossEntropyLoss(label_smoothing=0.1)"),
+        longer,
+        arguments=[*saves, "--decay", "0.5"],
+        settings={"exact_only": True},
+    )
+
+    applied, overridden = report(life)
+    for name in ("lr of optimizer 0", "weight_decay", "penalty", "clip", "label_smoothing", "epochs"):
+        assert name in applied
+    assert "first" not in applied
+    assert overridden == ""
+    assert life.level[0] == "state"
+    assert life.last_words == job.changing(
+        f"schedule.base_lrs = [0.006]; {GROUP}.update(lr=0.006 * 0.97**step, weight_decay=0.5); "
+        "config.penalty = 0.2; config.clip = None; criterion.label_smoothing = 0.1",
+        longer,
+    )
+    assert min(note[1] for note in life.noted("captured")) == TRIAL["trial_until_step"]
+
+
+def test_another_loss_and_an_assignment_after_the_load_take_effect(nursery, tmp_path):
+    job = Job(nursery, tmp_path, ["--saves"])
+    life = job.updated(("CrossEntropyLoss()", "MultiMarginLoss()"), ("# end of setup", f"{GROUP}['eps'] = 1e-3"))
+    applied, _ = report(life)
+    assert "MultiMarginLoss" in applied and "eps" in applied
+    assert life.last_words == job.changing(f"criterion = torch.nn.MultiMarginLoss(); {GROUP}['eps'] = 1e-3")
+
+
+def test_overridden_settings_are_named(nursery, tmp_path):
+    cosine = ("LambdaLR(optimizer, lambda step: 0.97**step)", "CosineAnnealingLR(optimizer, 24)")
+    job = Job(nursery, tmp_path, ["--saves"], edited(SOURCE, cosine))
+    life = job.updated(("noise = 0.125", "noise = 0.25"), ("temperature = 3.0", "temperature = 5.0"), ("24)", "60)"))
+    applied, overridden = report(life)
+    assert applied == ""
+    assert "noise is still 0.125" in overridden
+    assert "T_max of scheduler 0 stays 24 instead of 60" in overridden
+    assert "instead of 5.0, as the training loop assigns it" in overridden
+    assert life.last_words == job.recorded.last_words
+
+
+def test_a_rate_that_follows_from_the_checkpoint_is_no_new_setting(nursery, tmp_path):
+    job = Job(nursery, tmp_path, ["--saves"], edited(SOURCE, ("config.lr * 2", "config.lr * 0.7**first")))
+    life = job.updated(("step += 1", "step += 1; print(step % 10 == 0, 1, 2)"), same=True)
+    assert report(life)[0] == ""
+    assert life.last_words == job.recorded.last_words
+
+
+@SAVES
+def test_new_counters_start_at_the_update(nursery, tmp_path, saves):
+    job = Job(nursery, tmp_path, saves)
+    life = job.updated(
+        ("# end of setup", "seen = 0; steps = []; config.total = torch.zeros(())"),
+        ("step += 1", "step += 1; seen += 1; steps.append(step); config.total += 1; print(seen, steps, config.total)"),
+        same=True,
+    )
+    assert report(life) == ("", "")
+    assert life.out[0].splitlines()[0] == f"1 [{STEP + 1}] tensor(1.)"
+    assert (life.level, life.verified) == (("exact", ""), "weights")
+    assert life.last_words == job.recorded.last_words
+
+
+@pytest.mark.parametrize(
+    ("edit", "error", "text"),
+    [
+        (("/ temperature", f"/ (temperature + (step == {STEP + 2}))"), "UpdateDiffers", f"step {STEP + 3} produced"),
+        (("lr = 0.01", "lr = 0.02"), "UpdateDiffers", "lr of optimizer 0 was 0.02, is 0.04"),
+        (("net(32)", "net(64)"), "StateMismatch", "shape"),
+    ],
+    ids=["third step", "rate", "shape"],
+)
+def test_a_refactoring_with_other_results_fails_before_any_snapshot(nursery, tmp_path, edit, error, text):
+    life = Job(nursery, tmp_path).updated(edit, same=True)
+    ((_, message, kind),) = life.noted("failure")
+    assert kind == error and text in message
+    assert life.noted("captured") == []
+
+
+def test_after_a_rollback_the_checkpoint_of_the_rejected_code_is_not_used(nursery, tmp_path):
+    trial = Trial(nursery, tmp_path, "updated.py", "--saves")
+    recorded = trial.recorded(STEP, STEP + 4)
+    life = trial.resumed(STEP, files=STEP + 4, settings={"follows_rejected_update": True})
+    assert life.level == ("exact", "")
+    assert life.last_words == recorded.last_words

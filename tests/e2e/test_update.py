@@ -1,0 +1,72 @@
+"""An updated run ends bit for bit like a run without lmres that makes the same change at that step."""
+
+import json
+import random
+import shutil
+
+import pytest
+
+from tests.contract.resume_kit import COMMON, Trial
+from tests.e2e.commands import lmres
+from tests.e2e.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON, TORCHRUN, nursery_with
+from tests.e2e.running import PROGRAMS, running
+
+UPDATE_AFTER = 5
+EDITS = {
+    "LEARNING_RATE = 0.001": "LEARNING_RATE = 0.004",
+    "is_changed = steps_made >= CHANGE_AT": "is_changed = True",
+    "# log": "os.write(1, f'new line {step}\\n'.encode())",
+}
+HOLD_AT = 35
+
+
+def assert_update_equals_change(nursery, folder, name, ranks=2, **settings):
+    """Update the program, revert the files on disk, and kill a worker. The run must stay on the updated version."""
+    source = shutil.copytree(PROGRAMS / "updated", folder / "source")
+    original = (source / "settings.py").read_text()
+    for helper in ("common.py", "torchtitan_0_3.py", "torchtitan_on_cpu.py"):
+        shutil.copy(COMMON / helper, source)
+    env = {"STEP_S": "0", "SLOW_FROM": str(UPDATE_AFTER), "HOLD_AGAIN_AT": str(HOLD_AT)}
+    with running(folder, str(source / name), "FOLDER", nnodes=f"{ranks}:{ranks}", env=env, **settings) as run:
+        first, *_ = run.cluster.form(*"ab"[:ranks])
+        run.wait_step(UPDATE_AFTER)
+        edited = original
+        for old, new in EDITS.items():
+            assert old in edited
+            edited = edited.replace(old, new)
+        (source / "settings.py").write_text(edited)
+
+        result = json.loads(lmres(run.cluster, "update", "--json"))
+        assert [path.rpartition("/")[2] for path in result["changed"]] == ["settings.py"]
+        assert any("lr of optimizer" in line and "0.004" in line for line in result["applied"]), result
+        assert result["overridden"] == []
+
+        run.wait_step(HOLD_AT)
+        step = result["step"]
+        assert run.printed()[: HOLD_AT - 1] == list(range(1, HOLD_AT))
+        assert f"new line {step + 1}\n" in first.log and f"new line {step}\n" not in first.log
+        (source / "settings.py").write_text(original)
+        run.kill_worker(random.Random(1))
+
+        env = {**TORCHRUN, "CHANGE_AT": str(step)}
+        reference = Trial(nursery, folder, str(source / name), str(folder / "clean"), ranks=ranks, env=env).clean()
+        run.expected = dict(enumerate(reference.last_words))
+        run.assert_bitwise()
+
+
+def test_a_plain_loop(nursery, tmp_path):
+    assert_update_equals_change(nursery, tmp_path, "plain_loop.py")
+
+
+@pytest.mark.parametrize(
+    ("name", "ranks"),
+    [
+        ("with_transformers.py", 1),  # with several ranks on the CPU, the Trainer cannot load its checkpoint
+        ("with_lightning.py", 2),
+        ("with_torchtitan.py", 2),
+    ],
+)
+def test_a_framework_that_loads_its_own_checkpoint(tmp_path, name, ranks):
+    imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[name])
+    with nursery_with(IMPORTED[name]) as nursery:
+        assert_update_equals_change(nursery, tmp_path, name, ranks, python=str(PYTHON), preload=True, imported=imported)
