@@ -15,7 +15,7 @@ from lmres.policy.messages import format_value, suggest_name
 from lmres.rendezvous.protocol.groups import all_slots_live, group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
-from lmres.rendezvous.protocol.planner.replicas import has_leave_request
+from lmres.rendezvous.protocol.planner.replica_rules import has_leave_request
 from lmres.rendezvous.protocol.planner.vacancies import assign_standbys, find_vacancies
 from lmres.rendezvous.protocol.records import Finished, Member, NodeOverride, StopRequest
 from lmres.rendezvous.protocol.view import StoreView

@@ -26,6 +26,7 @@ from lmres.quorum.lighthouse.quorums import LighthouseSettings
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.heartbeat_main import INTERVAL_S
 from lmres.quorum.membership.membership import Membership
+from lmres.quorum.versions import ReplicaVersion
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
@@ -175,6 +176,7 @@ def create_quorum_session(
         cleanup_prefix=keys.base if delete_run_keys else "",
         groups_prefix=groups_prefix,
         store_timeout_s=store_timeout_s,
+        code_version=ReplicaVersion.from_env().number,
     )
 
     def open_store(prefix: str) -> RunStore:
@@ -197,11 +199,13 @@ class ReplicaConnection:
     Attributes:
         replicas: The quorum session of this process.
         store: The connection to the store.
+        keys: The run's keys in the store.
         lighthouse: The lighthouse's settings, or None if the store is not a lighthouse.
     """
 
     replicas: QuorumSession
     store: StoreConnection
+    keys: RunKeys
     lighthouse: LighthouseSettings | None = None
 
     def close(self) -> None:
@@ -279,10 +283,11 @@ def connect_replica(
         timeout_s = max(_MIN_HEARTBEAT_TIMEOUT_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
         quorum_config = replace(quorum_config, min_replicas=max(quorum_config.min_replicas, settings.min_replicas))
 
+    keys = RunKeys(run=options.run_key)
     replicas = create_quorum_session(
         placement,
         connection.store,
-        RunKeys(run=options.run_key),
+        keys,
         connection.address,
         quorum_config,
         timeout_s=timeout_s,
@@ -292,7 +297,7 @@ def connect_replica(
         secret_file=options.store.secret_file,
         store_timeout_s=options.read_timeout_s,
     )
-    return ReplicaConnection(replicas=replicas, store=connection, lighthouse=settings)
+    return ReplicaConnection(replicas=replicas, store=connection, keys=keys, lighthouse=settings)
 
 
 def leave_quorum(replicas: QuorumSession, *, has_failed: bool = False) -> None:

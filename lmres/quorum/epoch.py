@@ -43,7 +43,7 @@ def add_member(epoch: Epoch | None, new_member: EpochMember) -> Epoch:
         new_member = replace(new_member, slot=free_slot)
     other_members = [member for member in epoch.members if member.slot != new_member.slot]
     members = tuple(sorted((*other_members, new_member), key=lambda member: member.slot))
-    return Epoch(number=epoch.number + 1, members=members, finished=finished)
+    return replace(epoch, number=epoch.number + 1, members=members, finished=finished)
 
 
 def remove_member(epoch: Epoch, incarnation: str, *, has_finished: bool) -> Epoch | None:

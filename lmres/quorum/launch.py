@@ -10,7 +10,9 @@ from lmres.policy.paths import escape_dollars
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.endpoint import ENDPOINT_ENV, RUN_ID_ENV, ReplicaSettings
 from lmres.quorum.lighthouse.client import CONF_ENV, LOCAL_ADDR_ENV
+from lmres.quorum.versions import VERSION_ENV, ReplicaVersion
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.system.listen import ANY_PORT
 
 _ATTACH_FUNCTION = "lmres.quorum.transparent.worker:attach"
@@ -36,31 +38,42 @@ def check_node_count(options: AgentOptions, quorum: Quorum) -> None:
         )
 
 
-def replica_env(options: AgentOptions, policy: Policy, address: str, group: int) -> dict[str, str]:
+def replica_env(options: AgentOptions, policy: Policy, address: str, plan: Plan) -> dict[str, str]:
     """Return the environment variables that configure a group's workers as one replica.
 
     Args:
         options: The agent's options.
         policy: The run's policy.
         address: The address at which other replicas reach this host.
-        group: The index of the replica group.
+        plan: The sub-plan that starts the group.
     """
     quorum = policy.quorum
+    version = ReplicaVersion(
+        number=plan.code_version.number,
+        from_step=plan.code_version.from_step,
+        trial_until_step=plan.trial.until_step if plan.trial is not None else 0,
+        is_rollback=plan.rejected_code is not None,
+        group=plan.group or 0,
+        generation=plan.generation,
+    )
+    env = {VERSION_ENV: msgspec.json.encode(version).decode()}
     # The program enters its training loop from the beginning.
     step_zero_env = {"LMRES_RESUME_STEP": "0", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP": "0"}
     if quorum.world == "dynamic":
-        return step_zero_env | {
+        return {
+            **env,
+            **step_zero_env,
             ENDPOINT_ENV: options.endpoint,
             CONF_ENV: replica_rdzv_conf(options),
             LOCAL_ADDR_ENV: address,
             RUN_ID_ENV: options.run_id,
-            "REPLICA_GROUP_ID": str(group),
+            "REPLICA_GROUP_ID": str(version.group),
             "NUM_REPLICA_GROUPS": str(options.max_nodes // quorum.replica_nodes),
         }
 
     policy = replace(policy, observe=replace(policy.observe, webhook=None))  # the webhook URL may be a secret
     settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
-    env = {REPLICA_VARIABLE: f"{_ATTACH_FUNCTION} {msgspec.json.encode(settings).decode()}"}
+    env[REPLICA_VARIABLE] = f"{_ATTACH_FUNCTION} {msgspec.json.encode(settings).decode()}"
     if policy.workers.resume != "env":  # only "env" exposes the stored step to the program
         env.update(step_zero_env)
     return env

@@ -33,6 +33,7 @@ class _StepHookContext:
     def __init__(self, manager: Manager, optimizer: torch.optim.Optimizer) -> None:
         self._manager = manager
         self._optimizer = optimizer
+        manager._track_optimizer(optimizer)
         self._local_step = 0
 
     def __enter__(self: _Self) -> _Self:
@@ -222,6 +223,7 @@ class DiLoCo(_StepHookContext):
             for name, parameter in model.named_parameters():
                 shard = local_shard(parameter)
                 global_params[name] = allocate_like(shard).copy_(shard)
+            manager._track_optimizer(optimizer)
             fragment = _Fragment(model, optimizer, global_params)
             self._fragments.append(fragment)
             manager.register_state_dict_fn(f"fragment {i}", fragment.load_state_dict, fragment.state_dict)

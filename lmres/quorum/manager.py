@@ -37,6 +37,7 @@ from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
 from lmres.quorum.state_sizes import prepared_buffers, publish_state_sizes
+from lmres.quorum.versions import VersionSwitch
 from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
@@ -204,6 +205,8 @@ class Manager:
         self._step_buffers: list[torch.Tensor] = []
         self._phase = _Phase.NEW
         self._snapshots: ManagerSnapshots | None = None
+        self._switch: VersionSwitch | None = None
+        self._wrapped_optimizers: list[torch.optim.Optimizer] = []
         self._error: Exception | None = None
         self._quorum_timeout_error: TimeoutError | None = None
         """The error of the last ``start_quorum``, if it timed out."""
@@ -432,6 +435,9 @@ class Manager:
             replicas.wait_for_min_replicas(state.step)
         else:
             if self._snapshots is not None:
+                if self._switch is not None and self._switch.is_trial_end(state.step):
+                    self._snapshots.check_trial()
+                    self._switch.end_trial()
                 self._snapshots.on_boundary(state.step)
             if not self._has_published_sizes:
                 self._has_published_sizes = True
@@ -445,6 +451,11 @@ class Manager:
         if self._phase is _Phase.NEW:
             self._step_buffers.extend(buffers)
 
+    def _track_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Register an optimizer of the setup, so that ``lmres update`` can apply its new hyperparameters."""
+        if self._phase is _Phase.NEW:
+            self._wrapped_optimizers.extend(getattr(optimizer, "optimizers", [optimizer]))
+
     def _join(self) -> None:
         """Join the quorum and load its training state, or the newest state of any member if none is training."""
         replicas = self.replicas
@@ -453,19 +464,23 @@ class Manager:
             received = replicas.rejoin(state.step)
         else:
             held_state = self._initial_held_state
+            min_replicas = None
             worker = agent_link.current()
             if worker is not None and worker.manager_handoff is not None and state.state_dict_fns:
                 self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.allreduce_max)
-                if self._snapshots.load(state.step, state.load):
+                if self._snapshots.load(state.step, state.load, self._wrapped_optimizers):
                     # With STORED, this replica would continue alone after the quorum has finished training.
                     held_state = HeldState.IDENTICAL
+                self._switch = VersionSwitch(replicas, self._connection.store.store, self._connection.keys)
+                min_replicas = self._switch.wait_for_start()
+            self._wrapped_optimizers = []
             self._phase = _Phase.JOINING
             has_lighthouse = self._connection.lighthouse is not None
             # A custom transport allocates its own memory.
             optimizers = state.optimizers() if state.custom_transport is None else []
             step_buffers, self._step_buffers = self._step_buffers, []
             with prepared_buffers(replicas, optimizers, step_buffers) as buffers:
-                request = JoiningQuorum(held_state=held_state, recv_buffer=buffers)
+                request = JoiningQuorum(held_state=held_state, min_replicas=min_replicas, recv_buffer=buffers)
                 received = replicas.join(request, state.step, allow_fresh_start=has_lighthouse)
 
         self._phase = _Phase.JOINED

@@ -250,6 +250,11 @@ class ReplicaEngine:
         self._attachment.checkpointer.replays.set_player(replayer)
         return ReplayControl(replayer)
 
+    def ignore_snapshot_until(self, step: int) -> None:
+        """Heal without the stored snapshot if it is not newer than ``step``, because another code version took it."""
+        if self.stored_snapshot is not None and self.stored_snapshot.step <= step:
+            self.stored_snapshot = None
+
     def resume_together(self, donors: Donors, received: DonorState | None) -> None:
         """Prepare to resume from a stored snapshot, when all replicas start together.
 
@@ -272,7 +277,7 @@ class ReplicaEngine:
                 attachment.user_checkpoints,
                 attachment.verifier,
                 attachment.hashes,
-                replace(self._settings, resume=resume, distrusts_log=True),
+                replace(self._settings, resume=resume, distrusts_log=not self._settings.must_repeat_results),
                 state,
                 self.reporter,
                 on_restored=attachment.checkpointer.reserve_for,
@@ -286,7 +291,7 @@ class ReplicaEngine:
         stored = self.stored_snapshot
         self.stored_snapshot = None
         self._attachment.resumer = JoiningReplica(
-            self._attachment, donors, self.reporter, stored, received, self._fail, self._variables
+            self._attachment, donors, self.reporter, stored, received, self._fail, self._variables, self._settings
         )
         self._engine.set_resumer(self._attachment.resumer)
 

@@ -12,6 +12,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from types import FrameType
 from typing import Any, NoReturn, Protocol
 
@@ -21,6 +22,7 @@ from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
 from lmres.adapters.program.call_path import CallPath, LoopSite
 from lmres.adapters.program.engine import ForwardArguments
+from lmres.adapters.program.hyperparameters import HyperparameterUpdater
 from lmres.adapters.program.outputs import clearing, places, repeated_file_ops
 from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.replica import buckets
@@ -28,11 +30,14 @@ from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.rank_local_variables import RankLocalVariables
 from lmres.adapters.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
 from lmres.adapters.resume import restore
+from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.cross_rank import CrossRankRules
+from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.resume.update import ProgramUpdate, read_edit
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import SnapshotReader
@@ -42,6 +47,7 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.link.settings import ResumeSettings
 from lmres.system.linux import mtime_barrier
 from lmres.system.torch_support import explain_error
 
@@ -105,6 +111,7 @@ class JoiningReplica:
         received: Another replica's stored snapshot, if all replicas resume from it together.
         on_failure: Terminates the process with the given error.
         variables: Restores the variables that only this rank changes, or None if they are not tracked.
+        settings: This worker's resume settings.
     """
 
     def __init__(
@@ -116,8 +123,13 @@ class JoiningReplica:
         received: DonorState | None,
         on_failure: Callable[[ResumeError | StateError], None],
         variables: RankLocalVariables | None,
+        settings: ResumeSettings,
     ) -> None:
         self._attachment = attachment
+        self._settings = settings
+        self._is_update = settings.is_update and received is not None
+        """Whether the received state is from the previous code version, so that new settings must be applied."""
+        self._update: ProgramUpdate | None = None
         self._donors = donors
         self._uneven_batches_message = ""
         engine = attachment.engine
@@ -165,7 +177,8 @@ class JoiningReplica:
 
         self._seeker: Seeker | None = None
         if self._call_path.running:
-            self._seeker = Seeker(self._call_path, self, self._sandbox, match_any_caller=False)
+            match_any_caller = self._is_update and settings.failures > 0
+            self._seeker = Seeker(self._call_path, self, self._sandbox, match_any_caller=match_any_caller)
             self._seeker.start()
 
     def _join(self) -> None:
@@ -279,6 +292,8 @@ class JoiningReplica:
         self._outer_loop_writer = self._make_writer(
             captured, DonorRules(captured, contents, None, omitted=self._omitted_tensors)
         )
+        if self._is_update:
+            self._update = self._prepare_update(captured, self._outer_loop_writer)
 
         if local is not None and local.step <= captured.step and local.call_path.running == captured.call_path.running:
             rules = LocalSnapshotRules(local, contents)
@@ -289,6 +304,42 @@ class JoiningReplica:
                     engine, writer.renames, local.metadata.set_up.files, contents.setup_metadata.files
                 )
             self._unchanged.observe(captured)
+
+    def _prepare_update(self, captured: SnapshotReader, writer: ProgramWriter) -> ProgramUpdate:
+        """Prepare to apply the same new settings as the replicas that resume from their own snapshots."""
+        attachment = self._attachment
+        assert self._donor_state is not None
+        attempt = ResumeAttempt(
+            engine=attachment.engine,
+            contents=attachment.contents,
+            user_checkpoints=attachment.user_checkpoints,
+            verifier=attachment.verifier,
+            hashes=attachment.hashes,
+            settings=self._settings,
+            reporter=self._reporter,
+            sandbox=self._sandbox,
+            deferred_reads=DeferredReads(lambda: None, self._handle_errors),
+            restored=self._donor_state.as_restored(),
+            captured=self._read_state(),
+            writer_class=ProgramWriter,
+            resharding=None,
+            resize_rules=None,
+            is_snapshot_shared=True,
+        )
+        changes = self._setup_changes(captured, attachment.user_checkpoints.variables_before_load)
+        # The other differences, such as the rank, are those between two replicas.
+        edited = [diff for diff in writer.setup_differences if changes.is_edited(diff.path, diff.saved, diff.live)]
+        schedules = HyperparameterUpdater(attachment.engine.objects, self._baseline.objects)
+        return ProgramUpdate(attempt, changes, edited, schedules, 0)
+
+    def _setup_changes(
+        self, captured: SnapshotReader, before_load: Collection[tuple[str, object]] | None
+    ) -> SetupChanges:
+        live_setup = self._attachment.contents.setup_metadata
+        changes = SetupChanges(captured.metadata.set_up, live_setup, before_load, is_new_job=False)
+        if self._is_update:
+            return replace(changes, edit=read_edit(changes))
+        return changes
 
     @property
     def _omitted_tensors(self) -> Collection[str]:
@@ -314,9 +365,7 @@ class JoiningReplica:
         before_load = None
         if isinstance(rules, LocalSnapshotRules):
             before_load = attachment.user_checkpoints.variables_before_load
-        saved_setup = captured.metadata.set_up
-        live_setup = attachment.contents.setup_metadata
-        changes = SetupChanges(old_setup=saved_setup, new_setup=live_setup, before_load=before_load, is_new_job=False)
+        changes = self._setup_changes(captured, before_load)
         return ProgramWriter(
             attachment.engine, captured, attachment.contents, self._baseline, changes, attachment.verifier, rules
         )
@@ -367,6 +416,9 @@ class JoiningReplica:
 
         if self._variables is not None:
             self._variables.restore(frame, captured, local_step)
+        if self._update is not None:
+            self._update.apply(frame)
+            self._update = None
         self._start_participating(captured, donor_state.as_restored(), start_s, is_at_forward=arguments is not None)
 
     def _restore_local_snapshot(self, batches: FetchedBatches, boundary: StepBoundary, loop: SourceLoop | None) -> int:

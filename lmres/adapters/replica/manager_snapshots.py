@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -25,17 +25,23 @@ from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.layout import LoadedSnapshot, plan_layout, read
 from lmres.adapters.capture.state import TensorItem, TrainingState
 from lmres.adapters.capture.tensors import shard_spec_of, without_replica_axes
+from lmres.adapters.replica.manager_update import ManagerHyperparameters, hash_state
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.snapshots.pause import WorkerPause
 from lmres.adapters.snapshots.retry import CaptureRetry, is_permanent
 from lmres.adapters.snapshots.schedule import create_interval_tuner
-from lmres.adapters.snapshots.writer import RESERVE_EXTRA_BYTES
+from lmres.adapters.snapshots.writer import POLL_S, RESERVE_EXTRA_BYTES
+from lmres.adapters.verification.step_hashes import StepHashes
+from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
+from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.messages import Seal
 
+_HYPERPARAMETERS_KEY = "hyperparameters"
+_UPDATE_DIFFERS = "lmres.errors.UpdateDiffers"
 _STATE_KEY = "manager"
 
 
@@ -79,34 +85,103 @@ class ManagerSnapshots:
         self._last_sealed_step = 0
         self._load_stats = _LoadStats()
         self._is_due = True
+        self._hyperparameters = ManagerHyperparameters((), has_loaded=False)
+        self._expected_hashes: dict[int, int] = {}
+        """With ``lmres update --same``, the previous version's state hashes by step, until they are compared."""
+        self._is_on_trial = self._settings.is_update
 
-    def load(self, step: int, load_state: Callable[[object], None]) -> bool:
+    def load(
+        self, step: int, load_state: Callable[[object], None], optimizers: Sequence[torch.optim.Optimizer]
+    ) -> bool:
         """Connect to the vault, and pass its snapshot to ``load_state`` if the snapshot is newer than ``step``.
 
         If the snapshot is corrupted, the process exits, and the next plan falls back to an older snapshot.
+
+        Args:
+            step: The step of the user checkpoint that the program has loaded, or 0. An update and its rollback prefer
+                the snapshot, because a rejected code version may have written that checkpoint.
+            load_state: Loads a state into the program.
+            optimizers: The optimizers to which an update applies its new hyperparameters.
 
         Returns:
             Whether a snapshot was loaded.
         """
         self._step = step
+        self._hyperparameters = ManagerHyperparameters(optimizers, has_loaded=step > 0)
+        needs_snapshot = self._settings.is_update or self._settings.follows_rejected_update
         try:
             rank = int(self._session.environment["RANK"])
             self._vault, stored = open_vault(self._settings, rank, self._reporter)
-            if stored is None or stored.step <= step:
+            if stored is None or (stored.step <= step and not needs_snapshot):
                 return False
             start_s = time.perf_counter()
             self._reporter.report_state_loaded(stored.bytes)
-            state = _decode(read(stored.own, stored.shared), self._get_state())
+            loaded = read(stored.own, stored.shared)
+            state = _decode(loaded, self._get_state())
         except (StateError, CaptureError) as error:
             fail_worker(self._session, "lmres.errors.StateError", str(error))
         except LmresError as error:
             self._reporter.report_protection_off(str(error))
             return False
 
-        load_state(state)
+        self._step = 0
+        if self._settings.is_update:
+            self._load_for_update(functools.partial(load_state, state), loaded, stored)
+        else:
+            load_state(state)
         duration_ms = (time.perf_counter() - start_s) * 1000
         self._load_stats = _LoadStats(stored.step, stored.source, stored.bytes, duration_ms)
         return True
+
+    def _load_for_update(self, load: Callable[[], None], loaded: LoadedSnapshot, stored: RestoredSnapshot) -> None:
+        """Load the previous version's state with the new hyperparameters, and prepare the comparison for ``--same``."""
+        previous = values.decode(
+            dict(loaded.meta["states"]).get(_HYPERPARAMETERS_KEY), lambda item, _: loaded.tensors[item]
+        )
+        settings = self._hyperparameters.load_and_apply(load, previous or {})
+        self._reporter.report_updated_settings(settings)
+        if not self._settings.must_repeat_results:
+            return
+        if settings.applied:
+            fail_worker(
+                self._session,
+                _UPDATE_DIFFERS,
+                f"the update changes the optimization: {join_findings(settings.applied)}",
+            )
+
+        hashes = StepHashes(self._vault.step_hashes).read(stored.origin, "weights")
+        self._expected_hashes = {step: value for step, value in hashes.items() if step > stored.step}
+        if not self._expected_hashes:
+            fail_worker(
+                self._session, _UPDATE_DIFFERS, "no step can be compared with the old code's; update without --same"
+            )
+
+    def check_trial(self) -> None:
+        """Fail the worker if the trial of a new code version has put NaN into the parameters."""
+        if self._hyperparameters.has_nan_parameters():
+            fail_worker(self._session, "lmres.errors.ProgramError", "the parameters contain NaN after the update")
+
+    def _compare_or_record(self, step: int, state: object) -> None:
+        """For ``lmres update --same``, record the old version's state after a step, or compare the new version's."""
+        expected = self._expected_hashes.pop(step, None)
+        if expected is None:
+            hashes = StepHashes(self._vault.step_hashes)
+            hashes.continue_as(self._settings.generation)
+            hashes.add("weights", step, hash_state(state))
+        elif expected != hash_state(state):
+            message = (
+                f"the new code does not repeat the old code's results: the state differs after step {step}. This also"
+                " happens if state_dict lacks the data position or the random generators; then update without --same"
+            )
+            fail_worker(self._session, _UPDATE_DIFFERS, message)
+
+    def _force_capture(self, step: int, capture: Callable[[], bool]) -> None:
+        """Block until the vault has a snapshot of this step, for at most the timeout of a pause."""
+        deadline_s = time.monotonic() + self._pause.timeout_s
+        self._is_due = True  # after a timeout, a later step is captured instead
+        while not self._vault.poll_forced(step, capture, wait_for_replication=False) and time.monotonic() < deadline_s:
+            self._reporter.mark_progress()
+            time.sleep(POLL_S)
 
     def begin(self, step: int, *, was_healed: bool) -> None:
         """Start taking snapshots, and report to the agent where training begins.
@@ -139,18 +214,27 @@ class ManagerSnapshots:
         tuner.set_group_interval(self._vault.agreed_steps.interval)
         self._retry.resume_if_due()
         is_due = meter is not None and not self._retry.is_suspended and (self._is_due or tuner.is_due(step))
-        if any(self._all_reduce_max(is_due)):  # the program's ``state_dict`` may run collectives
+        ends_trial = self._is_on_trial and step >= self._settings.trial_until_step
+        if ends_trial:
+            self._is_on_trial = False
+        is_compared = self._pause.is_past_saved_step() or step in self._expected_hashes
+        needs_state = ends_trial or is_compared or (is_due and not self._is_on_trial)
+        if any(self._all_reduce_max(needs_state)):  # the program's ``state_dict`` may run collectives
             get_state()
         if meter is None:
             return
 
+        capture = functools.partial(self._capture, step, meter, get_state)
         try:
-            if is_due:
-                self._capture(step, meter, get_state)
+            if is_compared:
+                self._compare_or_record(step, get_state())
+            elif ends_trial:
+                self._force_capture(step, capture)
+            elif needs_state:
+                capture()
             elif tuner.shorten_if_late(steps=step - self._last_measured_step, since_s=meter.elapsed_s):
                 self._send_interval()
             if self._pause.is_requested(step):
-                capture = functools.partial(self._capture, step, meter, get_state)
                 self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, wait_for_replication=True))
         except VaultAway:  # the agent will start a new vault
             self._copier.release_buffers_async()
@@ -176,7 +260,8 @@ class ManagerSnapshots:
             return False
 
         stateful = SimpleNamespace(state_dict=get_state, load_state_dict=self.load)
-        snapshot = collect(TrainingState(states={_STATE_KEY: stateful}))
+        hyperparameters = SimpleNamespace(state_dict=self._hyperparameters.state_dict, load_state_dict=self.load)
+        snapshot = collect(TrainingState(states={_STATE_KEY: stateful, _HYPERPARAMETERS_KEY: hyperparameters}))
         shared = TensorItem(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
         snapshot = replace(snapshot, shared=(shared,))
         layout = plan_layout(snapshot)

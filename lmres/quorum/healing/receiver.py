@@ -71,11 +71,12 @@ class HealReceiver:
     def join_initial_quorum(self) -> None:
         """Form a quorum of all slots before any replica starts its program.
 
-        If the vaults hold snapshots, all replicas resume from the newest one.
+        If the vaults hold snapshots, all replicas resume from the newest one. After a change of the code version, the
+        quorum does not wait for empty slots.
         """
-        received = self._join(
-            JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=self._replicas.config.num_slots)
-        )
+        config = self._replicas.config
+        size = max(len(self._records.starting_groups()) or config.num_slots, config.min_replicas)
+        received = self._join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=size))
         self._records.set_started(True)
         if self._replicas.was_healed:
             log.warning("the other replicas are already training; restarting this worker to rejoin the quorum")

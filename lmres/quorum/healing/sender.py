@@ -19,6 +19,7 @@ from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.state_transfer import ReplicatedProgram
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.transport import ConcatenatedTensors
+from lmres.quorum.versions import ReplicaVersion
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import RunKeys, TrainingStarted
 from lmres.store.api import Store
@@ -43,12 +44,21 @@ class TrainingRecords:
     def __init__(self, store: Store, keys: RunKeys, rank: int) -> None:
         self._started_store = RunStore(store.clone(), "")
         self._started_key = keys.key(TrainingStarted)
-        self._call_path_store = RunStore(store.clone(), f"{keys.quorum}program/route/")
+        self._call_path_store = RunStore(store.clone(), f"{ReplicaVersion.from_env().program_prefix(keys)}route/")
         self._rank = str(rank)
 
-    def has_started(self) -> bool:
+    def _read(self) -> TrainingStarted:
         record = self._started_store.find(self._started_key)
-        return record is not None and decode(TrainingStarted, record.decode()).has_begun
+        if record is None:
+            return TrainingStarted(has_begun=False)
+        return decode(TrainingStarted, record.decode())
+
+    def has_started(self) -> bool:
+        return self._read().has_begun
+
+    def starting_groups(self) -> tuple[int, ...]:
+        """Return the replica groups that form the initial quorum, or nothing if it needs all of them."""
+        return self._read().groups
 
     def set_started(self, has_started: bool) -> None:
         if has_started != self.has_started():  # each write wakes agents

@@ -63,6 +63,7 @@ class Membership:
             last ``KEPT_EPOCHS`` epochs are kept.
         store_timeout_s: How long a membership change waits before the store counts as lost. Needed if there is no agent
             to stop this process in that case.
+        code_version: The number of the code version that this process runs.
     """
 
     def __init__(
@@ -77,7 +78,9 @@ class Membership:
         cleanup_prefix: str = "",
         groups_prefix: str = "",
         store_timeout_s: float = math.inf,
+        code_version: int = 1,
     ) -> None:
+        self._code_version = code_version
         self._store = store
         self._key = key
         self.local_member = local_member
@@ -108,7 +111,8 @@ class Membership:
 
         Raises:
             StoreLost: The store is lost.
-            ConfigError: A live replica holds the same slot, or has a different number of ranks.
+            ConfigError: A live replica holds the same slot, or has a different number of ranks, or the quorum runs
+                another code version.
         """
 
         def add_self(newest: Epoch | None) -> Epoch | None:
@@ -116,6 +120,11 @@ class Membership:
             # Another rank of this replica may have added it already.
             if any(member.life == self.local_member.life for member in members):
                 return None
+            if newest is not None and newest.code_version not in (None, self._code_version):
+                raise ConfigError(
+                    f"this replica runs code version {self._code_version}, but the run has switched to version"
+                    f" {newest.code_version}; only a worker that an agent starts with that version can join"
+                )
             self._check_can_join(members)
             if (
                 allow_fresh_start

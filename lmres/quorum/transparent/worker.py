@@ -29,6 +29,7 @@ from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
 from lmres.quorum.transparent.local_steps import OUTER_STATE_KEY, ModelAverager
+from lmres.quorum.versions import ReplicaVersion, VersionSwitch
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.api import Store
@@ -58,7 +59,8 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
     replicas = _connect_replicas(settings, store, keys, rank, ranks_per_replica, world_size // ranks_per_replica)
 
-    program_store = RunStore(store.clone(), f"{keys.quorum}program/")
+    version = ReplicaVersion.from_env()
+    program_store = RunStore(store.clone(), version.program_prefix(keys))
     records = TrainingRecords(store, keys, replicas.rank)
     if records.has_started() and records.read_call_path() is None and replicas.membership.has_no_live_peers():
         records.set_started(False)  # all replicas failed before their first step
@@ -83,8 +85,12 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
     boundary_hooks, donation_hooks = _create_hooks(
         engine, replicas, program_store, policy, session, is_joining=is_joining
     )
+    if version.trial_until_step:
+        boundary_hooks.append(functools.partial(_end_trial_if_due, engine, VersionSwitch(replicas, store, keys)))
+    if is_joining and version.from_step and not replicas.membership.has_no_live_peers():
+        engine.ignore_snapshot_until(version.from_step)
     if replicas.config.num_slots > 1:
-        variable_store = RunStore(store.clone(), f"{keys.quorum}program/")
+        variable_store = RunStore(store.clone(), version.program_prefix(keys))
         engine.track_local_variables(variable_store, replicas.threads.start, rank, ranks_per_replica)
 
     setup_results = SetupResultCache(program_store, rank, ranks_per_replica, is_joining=is_joining)
@@ -185,6 +191,12 @@ def _connect_replicas(
         ports=settings.ports,
         secret_file=settings.store.secret_file,
     )
+
+
+def _end_trial_if_due(engine: ReplicaEngine, switch: VersionSwitch, step: int) -> None:
+    if switch.is_trial_end(step):
+        engine.check_numerics()
+        switch.end_trial()
 
 
 def _on_numerical_fault(replicas: QuorumSession, records: TrainingRecords) -> None:

@@ -16,7 +16,16 @@ from dataclasses import replace
 from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import KEY_PATTERNS, Done, Epoch, Evidence, GroupBanned, GroupFormed, Stepped
+from lmres.rendezvous.protocol.records import (
+    KEY_PATTERNS,
+    Done,
+    Epoch,
+    Evidence,
+    GroupBanned,
+    GroupFormed,
+    Stepped,
+    TrainingStarted,
+)
 from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 
 _RUN_RECORD_TYPES = (
@@ -222,4 +231,45 @@ def without_groups(epoch: Epoch, groups: Collection[int | None]) -> Epoch | None
     finished = tuple(slot for slot in epoch.finished if slot not in groups)
     if members == epoch.members and finished == epoch.finished:
         return None
-    return Epoch(number=epoch.number + 1, members=members, finished=finished)
+    return replace(epoch, number=epoch.number + 1, members=members, finished=finished)
+
+
+def records_before_start(view: StoreView, part: Plan, *, has_fixed_ranks: bool) -> list[Epoch | TrainingStarted]:
+    """Return the records that an agent must write before it starts the workers of a sub-plan.
+
+    They remove the previous workers from the quorum, keep workers of other code versions out of it, and make the groups
+    that start together wait for each other, so that they resume from the newest saved state.
+
+    Args:
+        view: The records of the whole run.
+        part: The newest sub-plan of the agent's group.
+        has_fixed_ranks: Whether the program sees the ranks of all replicas (``quorum.world: fixed``).
+    """
+    plan = view.get(Plan, part.generation)
+    parts = plan.parts if plan is not None else ()
+    starting_groups = []
+    for other in parts:
+        subview = group_view(view, other.group)
+        if subview.generation == part.generation and not subview.formed(subview.generation):
+            starting_groups.append(subview.group)
+
+    changes: list[Epoch | TrainingStarted] = []
+    epoch = view.get(Epoch) or Epoch(number=0, members=())
+    if part.code is not None and epoch.code_version != part.code.number:
+        changes.append(Epoch(number=epoch.number + 1, members=(), code_version=part.code.number))
+    elif (next_epoch := without_groups(epoch, starting_groups)) is not None:
+        changes.append(next_epoch)
+    if part.group not in starting_groups:
+        return changes
+
+    started = view.get(TrainingStarted)
+    if part.trial is not None or part.rejected_code is not None:
+        groups = tuple(other.group or 0 for other in parts if other.has_all_nodes)
+        required = TrainingStarted(has_begun=False, groups=groups)
+        if has_fixed_ranks and 0 not in groups:  # each group runs its setup alone, with rank 0's cached results
+            required = TrainingStarted(has_begun=True)
+        if part.has_all_nodes and started != required:
+            changes.append(required)
+    elif started is not None and started.has_begun and (len(parts) > 1 or all_groups_restarting(view)):
+        changes.append(TrainingStarted(has_begun=False))
+    return changes

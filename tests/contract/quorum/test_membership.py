@@ -51,6 +51,19 @@ def test_a_replica_with_fewer_processes_is_refused() -> None:
         each.leave(has_finished=False)
 
 
+def test_a_replica_of_another_code_version_is_refused() -> None:
+    """Its agent has not stopped it yet, while the other replicas already start the new version."""
+    store, heartbeat = MemoryStore(), Heartbeat(HOST)
+    write(store, Epoch(number=4, members=(), code_version=2))
+    new = member(store, EpochMember(slot=0, life="new", pulses=(heartbeat.address,)), code_version=2)
+    new.join()
+    old = member(store, EpochMember(slot=1, life="old", pulses=(heartbeat.address,)))
+    with pytest.raises(ConfigError, match=r"version 1.*version 2"):
+        old.join()
+    for each in (old, new):
+        each.leave(has_finished=False)
+
+
 def test_a_dead_replica_with_fewer_processes_is_removed() -> None:
     store, heartbeat, dead = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
     dead.close()

@@ -9,12 +9,12 @@ from lmres.quorum import epoch
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, StopWorkers
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.planner import replicas
+from lmres.rendezvous.protocol.planner.replica_rules import GroupRules
 from lmres.rendezvous.protocol.records import Epoch
 from lmres.system.silence import SilenceTimer
 from tests.sim.mutants import Patch
 
-_orders_for_workers, _let_leave = Agent._worker_commands, replicas._GroupRules._request_leave
+_orders_for_workers, _let_leave = Agent._worker_commands, GroupRules._request_leave
 
 
 def _stop_for_any_plan(self: Agent, inputs: CycleInputs) -> Any:
@@ -37,8 +37,8 @@ def _patch(owner: object, name: str, new: object) -> Patch:
 
 PLANTED: dict[str, tuple[Patch, str, int]] = {
     "any_plan_stops_all": (_patch(Agent, "_worker_commands", _stop_for_any_plan), "groups_apart", 2),
-    "one_group_ends_the_run": (_patch(replicas._GroupRules, "donors", ()), "groups_apart", 10),
-    "drained_without_asking": (_patch(replicas._GroupRules, "_request_leave", _drain_at_once), "last_state_stays", 43),
+    "one_group_ends_the_run": (_patch(GroupRules, "donors", ()), "groups_apart", 10),
+    "drained_without_asking": (_patch(GroupRules, "_request_leave", _drain_at_once), "last_state_stays", 43),
     "the_last_one_leaves": (
         _patch(epoch, "leaving_members", lambda now, present: tuple(i for i in present if now.members[i].leaves)),
         "last_state_stays",

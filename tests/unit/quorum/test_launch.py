@@ -9,6 +9,8 @@ from lmres.policy import parse_policy
 from lmres.quorum.endpoint import ReplicaSettings
 from lmres.quorum.launch import replica_env, replica_rdzv_conf
 from lmres.rendezvous.options import AgentOptions, split_conf
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.vacancies import empty_slot
 from tests.unit.rendezvous.options_kit import options
 
 
@@ -25,5 +27,6 @@ def test_the_replicas_of_a_program_use_the_store_and_the_ports_of_the_agent() ->
 def test_unchanged_workers_get_the_policy_without_its_secret() -> None:
     text = "schema_version: 1\nmode: quorum\ncheckpoint: {interval_steps: 4}\nquorum: {algorithm: diloco}\n"
     policy = parse_policy(text + "observe: {webhook: 'https://chat.example/token'}", source="test")
-    _, _, encoded = replica_env(parsed("store_type=etcd"), policy, "host", 0)[REPLICA_VARIABLE].partition(" ")
+    plan = Plan(generation=1, from_generation=0, action="start", active=(empty_slot(0),), reason="", group=0)
+    _, _, encoded = replica_env(parsed("store_type=etcd"), policy, "host", plan)[REPLICA_VARIABLE].partition(" ")
     assert msgspec.json.decode(encoded, type=ReplicaSettings).policy == parse_policy(text, source="test")
