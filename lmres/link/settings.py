@@ -101,12 +101,19 @@ class ResumeSettings:
     """Whether the states of replicas are compared to find silent corruption."""
     differed_at_step: int | None = None
     """The step at which the replicas diverged before this restart. It is captured so that it can be compared again."""
+    code_version: int = 1
+    """The number of the code version that the worker runs, for the history in its snapshots."""
     trial_until_step: int = 0
     """After ``lmres update``, the first step to capture. Until then the run can return to the old code. Otherwise 0."""
     must_repeat_results: bool = False
     """Whether the update fails unless the repeated steps have the same results (``lmres update --same``)."""
     follows_rejected_update: bool = False
     """Whether the steps after ``resume_step`` were made by a code version that has been rolled back."""
+
+    @property
+    def is_update(self) -> bool:
+        """Whether the worker is the first to run a new code version, which may have new settings."""
+        return self.trial_until_step > 0
 
     @property
     def reruns_numerical_fault(self) -> bool:

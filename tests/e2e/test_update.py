@@ -20,15 +20,15 @@ EDITS = {
 HOLD_AT = 35
 
 
-def assert_update_equals_change(nursery, folder, name, ranks=2, **settings):
+def assert_update_equals_change(nursery, folder, name, **settings):
     """Update the program, revert the files on disk, and kill a worker. The run must stay on the updated version."""
     source = shutil.copytree(PROGRAMS / "updated", folder / "source")
     original = (source / "settings.py").read_text()
     for helper in ("common.py", "torchtitan_0_3.py", "torchtitan_on_cpu.py"):
         shutil.copy(COMMON / helper, source)
     env = {"STEP_S": "0", "SLOW_FROM": str(UPDATE_AFTER), "HOLD_AGAIN_AT": str(HOLD_AT)}
-    with running(folder, str(source / name), "FOLDER", nnodes=f"{ranks}:{ranks}", env=env, **settings) as run:
-        first, *_ = run.cluster.form(*"ab"[:ranks])
+    with running(folder, str(source / name), "FOLDER", nnodes="2:2", env=env, **settings) as run:
+        first, _ = run.cluster.form("a", "b")
         run.wait_step(UPDATE_AFTER)
         edited = original
         for old, new in EDITS.items():
@@ -49,7 +49,7 @@ def assert_update_equals_change(nursery, folder, name, ranks=2, **settings):
         run.kill_worker(random.Random(1))
 
         env = {**TORCHRUN, "CHANGE_AT": str(step)}
-        reference = Trial(nursery, folder, str(source / name), str(folder / "clean"), ranks=ranks, env=env).clean()
+        reference = Trial(nursery, folder, str(source / name), str(folder / "clean"), ranks=2, env=env).clean()
         run.expected = dict(enumerate(reference.last_words))
         run.assert_bitwise()
 
@@ -58,15 +58,8 @@ def test_a_plain_loop(nursery, tmp_path):
     assert_update_equals_change(nursery, tmp_path, "plain_loop.py")
 
 
-@pytest.mark.parametrize(
-    ("name", "ranks"),
-    [
-        ("with_transformers.py", 1),  # with several ranks on the CPU, the Trainer cannot load its checkpoint
-        ("with_lightning.py", 2),
-        ("with_torchtitan.py", 2),
-    ],
-)
-def test_a_framework_that_loads_its_own_checkpoint(tmp_path, name, ranks):
+@pytest.mark.parametrize("name", ["with_transformers.py", "with_lightning.py", "with_torchtitan.py"])
+def test_a_framework_that_loads_its_own_checkpoint(tmp_path, name):
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[name])
     with nursery_with(IMPORTED[name]) as nursery:
-        assert_update_equals_change(nursery, tmp_path, name, ranks, python=str(PYTHON), preload=True, imported=imported)
+        assert_update_equals_change(nursery, tmp_path, name, python=str(PYTHON), preload=True, imported=imported)

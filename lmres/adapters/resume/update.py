@@ -7,6 +7,7 @@ of settings need more:
 - A user checkpoint or the training loop may have replaced an edited value. That is reported as *overridden*.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from types import FrameType
@@ -29,6 +30,8 @@ from lmres.link.messages import UpdatedSettings
 
 MAX_REPORTED_SETTINGS = 20
 MAX_LINE_CHARS = 300
+_HYPERPARAMETER_PATH = re.compile(r"\.(defaults|param_groups|base_lrs)(\[|$)")
+"""Matches the locations of optimizer and scheduler settings, which are reported under names of their own."""
 
 
 def read_edit(changes: SetupChanges) -> Edit:
@@ -136,6 +139,8 @@ class ProgramUpdate:
         for diff in self._setup_differences:
             if not diff.is_from_setup or diff.live is MISSING or diff.path not in remaining:
                 continue
+            if _HYPERPARAMETER_PATH.search(diff.path):
+                continue
             if self._changes.classify(diff) == "setting" or self._edit.explains(diff.path, diff.saved, diff.live):
                 yield diff
 
@@ -150,10 +155,9 @@ class ProgramUpdate:
     def _replaced_by_checkpoint(self, graph: nodes.Graph) -> Iterator[str]:
         """Describe the locations that have the name of an edited setting, but still hold its old value."""
         for path, node in nodes.reachable_nodes(graph, [0]):
-            parts = node.parts()
-            if ("params",) in parts or path.endswith(".defaults"):  # an optimizer's settings, which are reported above
+            if _HYPERPARAMETER_PATH.search(path):
                 continue
-            for key, value in parts.items():
+            for key, value in node.parts().items():
                 if type(key) is not int and type(value) in (int, float, bool) and self._edit.replaces(key, value):
                     yield f"{nodes.path_of(path, node, key)} is still {value!r} after loading the checkpoint"
 

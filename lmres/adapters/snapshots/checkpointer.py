@@ -27,6 +27,7 @@ from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
+from lmres.adapters.snapshots.code_history import record_code_version
 from lmres.adapters.snapshots.contents import GradientDropTracker, ProgramContents
 from lmres.adapters.snapshots.divergence import DivergenceDetector
 from lmres.adapters.snapshots.identity import IDENTITY_KEY, describe_setup
@@ -104,6 +105,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._engine = engine
         self._reporter = reporter
         self._contents = contents
+        self._code_version = settings.code_version
         self._hashes = hashes
         self._verifier = verifier
 
@@ -246,7 +248,8 @@ class Checkpointer(ReleasedCheckpointer):
         is_pause_requested = self._pause.is_requested(step)
         if urgency is not Urgency.NONE or is_pause_requested:
             self._defer_reason = self._handlers.defer_reason(frame) or self._background.defer_reason()
-        if self._pause.is_past_saved_step() or (self._verifier.is_verifying and not schedule.is_forced(step)):
+        is_unconfirmed = self._verifier.is_verifying or schedule.is_in_trial(step)
+        if self._pause.is_past_saved_step() or (is_unconfirmed and not schedule.is_forced(step)):
             schedule.record_skipped(step)
         elif urgency is not Urgency.NONE and not self._defer_reason:
             self._take_snapshot(step, capture_point, urgency)
@@ -555,6 +558,7 @@ class Checkpointer(ReleasedCheckpointer):
         if problem:
             inexact_reason = f"the position in the training loop cannot be restored: {problem}"
 
+        record_code_version(self._engine, self._code_version)
         with contents.expose_framework_state():
             # The first state is collected only to size the buffers. On a GPU, sizing waits until the next forward has
             # shown whether gradients are needed, because pinning memory twice would cost more.

@@ -30,6 +30,7 @@ from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, ParameterSample, pick_evenly
 from lmres.adapters.capture.state import TrainingState
+from lmres.adapters.code.session import end_setup, pinned_path
 from lmres.adapters.program import hyperparameters, process, rng_seeds
 from lmres.adapters.program.call_path import CallPath
 from lmres.adapters.program.engine import (
@@ -121,6 +122,7 @@ class ProgramContents:
     def take_baseline(self, frame: FrameType) -> WalkResult:
         """Record the baseline object graph and ``setup_metadata`` at the end of setup, and return the baseline walk."""
         self.inputs.stop()
+        end_setup()
         self.structure.end_setup()
         for calls in self._engine.loops.setup.possible_future_calls():
             self.baseline = Baseline()
@@ -447,7 +449,7 @@ def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:
         path = module_globals.get("__file__")
         if type(path) is str and is_user_file(path):
             with contextlib.suppress(OSError):
-                hashes[str(module_globals.get("__name__"))] = zlib.crc32(Path(path).read_bytes())
+                hashes[str(module_globals.get("__name__"))] = zlib.crc32(Path(pinned_path(path)).read_bytes())
     return hashes
 
 
