@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 LMRES_PATH_PATTERN = re.compile(r"/lmres/(adapters|gemini|link|policy|prefix|quorum|rendezvous|scout|store|system)/")
 LIBRARY_PATH_MARKERS = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
+_GENERATED_FRAMES = ("<", '  File "<')
+"""Code without a file, such as a method of a named tuple. It is the program only under ``python -c``."""
 _FRAME = re.compile(r'  File "|\S.*:(\d+|\?\?\?) \S+$')
 
 
@@ -15,9 +17,10 @@ def program_frame(lines: Sequence[str]) -> str | None:
     than lmres. Returns None if there is no such frame either.
     """
     frames = [line for line in lines if _FRAME.match(line) and not LMRES_PATH_PATTERN.search(line)]
-    for frame in reversed(frames):
-        if not any(marker in frame for marker in LIBRARY_PATH_MARKERS):
-            return frame
+    user_frames = [frame for frame in frames if not any(marker in frame for marker in LIBRARY_PATH_MARKERS)]
+    file_frames = [frame for frame in user_frames if not frame.startswith(_GENERATED_FRAMES)]
+    if user_frames:
+        return (file_frames or user_frames)[-1]
 
     for frame in reversed(frames):
         if "-packages/" in frame:
