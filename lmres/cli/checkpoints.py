@@ -16,6 +16,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from lmres.cli.code_status import DIGEST_CHARS
 from lmres.cli.command import CommandOutput, add_json_option, number_in_range
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import bullet_section, format_bytes, format_table, output_width, sanitize
@@ -202,7 +203,7 @@ def _history_lines(step: SavedStep, history: Sequence[VersionSpan], problem: str
     """Format which code versions led to a step, or nothing if the step does not record that."""
     items = [f"not known: {problem}"] if problem else []
     for span in history:
-        files = f"digest {span.digest}" if span.digest else "files not pinned"
+        files = f"digest {span.digest[:DIGEST_CHARS]}" if span.digest else "files not pinned"
         items.append(f"{format_step_ranges([(span.first_step, span.last_step)])}: version {span.version} ({files})")
     return bullet_section(sanitize(f"code of run {step.run_id}, {step.key}"), items, output_width())
 

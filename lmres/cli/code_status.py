@@ -5,6 +5,7 @@ from lmres.observer.code import CodeStatus, VersionStatus
 from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
 MAX_LISTED = 20
+DIGEST_CHARS = 12
 
 
 def format_code(code: CodeStatus) -> str:
@@ -19,7 +20,7 @@ def format_code(code: CodeStatus) -> str:
         return text
     if code.pinned.num_differing:
         text += f"; {pluralize(code.pinned.num_differing, 'file differs', 'files differ')} on disk"
-    return f"{text} ({pluralize(code.pinned.files, 'file')} pinned, digest {code.pinned.digest})"
+    return f"{text} ({pluralize(code.pinned.files, 'file')} pinned, digest {code.pinned.digest[:DIGEST_CHARS]})"
 
 
 def code_sections(code: CodeStatus, width: int) -> list[str]:

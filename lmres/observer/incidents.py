@@ -224,8 +224,8 @@ class Incident:
             return "rollback"
         if self.rejected_version is not None:
             return "update_rolled_back"
-        if self.update and self.failure_class == "none":
-            return "update"
+        if self.update:
+            return "update" if self.failure_class == "none" else "update_retried"
         return self.failure_class
 
     @property

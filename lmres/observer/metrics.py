@@ -210,8 +210,8 @@ class MetricsAggregator:
         self._failure_classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
         self._requested_generations: set[int] = set()
-        self._trial_generation: int | None = None
-        """The generation of the newest update that has not been accepted."""
+        self._trial_generations: set[int] = set()
+        """The generations of the updates that have not been accepted."""
         self._is_waiting_for_update = False
         self._step_tracker = StepTracker()
         self._vault_summary: VaultSummary | None = None
@@ -229,7 +229,7 @@ class MetricsAggregator:
         if event["event"] == "plan_committed":
             self._is_waiting_for_update = False
             if event.get("update"):
-                self._trial_generation = event["to_generation"]
+                self._trial_generations.add(event["to_generation"])
 
         match event["event"]:
             case "training_resumed":
@@ -237,11 +237,11 @@ class MetricsAggregator:
             case "waiting_for_update":
                 self._is_waiting_for_update = True
             case "update_accepted":
-                self._trial_generation = None
+                self._trial_generations.clear()
                 self._increment("lmres_updates_total", "accepted")
             case "update_rolled_back":
                 self._increment("lmres_updates_total", "rolled_back")
-            case "fault_detected" if is_node_fault or event["generation"] != self._trial_generation:
+            case "fault_detected" if is_node_fault or event["generation"] not in self._trial_generations:
                 self._increment("lmres_faults_total", failure_class, event["verdict"])
                 if "trouble" in event:
                     self._increment("lmres_bad_numbers_total", event["trouble"], event["reaction"])

@@ -211,6 +211,8 @@ class MessageRules:
         self._skipped = {(first, last) for first, last in event.get("skipped", ())}
         if failure_class == "none" or action not in _ACTION_TEXTS:  # A stop is covered by the run_finished message.
             return
+        if event.get("update"):  # The trial gets another attempt, and may still pass.
+            return
 
         replica = parts[0].get("replica") if len(parts) == 1 else None
         key: tuple[object, ...]
