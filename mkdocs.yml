@@ -52,9 +52,11 @@ nav:
       - guides/lightning.md
       - guides/torchtitan.md
       - guides/slurm.md
+      - guides/update.md
   - Concepts:
       - state.md
       - resume.md
+      - code.md
       - failures.md
       - detection.md
       - bad-numbers.md
