@@ -162,7 +162,7 @@ def test_a_standby_that_takes_over_has_what_the_program_imports(tmp_path: Path) 
         standby = made.nodes["s"]
 
         def is_warm() -> bool:
-            return "is ready" in standby.log.partition("the running program imports")[2]
+            return "has imported" in standby.log.partition("the running program imports")[2]
 
         e2e.wait_until("the standby has learned", is_warm, 120)
         made.nodes["a"].kill_node()
