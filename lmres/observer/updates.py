@@ -13,6 +13,7 @@ from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.restarts import await_result, refusal_reason, withdraw
 from lmres.observer.run import recovery_reports, slowest_recovery_s
+from lmres.rendezvous.agent.shared_files import may_carry_code
 from lmres.rendezvous.protocol.levels import least_exact
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner import restarts, updates
@@ -20,7 +21,6 @@ from lmres.rendezvous.protocol.planner.fallback import full_headline
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Update, UpdateAccepted, UpdateDeclined
 from lmres.rendezvous.protocol.view import StoreView
-from lmres.system.addresses import is_loopback_host
 
 UpdateOutcome = Literal["applied", "checked", "unchanged", "declined", "rolled_back", "not_rolled_back", "unfinished"]
 MAX_STEP_TIMEOUT_S = 7 * 24 * 3600
@@ -96,7 +96,7 @@ def update(
             f"the step timeout must be above 0 and at most {MAX_STEP_TIMEOUT_S} s, found {step_timeout_s}"
         )
     store = observer.run.store
-    is_trusted = store.secret_file is not None or all(is_loopback_host(host) for host, _ in store.endpoints)
+    is_trusted = may_carry_code(store.endpoints, has_secret=store.secret_file is not None)
     if arguments is not None and not is_trusted:  # checked here too, so that no secret reaches an open store
         return _declined(run_id, updates.UNTRUSTED_ARGUMENTS)
 

@@ -74,9 +74,9 @@ def test_broken_updates_leave_the_run_as_it_was(tmp_path: Path) -> None:
         edit(run, in_setup("import no_such_module"))
         assert "import no_such_module" in lmres(run.cluster, "update", code=1)  # a line of the traceback
         assert_rolled_back(run, update_to(run, in_step(f"assert not {THIRD_STEP}, 'too late'")), "too late")
-        assert_rolled_back(run, update_to(run, SOURCE.replace("WIDTH = 8", "WIDTH = 9")), "StateMismatch")
+        assert_rolled_back(run, update_to(run, SOURCE.replace("WIDTH = 8", "WIDTH = 9")), "shape")
         assert_rolled_back(run, update_to(run, SOURCE.replace(".mean()", ".mean() * torch.nan")), "NaN")
-        assert_rolled_back(run, update_to(run, SOURCE.replace(".square()", ".abs()"), same=True), "UpdateDiffers")
+        assert_rolled_back(run, update_to(run, SOURCE.replace(".square()", ".abs()"), same=True), "does not repeat")
         assert_equals_unedited_run(run)
         assert run.cluster.all_events("update_accepted") == run.cluster.all_events("resume_degraded") == []
 
@@ -102,9 +102,11 @@ def test_a_host_that_is_lost_during_an_update_leaves_one_version(tmp_path: Path)
         lost.kill_node()
         assert_rolled_back(run, first.result(), "node")
 
-        applied = update_to(run, in_step("print('refactored', flush=True)"), same=True)
+        refactored = in_step("print(len(sys.argv[2]), 'letters', flush=True)")
+        applied = update_to(run, refactored, same=True, arguments=[str(tmp_path), "s3cret"])
         assert (applied.outcome, applied.version) == ("applied", 3), f"{applied}\n{run.logs()}"
-        assert all("refactored" in node.log for node in run.active())
+        assert all("6 letters" in node.log for node in run.active())
+        assert not any("s3cret" in f"{node.log} {node.events()}" for node in run.active())
         assert_equals_unedited_run(run)
 
 

@@ -110,7 +110,8 @@ class TrialMonitor:
         workers = self._workers
         limit_s = (trial.step_timeout_ms if self._step else trial.start_timeout_ms) / 1000
         # The duration of the code after the training loop is unknown.
-        if not limit_s or workers.has_failure or any(worker.has_left_loop for worker in workers.current):
+        is_ending = any(worker.has_left_loop or worker.exit_status() == 0 for worker in workers.current)
+        if not limit_s or workers.has_failure or is_ending:
             return ""
 
         if not self._step:

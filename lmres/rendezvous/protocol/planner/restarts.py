@@ -60,12 +60,14 @@ def decline_reason(view: StoreView, request: Rehearsal | Rollback) -> str | None
 
 
 def next_version_number(view: StoreView, newest: Plan) -> int:
-    """Return a code version number that the job has not used. A dry run does not use up its number."""
+    """Return a code version number that no plan has used, not even for a version that was rolled back."""
     number = newest.code_version.number + 1
     last_update = view.get(Update)
     if last_update is None:
         return number
-    return max(number, last_update.version if last_update.dry_run else last_update.version + 1)
+    next_plan = view.get(Plan, last_update.generation + 1)  # may have been pruned
+    is_unused = last_update.generation == newest.generation or (next_plan is not None and next_plan.trial is None)
+    return max(number, last_update.version if is_unused else last_update.version + 1)
 
 
 def version_from_disk(view: StoreView, newest: Plan, step: int) -> CodeVersion:
