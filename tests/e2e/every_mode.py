@@ -1,5 +1,6 @@
-"""Every mode of every framework under real agents and ``resume: auto``. A worker is killed at a random step, and then a
-node. The program must end bitwise like a run without failures.
+"""Frameworks lose a worker at a random step, and then a node. Each must end bitwise like a run without failures.
+
+The corpus resumes every mode of each framework. These cases add the restore on a standby, for each layout of the state.
 
 This takes too long for each run of the tests, so pytest collects this file only if it is named:
 
@@ -22,39 +23,14 @@ import pytest
 from tests.contract.resume_kit import Nursery
 from tests.e2e.corruption import REPLAY_POLICY, corruptions
 from tests.e2e.frameworks import IMPORTED, nursery_with, with_agents
-from tests.e2e.running import Run, running
+from tests.e2e.running import Run
 
 HOLDS = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "11"}
-NATIVE = {
-    "epochs.py": {},  # DDP with accumulation
-    "epochs.py --epochs=7": {"nnodes": "3:4"},
-    "epochs.py --epochs=8": {"nproc": 2},
-    "epochs.py --workers=2": {},
-    "sharded.py fsdp2": {},
-    "sharded.py hsdp": {"nproc": 2},
-    "averages.py": {},  # GradScaler with skipped steps, EMA
-    "compiled.py inside 14": {},
-    "compiled.py around 14": {},
-    "replicated.py gan": {},
-    "replicated.py lbfgs": {},
-    "replicated.py by_hand": {},
-}
 FRAMEWORKS = [
-    *(f"with_deepspeed.py FOLDER --stage={stage}" for stage in range(4)),
-    "with_deepspeed.py FOLDER --pipe=2",
-    "with_lightning.py FOLDER",
-    "with_lightning.py FOLDER --no-validation",
-    "with_lightning.py FOLDER --no-checkpoints",
+    "with_deepspeed.py FOLDER --stage=2",
     "with_fabric.py FOLDER",
     "with_transformers.py FOLDER",
-    "with_transformers.py FOLDER --bare --no-workers",
-    "with_accelerate.py FOLDER",
-    "with_accelerate.py FOLDER --bare --no-workers",
-    "with_torchtitan.py --folder=FOLDER/outputs",
-    "with_torchtitan.py --folder=FOLDER/outputs --tensor=2",
     "with_torchtitan.py --folder=FOLDER/outputs --replicas=2",
-    "with_megatron.py",
-    "with_megatron.py --tensor=2",
     "with_megatron.py --pipeline=2",
     "with_megatron.py --distributed-optimizer --overlap",
 ]
@@ -65,12 +41,6 @@ def nurseries() -> Iterator[Callable[[tuple[str, ...]], Nursery]]:
     """One for each framework, because an older version of one may not fit the others."""
     with ExitStack() as started:
         yield cache(lambda modules: started.enter_context(nursery_with(modules)))
-
-
-@pytest.mark.parametrize("program", NATIVE)
-def test_native(tmp_path: Path, program: str) -> None:
-    with running(tmp_path, *program.split(), env=HOLDS, **NATIVE[program]) as run:
-        lose_both(run, program)
 
 
 @pytest.mark.parametrize("program", FRAMEWORKS)

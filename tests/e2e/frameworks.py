@@ -78,11 +78,11 @@ def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:
     return recorded
 
 
-def assert_comes_back_exactly(nursery: Nursery, folder: Path, words: str, *, is_forked: bool) -> None:
+def assert_comes_back_exactly(nursery: Nursery, folder: Path, words: str) -> None:
     """Kill a worker of this program under real agents, and check that it ends as without the failure."""
     program = tuple(words.split())
     chance = random.Random(str(program))
-    with with_agents(nursery, folder, program, is_forked=is_forked, policy="" if is_forked else COLD) as run:
+    with with_agents(nursery, folder, program, policy=COLD) as run:
         run.cluster.form("a", "b")
         run.wait_steps(chance.randint(4, 8))
         run.kill_worker(chance)

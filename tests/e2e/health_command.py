@@ -16,8 +16,8 @@ class HealthCommand:
         self.folder = folder
         folder.mkdir()
 
-    def policy(self, command: str = HEALTH_COMMAND, more: str = "") -> str:
-        command = command.format(folder=self.folder)
+    def policy(self, more: str = "") -> str:
+        command = HEALTH_COMMAND.format(folder=self.folder)
         return f"detection: {{health: {{interval_s: 0.2, command: '{command}'}}}}\n{more}"
 
     def set_unhealthy(self, name: str, reason: str = "fan 3 stands still") -> None:

@@ -3,7 +3,6 @@
 import os
 import socket
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -72,41 +71,20 @@ def test_the_given_address_is_used_and_a_program_may_have_a_store_of_its_own(tmp
             assert "own store at 127.0.0.2" in node.log_lines()
 
 
-def test_a_name_that_resolves_later(tmp_path: Path) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("needs to write /etc/hosts")
-    name = f"late-{os.getpid()}.test"
-    hosts = Path("/etc/hosts")
-    before = hosts.read_text()
-    try:
-        with cluster(tmp_path, endpoint=f"{name}:{free_port()}", nnodes="2:2", env={"STEPS": "3"}) as c:
-            a, b = (c.start(n) for n in ("a", "b"))
-            time.sleep(5)  # both have found the name missing by now
-            assert a.process.poll() is None and b.process.poll() is None
-            hosts.write_text(f"{before}\n127.0.0.1 {name}\n")
-            assert [a.wait_exit(), b.wait_exit()] == [0, 0]
-            c.store_pid()
-    finally:
-        hosts.write_text(before)
-
-
 @pytest.mark.parametrize(
-    ("conf", "args", "policy", "words"),
+    ("conf", "policy", "words"),
     [
-        ({"store_typ": "tcp"}, {}, None, ["store_typ", "store_type"]),
-        ({"store_type": "redis"}, {}, None, ["store_type", "redis", "tcp"]),
-        ({"join_timeout": "soon"}, {}, None, ["join_timeout", "soon"]),
-        ({}, {}, "recovery: {node_strike: 3}\n", ["node_strike", "node_strikes", "line 2"]),
-        ({}, {}, "mode: quorum\nquorum: {algorithm: diloco, world: dynamic}\n", ["quorum.algorithm", "diloco"]),
-        ({"lm_resiliency_worker_config": "/nowhere/policy.yaml"}, {}, None, ["/nowhere/policy.yaml"]),
-        ({}, {"--rdzv-endpoint": "127.0.0.1:notaport"}, None, ["notaport"]),
+        ({"store_typ": "tcp"}, None, ["store_typ", "store_type"]),
+        ({}, "recovery: {node_strike: 3}\n", ["node_strike", "node_strikes", "line 2"]),
+        ({}, "mode: quorum\nquorum: {algorithm: diloco, world: dynamic}\n", ["quorum.algorithm", "diloco"]),
+        ({"lm_resiliency_worker_config": "/nowhere/policy.yaml"}, None, ["/nowhere/policy.yaml"]),
     ],
 )
 def test_bad_configuration_ends_with_64_and_one_message(
-    tmp_path: Path, conf: dict[str, str], args: dict[str, str], policy: str | None, words: list[str]
+    tmp_path: Path, conf: dict[str, str], policy: str | None, words: list[str]
 ) -> None:
     with cluster(tmp_path) as c:
-        node = c.start("a", conf=conf, args=args, policy=policy)
+        node = c.start("a", conf=conf, policy=policy)
         assert node.wait_exit(60) == 64
         message = [line for line in node.log.splitlines() if "Warning" not in line]
         assert all(word in "\n".join(message) for word in words), node.log

@@ -30,7 +30,6 @@ WORDS = {
     "killed": "cannot be reached",
     "busy": "is throttling requests",
     "full": "free space",
-    "refused": "denied access",
 }
 """For each fault, what its message must say."""
 
@@ -66,7 +65,6 @@ class Store:
             self.gate.busy = r"^PUT .*rank-000001\.json"  # so rank 0 writes its half of each step
         elif fault == "full":
             self.server.start(is_full=True)
-        self.gate.is_refusing |= fault == "refused"
         if step:
             self.permit(step)
             run.wait_step(step)  # also while an upload is held
@@ -85,7 +83,7 @@ class Store:
     def mend(self) -> None:
         if not self.server.is_healthy:
             self.server.start()
-        self.gate.busy, self.gate.is_refusing = None, False
+        self.gate.busy = None
 
     @contextmanager
     def job(self, name: str, until: int = LAST_STEP, *, enable: bool = False, **env: str) -> Iterator[Run]:

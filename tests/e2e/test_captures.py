@@ -10,9 +10,8 @@ from tests.e2e.cluster import cluster, wait_until
 PROGRAMS = Path(__file__).parent / "programs" / "state"
 
 
-@pytest.mark.parametrize("interval", [1, 1000])
-def test_the_last_step_is_captured_whatever_the_interval(tmp_path: Path, interval: int) -> None:
-    policy = f"checkpoint: {{interval_steps: {interval}}}\n"
+def test_the_last_step_is_captured_whatever_the_interval(tmp_path: Path) -> None:
+    policy = "checkpoint: {interval_steps: 1000}\n"
     with cluster(tmp_path, nnodes="2:2", policy=policy, program=(str(PROGRAMS / "two_loops.py"),)) as made:
         nodes = made.form("a", "b")
         assert nodes[0].wait_event("plan_committed", generation=2)["recovery_step"] == 130

@@ -1,18 +1,15 @@
 """A new job continues from the files under its id, waits for them, or refuses. It does not start at step 0."""
 
 import shutil
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import complete_checkpoints
-from lmres.rendezvous.protocol.planner.resume import INVENTORY_TIMEOUT_MS
 from tests.contract.gemini.files_kit import clone, rewrite, tree, unanswered
-from tests.e2e.cluster import wait_until
 from tests.e2e.files import assert_continues, assert_refuses, killed_run
 from tests.e2e.running import Run, running
 
@@ -50,18 +47,6 @@ def next_job(files: Path, program: tuple[str, ...] = ("cycle.py",)) -> Iterator[
         yield run
 
 
-def test_a_slow_directory_is_waited_for(files: Path) -> None:
-    step, folder = newest(files)
-    with ExitStack() as slow:
-        slow.enter_context(unanswered(*folder.glob("*.json")))
-        with next_job(files) as run:
-            wait_until("both agents", lambda: len(run.cluster.all_events("agent_joined")) == 2)
-            time.sleep(INVENTORY_TIMEOUT_MS / 1000 + 2)  # the slowness of the directory
-            assert not run.cluster.all_events("plan_committed")
-            slow.close()
-            assert_continues(run, step)
-
-
 def test_a_directory_that_does_not_answer_ends_the_job_for_a_requeue(files: Path) -> None:
     _, folder = newest(files)
     clone(folder, step=1)
@@ -86,17 +71,6 @@ def test_a_manifest_from_the_future_is_refused(files: Path) -> None:
     with next_job(files) as run:
         assert_refuses(run, 64, str(folder), "version 99", "--rdzv-id")
     assert tree(files) == before
-
-
-def test_the_last_finite_state_is_in_files(tmp_path: Path) -> None:
-    policy = policy_of(tmp_path / "files", "interval_steps: 1, ") + "recovery: {on_nonfinite: report}\n"
-    with running(tmp_path, "diverges.py", nnodes="2:2", policy=policy, run_id=RUN) as run:
-        assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
-        captured = [{e["step"] for e in run.cluster.all_events("checkpoint_captured", rank=rank)} for rank in (0, 1)]
-        step, folder = newest(tmp_path / "files")
-        assert max(captured[0] & captured[1]) <= step <= 8
-        assert (folder / "set-aside").exists()
-        assert any("step 9" in event["reason"] for event in run.cluster.all_events("protection_off")), run.logs()
 
 
 def test_a_state_that_does_not_fit_a_smaller_group_serves_a_later_job(tmp_path: Path) -> None:

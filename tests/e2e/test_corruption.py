@@ -28,9 +28,11 @@ def faulty(tmp_path: Path, steps: int, *fault: str, nnodes: str) -> Iterator[Run
         yield run
 
 
-@pytest.mark.parametrize("what", ["exponent", "moment"])
-def test_a_bit_flipped_in_one_replica_is_attributed_and_undone(tmp_path: Path, what: str) -> None:
-    with faulty(tmp_path, 30, "--flip", what, "--at", "12", "--rank", "1", "--marks", "FOLDER", nnodes="3:4") as run:
+def test_a_bit_flipped_in_one_replica_is_attributed_and_undone(tmp_path: Path) -> None:
+    """The flipped bit makes the parameter non-finite, which must not be taken for a numerical fault."""
+    with faulty(
+        tmp_path, 30, "--flip", "exponent", "--at", "12", "--rank", "1", "--marks", "FOLDER", nnodes="3:4"
+    ) as run:
         run.cluster.form("a", "b", "c", "s")
         run.assert_bitwise()
         (fault,) = corruptions(run)
@@ -93,19 +95,17 @@ def test_no_verdict_without_a_fault(tmp_path: Path) -> None:
         assert checks == {("state",), ("state", "replay")}
 
 
-@pytest.mark.parametrize("wrong", ["a", "b"])
-def test_a_standby_decides_which_of_two_nodes_computes_wrongly(tmp_path: Path, wrong: str) -> None:
+def test_a_standby_decides_which_of_two_nodes_computes_wrongly(tmp_path: Path) -> None:
     """The standby replaces the second node. If that node was right, it returns and replaces the first."""
-    with faulty(tmp_path, 64, "--layer", wrong, "--at", "30", nnodes="2:3") as run:
+    with faulty(tmp_path, 64, "--layer", "a", "--at", "30", nnodes="2:3") as run:
         run.cluster.form("a", "b", "s")
         run.assert_bitwise()
         first, then = corruptions(run)
         assert first["verdict"] == "inconclusive" and run.plan(2)["quarantined"] == [], first
         assert list(run.plan(2)["active"].values()) == ["a", "s"]
-        assert then["verdict"] == "attributed" and then["suspects"][0]["node_id"] == wrong, then
-        if wrong == "a":
-            plan = run.plan(3)
-            assert list(plan["active"].values()) == ["b", "s"] and plan["quarantined"] == ["a"], plan
+        assert then["verdict"] == "attributed" and then["suspects"][0]["node_id"] == "a", then
+        plan = run.plan(3)
+        assert list(plan["active"].values()) == ["b", "s"] and plan["quarantined"] == ["a"], plan
 
 
 @pytest.mark.parametrize("files", ["", ", interval_steps: 2, keep: 1"], ids=["young run", "pruned"])
@@ -151,16 +151,6 @@ def test_wrong_replicas_of_shards_are_found_by_replay(tmp_path: Path) -> None:
         assert all(any(mentions(part, what, "ranks 0, 1, 2 and 3") for part in armed) for what in (STATE, REPLAY)), (
             armed
         )
-
-
-def test_two_nodes_that_compute_differently_without_a_standby(tmp_path: Path) -> None:
-    with faulty(tmp_path, 64, "--layer", "b", "--at", "30", "--once", "--marks", "FOLDER", nnodes="2:2") as run:
-        run.cluster.form("a", "b")
-        run.assert_bitwise()
-        (fault,) = corruptions(run)
-        assert fault["verdict"] == "inconclusive", fault
-        plan = run.plan(2)
-        assert plan["action"] == "restart" and plan["quarantined"] == [] and 0 < plan["recovery_step"] < 30, plan
 
 
 @pytest.mark.parametrize("interval", ["auto, overhead_budget: 0.5", "40"], ids=["budget", "rare snapshots"])

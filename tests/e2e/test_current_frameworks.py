@@ -29,7 +29,7 @@ def nursery() -> Iterator[Nursery]:
     "words", ["with_megatron.py --distributed-optimizer --overlap", "with_torchtitan.py --folder=FOLDER/outputs"]
 )
 def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> None:
-    frameworks.assert_comes_back_exactly(nursery, tmp_path, words, is_forked=False)
+    frameworks.assert_comes_back_exactly(nursery, tmp_path, words)
 
 
 @pytest.mark.parametrize(

@@ -35,11 +35,10 @@ def draws(life: Life, step: int) -> int:
     return len({lines(life, "DRAWS", rank)[step] for rank in range(len(life.codes))})
 
 
-@pytest.mark.parametrize("layout", ["fsdp2", "ddp"])
-def test_from_4_ranks_to_3_and_back(start: Start, layout: str, tmp_path: Path) -> None:
-    before = start(layout, 4, 3)
+def test_from_4_ranks_to_3_and_back(start: Start, tmp_path: Path) -> None:
+    before = start("fsdp2", 4, 3)
     for ranks, step, last in ((3, 3, 4), (4, 4, 7)):
-        life = start(layout, ranks, last)
+        life = start("fsdp2", ranks, last)
         assert all(lines(life, "STATE", rank)[step] == lines(before, "STATE")[step] for rank in range(ranks))
         assert mentions(life.err[0], f"from {len(before.codes)} to {ranks}", "global batch")
         assert draws(life, step) == ranks

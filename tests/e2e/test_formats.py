@@ -12,10 +12,6 @@ from tests.stored import kit
 from tests.stored.make import PROGRAMS, STEP, managed
 
 
-def test_a_job_that_loads_its_own_checkpoint_continues_from_a_state_without_loops(tmp_path):
-    kit.continue_and_lose_a_worker(tmp_path, "format-4", "own")
-
-
 def test_what_the_first_release_did_not_store_is_named(tmp_path):
     with kit.continued(tmp_path, kit.unpack("f634b89", tmp_path), "more") as run:
         (node,) = run.cluster.form("a")

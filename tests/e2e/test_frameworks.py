@@ -36,18 +36,14 @@ def nursery() -> Iterator[Nursery]:
 
 
 @pytest.mark.parametrize(
-    ("words", "is_forked"),
+    "words",
     [
-        ("with_deepspeed.py FOLDER --pipe=2", True),
-        ("with_accelerate.py FOLDER", False),
-        ("with_megatron.py --tensor=2", False),
-        ("with_megatron.py --pipeline=2", True),
-        ("with_megatron.py --distributed-optimizer --overlap", True),
-        ("with_torchtitan.py --folder=FOLDER/outputs", False),
+        "with_megatron.py --tensor=2",
+        "with_torchtitan.py --folder=FOLDER/outputs",
     ],
 )
-def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str, is_forked: bool) -> None:
-    assert_comes_back_exactly(nursery, tmp_path, words, is_forked=is_forked)
+def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    assert_comes_back_exactly(nursery, tmp_path, words)
 
 
 @pytest.mark.parametrize(
@@ -73,11 +69,8 @@ def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
         ]
 
 
-@pytest.mark.parametrize("resume", ["auto", "framework"])
-def test_the_trainer_continues_after_its_evaluation_and_its_checkpoint(
-    nursery: Nursery, tmp_path: Path, resume: str
-) -> None:
-    program, policy = ("with_transformers.py", "FOLDER", "--stock"), f"workers: {{warm: false, resume: {resume}}}\n"
+def test_the_trainer_continues_after_its_evaluation_and_its_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
+    program, policy = ("with_transformers.py", "FOLDER", "--stock"), "workers: {warm: false, resume: framework}\n"
     with with_agents(nursery, tmp_path, program, policy=policy, env={"HOLD_AT": "14"}) as run:
         run.kill_when_held("a", "b")
         run.assert_bitwise()

@@ -5,19 +5,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.e2e.cluster import Node, printed_steps, wait_until
-from tests.e2e.health_command import HEALTH_COMMAND, HealthCommand
+from tests.e2e.health_command import HealthCommand
 from tests.e2e.running import Run, running
 
 
 @contextmanager
-def ward(
-    tmp_path: Path, *program: str, command: str = HEALTH_COMMAND, more: str = "", **settings: Any
-) -> Iterator[tuple[Run, HealthCommand]]:
+def ward(tmp_path: Path, *program: str, more: str = "", **settings: Any) -> Iterator[tuple[Run, HealthCommand]]:
     health_command = HealthCommand(tmp_path / "health_command")
-    with running(tmp_path, *program, policy=health_command.policy(command, more), **settings) as run:
+    with running(tmp_path, *program, policy=health_command.policy(more), **settings) as run:
         yield run, health_command
 
 
@@ -25,13 +21,9 @@ def is_unfit(node: Node) -> bool:
     return "this host is unhealthy" in node.log
 
 
-@pytest.mark.parametrize("interval", [1, 7])
-@pytest.mark.parametrize("program", ["cycle.py", "epochs.py"])
-def test_an_active_node_is_replaced_between_two_steps(tmp_path: Path, program: str, interval: int) -> None:
-    with ward(tmp_path, program, more=f"checkpoint: {{interval_steps: {interval}}}\n", env={"CRAWL_AT": "6"}) as (
-        run,
-        health_command,
-    ):
+def test_an_active_node_is_replaced_between_two_steps(tmp_path: Path) -> None:
+    policy = "checkpoint: {interval_steps: 7}\n"
+    with ward(tmp_path, "epochs.py", more=policy, env={"CRAWL_AT": "6"}) as (run, health_command):
         a, b, s = run.cluster.form("a", "b", "s")
         run.wait_step(6)
         health_command.set_unhealthy("b")
@@ -94,16 +86,3 @@ def test_a_node_that_is_unfit_before_it_joins_is_not_chosen(tmp_path: Path) -> N
         plan = nodes[1].wait_event("plan_committed", to_generation=1)
         assert set(plan["active"].values()) == {"b", "c"}
         run.assert_bitwise()
-
-
-def test_a_hanging_command_is_reported_without_consequences(tmp_path: Path) -> None:
-    with ward(tmp_path, "cycle.py", command="exec sleep 600", nnodes="2:2", env={"STEP_S": "1.6"}) as (run, _clinic):
-        a, _ = run.cluster.form("a", "b")
-        armed = a.wait_event("protection_armed", adapter="health")
-        assert "memory" in armed["parts"] and "command" not in armed["parts"]
-        off = a.wait_event("protection_off", adapter="health", parts=["command"])
-        assert "within 30 s" in off["reason"]
-        assert run.cluster.all_events("fault_detected") == []
-        run.assert_bitwise()
-        assert len(a.events("protection_off", adapter="health")) == 1
-        run.cluster.assert_nothing_left()

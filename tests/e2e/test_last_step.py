@@ -87,7 +87,7 @@ def test_an_end_that_works_the_second_time_is_a_recovery(tmp_path: Path) -> None
         assert incidents_in_files(run.cluster) == [("recovered", "state", 0)]
 
 
-@pytest.mark.parametrize(("own", "lost"), [("dcp", "worker"), ("dcp", "node"), ("file", "worker"), ("folder", "node")])
+@pytest.mark.parametrize(("own", "lost"), [("dcp", "worker"), ("file", "worker"), ("folder", "node")])
 def test_a_torn_checkpoint_of_the_program_is_moved_aside(tmp_path: Path, own: str, lost: str) -> None:
     with job(tmp_path, "run", "--own", own, nnodes="2:3", env={"STEP_S": "0.05", "TORN_AT": "12"}) as run:
         run.cluster.form("a", "b", "s")

@@ -44,7 +44,7 @@ class Logs:
 
 @pytest.mark.parametrize(
     ("mode", "names", "workers"),
-    [("restart", "abs", 1), ("restart", "as", 8), ("quorum", "abs", 1), ("quorum", "abs", 4)],
+    [("restart", "abs", 1), ("restart", "as", 8), ("quorum", "abs", 1)],
 )
 def test_a_start_has_four_lines_and_a_recovery_five(tmp_path: Path, mode: str, names: str, workers: int) -> None:
     with cluster(

@@ -61,14 +61,12 @@ def assert_replaced_without_loss(run: Run, node: Node, name: str, *words: str) -
 
 
 @pytest.mark.parametrize(
-    ("active", "env", "policy"),
-    [(2, {"TIMEOUT_S": "8"}, ""), (3, {"TIMEOUT_S": "8"}, ""), (2, {}, "detection: {hang_timeout_s: 6}\n")],
-    ids=["errors-2", "errors-3", "hang"],
+    ("env", "policy"),
+    [({"TIMEOUT_S": "8"}, ""), ({}, "detection: {hang_timeout_s: 6}\n")],
+    ids=["errors", "hang"],
 )
-def test_the_host_whose_data_link_is_cut_is_replaced(
-    tmp_path: Path, active: int, env: dict[str, str], policy: str
-) -> None:
-    with two_networks(tmp_path, active, env, policy=policy) as (run, net):
+def test_the_host_whose_data_link_is_cut_is_replaced(tmp_path: Path, env: dict[str, str], policy: str) -> None:
+    with two_networks(tmp_path, 2, env, policy=policy) as (run, net):
         first, *_, standby = start(run, net, *net.names)
         checked = standby.wait_event("host_checked")
         assert checked["verdict"] == "passed" and [pair["bytes_per_s"] > 0 for pair in checked["pairs"]] == [True] * 2

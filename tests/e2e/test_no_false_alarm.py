@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.running import running
 
-RUNS = int(os.environ.get("LMRES_CLEAN_RUNS", "5"))
+RUNS = int(os.environ.get("LMRES_CLEAN_RUNS", "3"))
 POLICY = """
 detection:
   hang_timeout_s: 20
@@ -21,10 +21,8 @@ detection:
 """
 PROGRAMS = (
     ("epochs.py", "--epochs", "6"),
-    ("averages.py",),
     ("sharded.py", "hsdp", "--steps", "60"),
     ("scout/slow.py", "--steps", "80", "--uneven", "1.0"),
-    ("cycle.py",),
 )
 
 

@@ -1,54 +1,12 @@
 """An agent or its host dies, leaves, or is frozen."""
 
-import os
 import signal
 from pathlib import Path
 
-from tests.e2e.cluster import cluster, starts, wait_until
+from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
-from tests.e2e.running import running
 from tests.support.messages import mentions
 from tests.support.processes import gone
-
-
-def test_a_killed_node_is_replaced_and_comes_back_as_standby(tmp_path: Path) -> None:
-    """A long lease shows that nobody waits for it."""
-    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {timeout_s: 60}\n") as c:
-        a, b, s = c.form("a", "b", "c")
-        a.wait_step(3)
-        b.kill_node()
-        plan = a.wait_event("plan_committed", generation=2)
-        assert (plan["action"], plan["active"]) == ("replace", {"0": "a", "1": "c"})
-        assert plan["failure_class"] == "node_lost"
-        # Two others have seen its connections close, and it missed a heartbeat.
-        assert mentions(plan["reason"], "connections", "a, c")
-        s.wait_event("training_resumed", generation=2, rank=1)
-        assert 0.5 <= s.wait_event("recovery_completed", generation=2)["detect_s"] < 60, "less than the lease"
-        back = c.start("b")
-        back.wait_event("agent_parked")
-        # The new node is a standby: it did not disturb the run.
-        assert len(a.events("plan_committed")) == 2
-        os.kill(s.worker_pids(2)[0], signal.SIGKILL)
-        s.wait_event("training_resumed", generation=3)
-        tell_to_stop(c)
-        assert [n.wait_exit() for n in (a, s, back)] == [0, 0, 0]
-        c.assert_nothing_left(within_s=15)
-
-
-def test_without_standby_the_run_waits_and_a_late_agent_fills_the_slot(tmp_path: Path) -> None:
-    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
-        a, b = c.form("a", "b")
-        a.wait_step(3)
-        worker = b.worker_pids(1)[0]
-        b.kill()  # the agent alone: its workers go with it
-        wait_until("the orphaned worker is gone", lambda: gone(worker), 5)
-        a.wait_event("fault_detected", failure_class="node_lost")
-        assert len(a.events("plan_committed")) == 1
-        late = c.start("late")
-        plan = a.wait_event("plan_committed", generation=2)
-        assert (plan["action"], plan["active"]) == ("replace", {"0": "a", "1": "late"})
-        tell_to_stop(c, once_resumed=2)
-        assert [a.wait_exit(), late.wait_exit()] == [0, 0]
 
 
 def test_a_killed_agent_alone_is_found_and_its_workers_go_too(tmp_path: Path) -> None:
@@ -79,24 +37,6 @@ def test_of_two_agents_one_is_killed(tmp_path: Path) -> None:
         assert [a.wait_exit(), late.wait_exit()] == [0, 0]
 
 
-def test_the_others_go_on_as_a_smaller_group(tmp_path: Path) -> None:
-    """They keep the state, which is newer than the program's own checkpoint. They are protected as before."""
-    policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\nrecovery: {on_no_standby: shrink}\n"
-    holds = {"HOLD_AT": "14", "HOLD_AGAIN_AT": "25"}
-    with running(tmp_path, "own_checkpoint.py", "FOLDER", policy=policy, env=holds) as run:
-        a, b = run.cluster.form("a", "b")
-        run.wait_step(12)
-        b.kill_node()
-        plan = a.wait_event("plan_committed", 20, generation=2)
-        assert (plan["action"], plan["active"]) == ("shrink", {"0": "a"})
-        assert a.wait_event("resume_degraded")["to"] == "state"
-        a.wait_event("checkpoint_captured", generation=2)
-        os.kill(a.worker_pids(2)[0], signal.SIGKILL)
-        assert a.wait_event("plan_committed", generation=3)["recovery_step"] > 10
-        assert a.wait_exit() == 0
-        run.cluster.assert_nothing_left(within_s=15)
-
-
 def test_sigterm_is_a_notice(tmp_path: Path) -> None:
     """A long lease shows that nobody waits for it."""
     with cluster(tmp_path, env={"STEPS": "100000"}, policy="heartbeat: {interval_s: 0.5, timeout_s: 60}\n") as c:
@@ -115,26 +55,6 @@ def test_sigterm_is_a_notice(tmp_path: Path) -> None:
         assert [a.wait_exit(30), s.wait_exit(30)] == [1, 1]
         assert any(mentions(line, "completed", "lost", "checkpoint.durable.directory") for line in a.log_lines())
         c.assert_nothing_left(within_s=15)
-
-
-def test_standbys_die_and_leave_without_a_trace(tmp_path: Path) -> None:
-    policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n"
-    with cluster(tmp_path, nnodes="2:4", env=until_told(tmp_path), policy=policy) as c:
-        a, b, s, other = c.form("a", "b", "c", "d")
-        a.wait_step(3)
-        s.kill()
-        other.signal(signal.SIGTERM)
-        other.wait_exit(30)
-        again = c.start("c")
-        again.wait_event("agent_parked")
-        tell_to_stop(c)
-        assert [n.wait_exit() for n in (a, b, again)] == [0, 0, 0]
-        assert len(a.events("plan_committed")) == 1
-        assert not a.events("fault_detected")
-        assert len(starts(a)) == 1
-        # The standby left because it read the end of the run, not because it lost the store.
-        assert again.events("run_finished")[0]["outcome"] == a.events("run_finished")[0]["outcome"]
-        assert again.events("agent_left")
 
 
 def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:

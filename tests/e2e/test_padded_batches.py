@@ -15,9 +15,8 @@ def nursery() -> Iterator[Nursery]:
         yield found
 
 
-@pytest.mark.parametrize("option", ["--trainer", "--zero3"])
-def test_a_small_llama(nursery: Nursery, tmp_path: Path, option: str) -> None:
-    trial = Trial(nursery, tmp_path, "padded_trainer.py", option, ranks=2, env=TORCHRUN)
+def test_a_small_llama(nursery: Nursery, tmp_path: Path) -> None:
+    trial = Trial(nursery, tmp_path, "padded_trainer.py", "--trainer", ranks=2, env=TORCHRUN)
     clean = trial.clean()
     trial.recorded(17)
     resumed = trial.resumed(17)

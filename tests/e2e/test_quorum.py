@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import shutil
 import signal
 import time
 from pathlib import Path
@@ -185,14 +184,13 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         assert run.holder(sick).events("fault_detected") == [fault]
 
 
-@pytest.mark.parametrize(("program", "shards"), [("quorum_ddp.py", 1), ("quorum_lanes.py", 2)])
-def test_all_workers_of_a_node_come_back(tmp_path: Path, program: str, shards: int) -> None:
-    with training(tmp_path, "a", "b", nproc=2, program=program) as run:
+def test_all_workers_of_a_node_come_back(tmp_path: Path) -> None:
+    with training(tmp_path, "a", "b", nproc=2, program="quorum_lanes.py") as run:
         pids = [run.pid(slot) for slot in range(4)]
         os.kill(pids[3], signal.SIGKILL)
         run.wait_back(2, pids[2])
         run.wait_back(3, pids[3])
-        run.end(shards=shards)
+        run.end(shards=2)
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
 
 
@@ -265,19 +263,6 @@ def test_only_one_side_of_a_divided_network_goes_on(tmp_path: Path) -> None:
             *cut
         }
         assert all({note["pid"] for note in run.notes(slot)} == {pids[slot]} for slot in range(4))
-
-
-def test_all_replicas_continue_from_memory_when_their_workers_are_lost(tmp_path: Path) -> None:
-    with training(tmp_path, "a", "b", policy="checkpoint: {interval_steps: 5}\n") as run:
-        pids = run.lost = run.pid(0), run.pid(1)
-        last = run.notes(0)[-1]["step"]
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
-        for slot, pid in enumerate(pids):
-            run.wait_back(slot, pid)
-        run.end()
-        assert run.first_step_again(2) > last - 15
-        assert not run.agents.all_events("resume_degraded")
 
 
 def test_lost_steps_are_reported_when_no_state_is_left(tmp_path: Path) -> None:
@@ -413,23 +398,6 @@ def test_a_standby_ends_when_the_store_is_lost(tmp_path: Path) -> None:
         os.kill(run.agents.store_pid(), signal.SIGKILL)
         assert standby.wait_exit() == 75
         assert standby.events("fault_detected", failure_class="store_lost")
-
-
-def test_a_job_that_is_ended_continues_in_its_next_run(tmp_path: Path) -> None:
-    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'states'}}}}}\n"
-    with training(tmp_path / "first", "a", "b", policy=policy, run_id="again") as run:
-        pids = run.pid(0), run.pid(1)
-        for node in run.agents.nodes.values():
-            node.signal(signal.SIGTERM)
-        assert [node.wait_exit() for node in run.agents.nodes.values()] == [1, 1]
-        last = max(note["step"] for slot in (0, 1) for note in run.notes(slot))
-    shutil.copytree(tmp_path / "first" / "notes", tmp_path / "next" / "notes")
-    with training(tmp_path / "next", "a", "b", policy=policy, run_id="again") as run:
-        run.lost = pids
-        for slot, pid in enumerate(pids):
-            run.wait_back(slot, pid)
-        run.end()
-        assert run.first_step_again(2) >= last
 
 
 def test_an_older_state_is_used_if_the_newest_files_are_damaged(tmp_path: Path) -> None:

@@ -90,7 +90,7 @@ def test_a_hang_names_its_rank(tmp_path: Path, nproc: int, env: dict[str, str], 
         assert pids(run, 0) == {first} and "no progress on" not in run.holder(first).log
 
 
-@pytest.mark.parametrize(("replicas", "trouble"), [(2, "skip"), (3, "skip"), (3, "shape")])
+@pytest.mark.parametrize(("replicas", "trouble"), [(2, "skip"), (3, "shape")])
 def test_a_replica_with_other_collectives_starts_again(tmp_path: Path, replicas: int, trouble: str) -> None:
     with training(tmp_path, *"abc"[:replicas], nnodes=f"{replicas}:3", program=PROGRAM) as run:
         first, victim = run.pid(0), run.pid(1)

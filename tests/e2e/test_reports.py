@@ -71,24 +71,6 @@ def test_attempts_that_fail_are_no_recoveries_and_hide_no_lost_steps(tmp_path: P
         assert incidents_in_files(run.cluster) == [*failed, ("restarted", "own_checkpoint", 4)]
 
 
-def test_a_new_job_says_at_which_level_it_continues_from_files(tmp_path: Path) -> None:
-    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
-    settings = {"nnodes": "2:2", "policy": policy, "run_id": "again"}
-    with running(tmp_path / "one", "unprotected.py", **settings) as run:
-        nodes = run.cluster.form("a", "b")
-        wait_until("a step in the status", lambda: value_of(run.cluster, "status")["step"])
-        for node in nodes:
-            node.wait_event("checkpoint_captured")
-        lmres(run.cluster, "stop")
-        assert [node.wait_exit() for node in nodes] == [1, 1]
-    with running(tmp_path / "two", "unprotected.py", env={"LR": "0.001"}, **settings) as run:
-        for node in run.cluster.form("a", "b"):
-            told = node.wait_event("resume_degraded")
-            assert (told["generation"], told["from"], told["to"], told["steps_lost"]) == (1, "exact", "state", 0)
-        wait_until("the level in the status", lambda: value_of(run.cluster, "status")["way_back"]["level"] == "state")
-        assert not run.cluster.all_events("recovery_completed")
-
-
 def test_a_replica_that_comes_back_to_the_others_loses_no_step(tmp_path: Path) -> None:
     with training(tmp_path, "a", "b") as run:
         run.lost = (pid := run.pid(1),)

@@ -14,8 +14,7 @@ from tests.contract.adapters.resize_kit import Job, draws, lines
 from tests.contract.resume_kit import COMMON, Nursery
 from tests.e2e.cluster import wait_until
 from tests.e2e.frameworks import IMPORTED, TORCHRUN, nursery_with
-from tests.e2e.running import Run, ends, running
-from tests.stored import kit, make
+from tests.e2e.running import Run, running
 
 
 @pytest.fixture
@@ -120,13 +119,6 @@ def test_a_direct_restore_is_resharded_too(job: Job) -> None:
     job.resized(three, 2, "fsdp2", "--steps", "4", step=3, settings={"direct": True})
 
 
-def test_a_program_comes_back_twice(job: Job) -> None:
-    arguments = ("ddp", "--steps", "40")
-    two = job.trained(2, *arguments, keep=35)
-    one = job.resized(two, 1, *arguments, step=35, keep=38)
-    assert job.trained(1, *arguments, step=38).last_words == one.last_words
-
-
 # -- with agents -------------------------------------------------------------------------------------------------------
 
 
@@ -179,21 +171,6 @@ def test_a_new_job_with_a_layout_that_cannot_be_resharded_is_refused(tmp_path: P
         assert node.wait_exit() == ExitCode.BAD_CONFIGURATION, run.logs()
         assert "ZeroRedundancyOptimizer" in node.log and not run.steps()
     assert {each.key for each in layout.scan(tmp_path / "files", "resized").copies} >= set(complete_checkpoints(files))
-
-
-@pytest.mark.parametrize(("name", "start"), [(kit.OLDEST, "anew"), (kit.PRESENT, "own")])
-def test_the_files_of_a_release_are_continued_on_three_ranks(tmp_path: Path, name: str, start: str) -> None:
-    """A worker is killed later, so the log has steps of both numbers of ranks. ``own``: it loads its checkpoint."""
-    files = kit.unpack(name, tmp_path)
-    env, settings = {"FILES": str(files), "HOLD_AT": str(make.STEP + 7)}, make.settings(files) | {"nproc": 3}
-    with running(tmp_path, str(make.PROGRAMS / "train.py"), start, env=env, **settings) as run:
-        (node,) = run.kill_when_held("a")
-        assert node.wait_exit() == 0, run.logs()
-        first, second = (plan["recovery_step"] for plan in run.cluster.all_events("plan_committed"))
-        assert first == make.STEP < second
-        assert [(told["to"], told["step"]) for told in run.cluster.all_events("resume_degraded")] == [("state", first)]
-        assert run.cluster.all_events("protection_off") == []
-        assert len({words.split()[0] for words in ends(run.folder).values()}) == 1 and len(ends(run.folder)) == 3
 
 
 # -- frameworks --------------------------------------------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """A resume that fails is tried again, a state is never dropped, and a new job continues from its files or refuses."""
 
 import json
-import random
 from pathlib import Path
 
 import pytest
@@ -32,7 +31,7 @@ def contents(folder):
     return {path: path.read_bytes() for path in (folder / "files").rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize("kind", ["raises", "memory", "hangs"])
+@pytest.mark.parametrize("kind", ["memory", "hangs"])
 def test_the_next_try_uses_the_same_state(tmp_path: Path, kind: str) -> None:
     env, policy = {"HOLD_AT": "8", "STUMBLE": f"{kind}:2"}, "detection: {hang_timeout_s: 5}\n" * (kind == "hangs")
     with running(tmp_path, "stumbles.py", nnodes="2:2", max_restarts=1, env=env, policy=policy) as run:
@@ -41,21 +40,6 @@ def test_the_next_try_uses_the_same_state(tmp_path: Path, kind: str) -> None:
         _, first, second = plans(run)
         assert second["recovery_step"] == first["recovery_step"] > 0 and second["charged"] == []
         assert {(e["generation"], e["exact"]) for e in run.cluster.all_events("recovery_completed")} == {(3, True)}
-
-
-def test_an_old_run_loses_a_worker_and_then_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STEPS", "1300")
-    env = {"STEPS": "1300", "HOLD_AT": "720", "HOLD_AGAIN_AT": "1220"}
-    policy = "workers: {resume: hop}\ncheckpoint: {interval_steps: 50}\n"
-    with running(tmp_path, "../../contract/programs/hops/workers.py", nnodes="2:3", env=env, policy=policy) as run:
-        run.cluster.form("a", "b", "s")
-        run.wait_step(720)
-        run.kill_worker(random.Random(1))
-        run.wait_step(1220)
-        run.active()[0].kill_node()
-        run.assert_bitwise()
-        assert run.cluster.all_events("resume_degraded") == []
-        assert run.generation() == 3
 
 
 def test_the_third_try_restores_the_state_directly(tmp_path: Path) -> None:

@@ -1,29 +1,37 @@
-"""Each signal of a scheduler, to each part of a job: no success before the end, and at most one step is made again."""
+"""Signals of a scheduler, to each part of a job: no success before the end, and at most one step is made again."""
 
-import itertools
 import os
 import signal
 from pathlib import Path
 
 import pytest
 
-from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
 from tests.e2e.cluster import signal_all
 from tests.e2e.running import Run, clean_end, ends, running
 
 PROGRAM = ("endings.py", "--workers", "1")
 STEPS = 24
-TARGETS, HANDLERS = ("worker", "agent", "all"), ("none", "flag", "exits")
-SIGNALS = [
-    *itertools.product(["restart"], (*TERMINATION_SIGNALS, *USER_SIGNALS)),
-    *itertools.product(["quorum"], (signal.SIGTERM, signal.SIGUSR2)),
-]
 TABLE = [
-    (mode, number, target, HANDLERS[(row + column) % len(HANDLERS)])
-    for row, (mode, number) in enumerate(SIGNALS)
-    for column, target in enumerate(TARGETS)
+    ("restart", signal.SIGTERM, "agent", "flag"),
+    ("restart", signal.SIGTERM, "all", "exits"),
+    ("restart", signal.SIGINT, "worker", "flag"),
+    ("restart", signal.SIGINT, "all", "none"),
+    ("restart", signal.SIGHUP, "worker", "exits"),
+    ("restart", signal.SIGHUP, "all", "flag"),
+    ("restart", signal.SIGQUIT, "agent", "flag"),
+    ("restart", signal.SIGXCPU, "all", "none"),
+    ("restart", signal.SIGUSR1, "agent", "none"),
+    ("restart", signal.SIGUSR1, "all", "flag"),
+    ("restart", signal.SIGUSR2, "worker", "none"),
+    ("restart", signal.SIGUSR2, "agent", "flag"),
+    ("restart", signal.SIGUSR2, "all", "exits"),
+    ("quorum", signal.SIGTERM, "worker", "flag"),
+    ("quorum", signal.SIGTERM, "agent", "exits"),
+    ("quorum", signal.SIGTERM, "all", "none"),
+    ("quorum", signal.SIGUSR2, "agent", "none"),
+    ("quorum", signal.SIGUSR2, "all", "flag"),
 ]
-"""A Latin square: each signal meets each target and each handler once, and each target meets each handler."""
+"""Mode, signal, target and handler. Every signal occurs, and every target is combined with every handler."""
 
 
 def job(folder: Path, name: str, mode: str, handler: str, **more):

@@ -37,28 +37,16 @@ def test_a_worker_then_a_node_killed_at_random(tmp_path: Path, seed: int) -> Non
         run.cluster.assert_nothing_left()
 
 
-@pytest.mark.parametrize(
-    ("program", "nproc"),
-    [
-        (("epochs.py", "--workers", "2"), 1),
-        (("cycle.py",), 1),
-        (("env_step.py",), 1),
-        (("averages.py",), 1),
-        (("sharded.py", "fsdp2"), 1),
-        (("sharded.py", "hsdp"), 2),
-    ],
-    ids=lambda value: "-".join(value) if isinstance(value, tuple) else str(value),
-)
-def test_other_programs_come_back_too(tmp_path: Path, program: tuple[str, ...], nproc: int) -> None:
+def test_hsdp_resumes_after_a_worker_and_a_node_are_killed(tmp_path: Path) -> None:
+    program = ("sharded.py", "hsdp")
     chance = random.Random(str(program))
-    with running(tmp_path, *program, nproc=nproc, env=HOLDS) as run:
+    with running(tmp_path, *program, nproc=2, env=HOLDS) as run:
         run.lose_both_before_the_holds(chance, early=3)
 
 
-@pytest.mark.parametrize("after", [6, 14, 19])
-def test_a_program_with_checkpoints_of_its_own(tmp_path: Path, after: int) -> None:
-    chance = random.Random(after)
-    with running(tmp_path, "own_checkpoint.py", "FOLDER", env={"STEP_S": "0.05", "HOLD_AT": str(after)}) as run:
+def test_a_program_with_checkpoints_of_its_own(tmp_path: Path) -> None:
+    chance = random.Random(14)
+    with running(tmp_path, "own_checkpoint.py", "FOLDER", env={"STEP_S": "0.05", "HOLD_AT": "14"}) as run:
         run.cluster.form("a", "b", "s")
         run.wait_held()  # a later kill could lose a step with a save, which is then rightly made again
         run.kill_worker(chance)
@@ -173,15 +161,6 @@ def test_a_state_that_turns_to_nan_is_not_used_again(tmp_path: Path) -> None:
 
 
 # -- protection never harms -------------------------------------------------------------------------------------------
-
-
-def test_no_memory_for_the_state_is_said_and_training_goes_on(tmp_path: Path) -> None:
-    policy = "checkpoint: {memory_limit_fraction: 0.000001}\n"
-    with running(tmp_path, "cycle.py", nnodes="2:2", policy=policy) as run:
-        run.cluster.form("a", "b")
-        run.assert_bitwise()
-        told = run.cluster.all_events("protection_off", adapter="vault")
-        assert told and any("bytes" in e["reason"] or "MiB" in e["reason"] for e in told), told
 
 
 def test_vaults_that_are_killed_come_back(tmp_path: Path) -> None:

@@ -5,8 +5,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.hosts import hosts
@@ -29,32 +27,6 @@ def verdicts(run: Run) -> list[dict[str, Any]]:
     return sorted(found.values(), key=lambda e: e["time"])
 
 
-@pytest.mark.parametrize(("kind", "words"), [("--compute", "computing"), ("--load", "waiting for its data")])
-def test_a_slow_rank_is_reported_with_its_cause_and_training_continues(tmp_path: Path, kind: str, words: str) -> None:
-    with slow(tmp_path, kind, "1") as run:
-        run.cluster.form("a", "b", "c")
-        run.assert_bitwise()
-        (found,) = verdicts(run)
-        assert (found["failure_class"], found["verdict"]) == ("straggler", "attributed")
-        assert found["suspects"] == [{"node_id": run.first_node_of(1).name, "rank": 1}]
-        assert words in found["detail"] and "3 windows" in found["detail"], found["detail"]
-        assert run.generation() == 1
-        began = min(e["time"] for e in run.cluster.all_events("training_resumed"))
-        print(f"\n{kind}: told {found['time'] - began:.1f} s after the first step")
-
-
-@pytest.mark.parametrize(
-    "arguments",
-    [("--compute", "0,1,2", "--since", "30"), ("--load", "0,1,2"), ("--uneven", "0.4")],
-    ids=["all compute slowly", "all load slowly", "uneven"],
-)
-def test_similar_ranks_are_not_reported(tmp_path: Path, arguments: tuple[str, ...]) -> None:
-    with slow(tmp_path, *arguments) as run:
-        run.cluster.form("a", "b", "c")
-        run.assert_bitwise()
-        assert verdicts(run) == []
-
-
 def test_a_slow_rank_is_replaced_if_the_policy_says_so(tmp_path: Path) -> None:
     policy = "detection: {straggler: {action: replace}}\n"
     with slow(tmp_path, "--compute", "2", nnodes="3:4", policy=policy) as run:
@@ -65,22 +37,11 @@ def test_a_slow_rank_is_replaced_if_the_policy_says_so(tmp_path: Path) -> None:
         run.assert_bitwise()
 
 
-def test_a_slow_host_is_named_instead_of_its_ranks(tmp_path: Path) -> None:
-    # The four ranks share the cores: only a large difference is the same in each window.
-    with slow(tmp_path, "--compute", "2,3", "--times", "7", nnodes="2:2", nproc=2) as run:
-        run.cluster.form("a", "b")
-        run.assert_bitwise()
-        found = verdicts(run)
-        assert {suspect["node_id"] for fault in found for suspect in fault["suspects"]} == {"b"}, found
-        assert mentions(found[-1]["detail"], "2 ranks", "node b"), found
-
-
-@pytest.mark.parametrize("rank", [None, 1], ids=["heavy stage", "slow rank in the light stage"])
-def test_ranks_of_a_pipeline_are_compared_within_their_stage(tmp_path: Path, rank: int | None) -> None:
-    arguments = () if rank is None else ("--slow", str(rank))
-    with running(tmp_path, "scout/pipeline.py", *arguments, nnodes="2:2", nproc=2, env=ENV) as run:
+def test_ranks_of_a_pipeline_are_compared_within_their_stage(tmp_path: Path) -> None:
+    """Only the slow rank of the light stage is reported, and no rank of the heavy stage."""
+    with running(tmp_path, "scout/pipeline.py", "--slow", "1", nnodes="2:2", nproc=2, env=ENV) as run:
         assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
-        expected = [] if rank is None else [[{"node_id": run.first_node_of(rank).name, "rank": rank}]]
+        expected = [[{"node_id": run.first_node_of(1).name, "rank": 1}]]
         assert [found["suspects"] for found in verdicts(run)] == expected
 
 

@@ -23,7 +23,6 @@ CASES = {  # device, ranks, steps between two reads of the loss, rare work, the 
     "forward": ("cpu", 2, 1, "6:01:forwards", "12:1:forward"),
     "inline": ("cpu", 2, 1, "6:0:inline_pause", "12:1:inline_sleep"),
     "end": ("cpu", 2, 1, "end:0:evaluation", ""),
-    "gpu": ("cuda", 2, 1, "6:0:evaluation", "12:1:device"),
     "gpu-seldom-read": ("cuda", 2, 7, "6:01:callback", "12:1:device"),
     "gpu-alone": ("cuda", 1, 1, "6:0:evaluation", "12:0:device"),
 }

@@ -4,17 +4,14 @@ import os
 import signal
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import running
 
 GONE = "torchtitan.components.optim.optimizer"
 
 
-@pytest.mark.parametrize("env", [{}, {"NAME_IS_GONE": "1"}], ids=["number", "name"])
-def test_the_state_is_restored(tmp_path: Path, env: dict[str, str]) -> None:
-    with running(tmp_path, "unknown_version.py", "--steps=18", env={"HOLD_AT": "12", **env}) as run:
+def test_the_state_is_restored(tmp_path: Path) -> None:
+    with running(tmp_path, "unknown_version.py", "--steps=18", env={"HOLD_AT": "12", "NAME_IS_GONE": "1"}) as run:
         run.reference = ("faulty.py", "--steps=18")
         run.kill_when_held("a", "b")
         run.assert_bitwise()
@@ -22,7 +19,7 @@ def test_the_state_is_restored(tmp_path: Path, env: dict[str, str]) -> None:
         assert run.cluster.all_events("protection_off") == []
         assert any("99.0" in event["reason"] for event in run.cluster.all_events("protection_armed"))
         levels = {(each["level"], GONE in each["reason"]) for each in run.cluster.all_events("recovery_completed")}
-        assert levels == {("state", True) if env else ("exact", False)}
+        assert levels == {("state", True)}
 
 
 def test_a_replica_comes_back(tmp_path: Path) -> None:

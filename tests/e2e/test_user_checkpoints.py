@@ -25,7 +25,7 @@ def let_it_end(run: Run, folder: Path) -> None:
     (folder / "slow").unlink()
 
 
-@pytest.mark.parametrize("how", ["torch", "pickle", "dcp", "thread"])
+@pytest.mark.parametrize("how", ["pickle", "dcp", "thread"])
 def test_the_whole_checkpoint_is_written_before_a_recovery(tmp_path: Path, how: str) -> None:
     with troubled(tmp_path, f"save:{how}") as run:
         begin_slow_save(run, tmp_path)

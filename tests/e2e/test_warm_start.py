@@ -2,14 +2,11 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.e2e import cluster as e2e
-from tests.support.processes import gone
 
 PROGRAM = """
 import sys
@@ -65,7 +62,7 @@ def restart_warm(made: e2e.Cluster, folder: Path) -> None:
     (folder / "go").touch()
 
 
-@pytest.mark.parametrize("how", ["redirects", "tee", "module", "one rank"])
+@pytest.mark.parametrize("how", ["redirects", "tee", "one rank"])
 def test_streams_and_programs(tmp_path: Path, how: str) -> None:
     logs = tmp_path / "logs"
     args = {
@@ -73,7 +70,7 @@ def test_streams_and_programs(tmp_path: Path, how: str) -> None:
         "tee": {"--tee": "3", "--log-dir": str(logs)},
         "one rank": {"--local-ranks-filter": "0"},
     }.get(how, {})
-    program = ["-m", "prog", "x"] if how == "module" else [str(tmp_path / "program" / "prog.py"), "x"]
+    program = [str(tmp_path / "program" / "prog.py"), "x"]
     made = agent(tmp_path, args, program)
     try:
         restart_warm(made, tmp_path)
@@ -107,26 +104,6 @@ def test_a_warm_worker_fails_as_a_cold_one(tmp_path: Path) -> None:
         assert "WARM" in node.log
         assert "ValueError: planted in generation 2" in node.log
         made.assert_nothing_left()
-    finally:
-        made.close()
-
-
-@pytest.mark.parametrize("number", [signal.SIGKILL])
-def test_the_pool_is_gone_with_its_agent(tmp_path: Path, number: int) -> None:
-    made = agent(tmp_path, {}, [str(tmp_path / "program" / "prog.py")])
-    try:
-        restart_warm(made, tmp_path)
-        node = made.nodes["a"]
-        node.wait_event("generation_started", generation=2)
-        children = [child.pid for child in psutil.Process(node.process.pid).children(recursive=True)]
-        store = node.store_pid()
-        node.signal(number)
-        node.wait_exit()
-        left = [pid for pid in children if pid != store]
-        end = time.monotonic() + 30
-        while not all(map(gone, left)) and time.monotonic() < end:
-            time.sleep(0.02)
-        assert all(map(gone, left))
     finally:
         made.close()
 

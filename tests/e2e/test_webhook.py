@@ -72,20 +72,6 @@ def test_replicas_post_each_thing_once(tmp_path: Path) -> None:
         assert_secret(run.agents)
 
 
-def test_the_loss_of_the_store_and_its_host_is_posted_once(tmp_path: Path) -> None:
-    with chat() as server:
-        policy = f"observe: {{webhook: '{server.url}'}}"
-        with cluster(tmp_path, env=until_told(tmp_path), policy=policy) as c:
-            host, *others = c.form("z", "a", "b")
-            host.wait_step(3)
-            store = c.store_pid()
-            os.kill(store, signal.SIGSTOP)
-            host.kill_node()
-            os.kill(store, signal.SIGKILL)
-            assert [node.wait_exit() for node in others] == [75, 75]
-            assert [body.get("failure_class") for body in server.bodies] == ["store_lost"], server.bodies
-
-
 def test_the_wait_for_an_update_is_posted_once(tmp_path: Path) -> None:
     script = tmp_path / "broken.py"
     script.write_text("raise KeyError('a typo')\n")

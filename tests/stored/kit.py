@@ -37,9 +37,9 @@ def continued(folder: Path, files: Path, *arguments: str, **env: str):
     return running(folder, PROGRAM, *arguments, env={"FILES": str(files), **env}, **settings(files))
 
 
-def continue_and_lose_a_worker(folder: Path, name: str, *arguments: str) -> None:
+def continue_and_lose_a_worker(folder: Path, name: str) -> None:
     """Check a job that starts from this archive. Its further restart is from a state of the present format."""
-    with continued(folder, unpack(name, folder), *arguments, HOLD_AT=str(STEP + 7)) as run:
+    with continued(folder, unpack(name, folder), HOLD_AT=str(STEP + 7)) as run:
         run.expected = clean_end((PROGRAM,), RANKS)
         run.kill_when_held("a")
         run.assert_bitwise()

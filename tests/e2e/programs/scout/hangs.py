@@ -15,7 +15,6 @@ from common import FEATURES, Rows, finish, net, pace
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
-FOR_EVER_S = 3600
 CAPTURE_S = 0.5
 
 
@@ -28,20 +27,6 @@ def planted(args, kind, step):
     with open(os.path.join(args.folder, "when"), "w") as file:
         file.write(str(time.time()))
     return True
-
-
-class Stalling(Rows):
-    """A dataset on a file system that does not answer."""
-
-    def __init__(self, args, count):
-        super().__init__(count)
-        self.args = args
-        self.step = 0
-
-    def __getitem__(self, index):
-        if planted(self.args, "loader", self.step):
-            time.sleep(FOR_EVER_S)
-        return super().__getitem__(index)
 
 
 def spin_in_c():
@@ -59,11 +44,8 @@ def metric_of(args, loss, step):
     return float(value[0]) / dist.get_world_size()
 
 
-def save(args, model, step):
+def save(args, model):
     name = os.path.join(args.folder, f"model-{dist.get_rank()}.pt")
-    if planted(args, "save", step):
-        name = os.path.join(args.folder, "pipe")
-        os.mkfifo(name)  # without a reader
     torch.save(model.state_dict(), name)
 
 
@@ -89,7 +71,7 @@ def main():
     args = options.parse_args()
     dist.init_process_group("gloo")
     torch.manual_seed(1)
-    data = Stalling(args, 48)
+    data = Rows(48)
     sampler = DistributedSampler(data, seed=3)
     loader = DataLoader(data, batch_size=4, sampler=sampler, drop_last=True)
     model = DistributedDataParallel(net())
@@ -107,9 +89,8 @@ def main():
             optimizer.zero_grad()
             mean = 0.9 * mean + 0.1 * metric_of(args, loss, step)
             step += 1
-            data.step = step
             if step % 10 == 0:
-                save(args, model, step)
+                save(args, model)
             if args.evaluate and step == args.at and dist.get_rank() == args.rank:
                 evaluate(model.module, args.evaluate)
             pace(step)

@@ -1,4 +1,4 @@
-"""DDP training in which some ranks compute or load data more slowly than the others, from a given step on."""
+"""DDP training in which some ranks compute more slowly than the others."""
 
 import argparse
 import os
@@ -32,26 +32,21 @@ def ranks(text):
 def main():
     options = argparse.ArgumentParser()
     options.add_argument("--compute", type=ranks, default=[], help="ranks that compute longer")
-    options.add_argument("--times", type=int, default=4, help="how many times as long they compute")
-    options.add_argument("--load", type=ranks, default=[], help="ranks that load ten times as long")
-    options.add_argument("--since", type=int, default=0)
     options.add_argument("--steps", type=int, default=100)
     options.add_argument("--uneven", type=float, default=0.0, help="share by which steps differ at random")
     args = options.parse_args()
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.manual_seed(1)
-    loads = rank in args.load
-    data = Slow(0.05 if loads else 0.005)
+    data = Slow(0.005)
     model = DistributedDataParallel(net())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     chance = torch.Generator().manual_seed(rank)
     step = 0
     while step < args.steps:
         for x, y in DataLoader(data, batch_size=2):
-            late = step >= args.since
             seconds = 0.03 * (1 + args.uneven * float(torch.rand((), generator=chance)))
-            time.sleep(seconds * (args.times if late and rank in args.compute else 1))
+            time.sleep(seconds * (4 if rank in args.compute else 1))
             assert x.shape[1] == FEATURES
             F.cross_entropy(model(x), y).backward()
             optimizer.step()

@@ -1,5 +1,5 @@
 """A loop that goes on while its state cannot be kept. NAN_AT: the step that makes all parameters NaN. STUCK: a rank
-whose captures are lost until the file FINAL_DIR/heal exists. LR: the learning rate."""
+whose captures are lost until the file FINAL_DIR/heal exists."""
 
 import os
 
@@ -25,7 +25,7 @@ if os.environ.get("STUCK") == os.environ["RANK"]:
 dist.init_process_group("gloo")
 torch.manual_seed(1)
 model = DistributedDataParallel(net())
-optimizer = torch.optim.Adam(model.parameters(), lr=float(os.environ.get("LR", "0.01")))
+optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 for step in range(1, 2000):
     loss = F.cross_entropy(model(torch.randn(8, FEATURES)), torch.randint(CLASSES, (8,)))
     if str(step) == os.environ.get("NAN_AT"):
