@@ -32,7 +32,7 @@ def end(run: Run) -> int:
 def test_edits_and_new_arguments_do_not_cost_the_state(tmp_path: Path) -> None:
     script = Path(shutil.copy(resume_kit.PROGRAMS / "changes.py", tmp_path))
     shutil.copy(resume_kit.COMMON / "common.py", tmp_path)
-    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\nworkers: {{code: disk}}\n"
     settings = {"nnodes": "1:1", "policy": policy, "run_id": "again"}
 
     with running(tmp_path / "one", str(script), *WEEKS, "--out", "FOLDER/a", env={"HOLD_AT": "9"}, **settings) as run:

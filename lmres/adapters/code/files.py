@@ -57,9 +57,9 @@ class _OpenCode(_FileFunction):
             args[0] = self._session.attempt(self._session.on_read, path) or args[0]
 
 
-class _Rename(_FileFunction):
+class _RenameOrRemove(_FileFunction):
     def prepare(self, args: list[Any], kwargs: dict[str, Any]) -> None:
-        if kwargs.get("dst_dir_fd") is not None:
+        if kwargs.get("dst_dir_fd", kwargs.get("dir_fd")) is not None:
             return
         for file in (*args, *kwargs.values()):
             if path := self._program_path(file):
@@ -91,8 +91,8 @@ def _is_called_by_lookup() -> bool:
 def install(session: CodeSession) -> None:
     _replace(table.PINNED_FILES, "open", _Open(builtins.open, session), builtins, io)
     _replace(table.PINNED_FILES, "open_code", _OpenCode(io.open_code, session), io)
-    for name in ("rename", "replace"):
-        _replace(table.PINNED_FILES, name, _Rename(getattr(os, name), session), os)
+    for name in ("rename", "replace", "remove", "unlink"):
+        _replace(table.PINNED_FILES, name, _RenameOrRemove(getattr(os, name), session), os)
     if session.settings.has_deletions:
         for name in ("stat", "lstat"):
             _replace(table.DELETED_FILES, name, _Stat(getattr(os, name), session), os)

@@ -49,7 +49,7 @@ def _run_instead(filename: str, source: bytes, folder: str) -> None:
 
     def prepare() -> object:
         patches.remove(table.PINNED_SCRIPT)
-        sys.path_importer_cache[filename] = None  # type: ignore[assignment]
+        sys.path_importer_cache[filename] = None
         sys.path.remove(filename)
         if not getattr(sys.flags, "safe_path", False):
             sys.path.insert(0, folder)

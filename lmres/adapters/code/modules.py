@@ -28,6 +28,7 @@ TYPE_CHECKING = False  # defined here because importing typing takes longer than
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import ModuleType
+    from typing import Any
 
 
 def install(session: CodeSession) -> None:
@@ -42,8 +43,13 @@ def install(session: CodeSession) -> None:
                 return _compile(session, self, source)
         return original_get_code(self, fullname)
 
+    finder = _Finder(session)
+
+    def find_spec(cls: type, /, *args: Any, **kwargs: Any) -> ModuleSpec | None:
+        return finder.find_spec(cls, *args, **kwargs)
+
     patches.set_attribute(table.PINNED_MODULES, SourceFileLoader, "get_code", get_code)
-    patches.set_attribute(table.PINNED_MODULES, PathFinder, "find_spec", classmethod(_Finder(session).find_spec))
+    patches.set_attribute(table.PINNED_MODULES, PathFinder, "find_spec", classmethod(find_spec))
 
 
 def _compile(session: CodeSession, loader: SourceFileLoader, source: bytes) -> object:
@@ -74,7 +80,7 @@ class _Finder:
         self._names = {name for path in self._files for name in path.removesuffix(".py").split("/")}
 
     def find_spec(
-        self, finder: type, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+        self, finder: type, fullname: str, path: Sequence[object] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Find a module as ``PathFinder.find_spec`` would have when the version began.
 

@@ -178,7 +178,7 @@ class CodeSession:
         read.call_sites.add(call_site)
 
     def on_write(self, path: str) -> None:
-        """Record that the program is about to write or replace a file."""
+        """Record that the program is about to write, replace or remove a file."""
         if self.version.is_live(path) or is_state_or_credential(path):
             return
         path = self._aliases.get(os.path.realpath(path), path)
@@ -216,7 +216,8 @@ class CodeSession:
         if is_recent and not self._may_be_edit(path, kind, content):
             return
         is_new_json = path.endswith(".json") and changed_s > self.settings.job_began_s
-        if is_new_json and not self.paths.is_argument(path):
+        is_named_config = any("conf" in name for name in path.split("/")[-2:])
+        if is_new_json and not is_named_config and not self.paths.is_argument(path):
             return
         try:
             self.version.add(path, kind, content, is_recent=is_recent)

@@ -6,6 +6,8 @@ TYPE_CHECKING = False  # defined here because importing typing takes longer than
 if TYPE_CHECKING:
     from typing import Any
 
+_PUBLIC_MODULES = {"posix": "os", "_io": "io"}
+
 
 class BuiltinWrapper:
     """Lets a subclass inspect and change the arguments of each call.
@@ -44,4 +46,5 @@ class BuiltinWrapper:
     def __reduce__(self) -> tuple[object, ...]:
         import pkgutil
 
-        return pkgutil.resolve_name, (f"{self.__module__}:{vars(self)['__name__']}",)
+        module = _PUBLIC_MODULES.get(self.__module__, self.__module__)
+        return pkgutil.resolve_name, (f"{module}:{vars(self)['__name__']}",)

@@ -149,10 +149,17 @@ PINNED_SCRIPT = Patch(
     reason="the interpreter opens the script in C",
 )
 PINNED_FILES = Patch(
-    "builtins.open io.open .open_code os.rename .replace",
+    "builtins.open io.open .open_code os.rename .replace .remove .unlink",
     when=f"{PINNED}, {DURING_SETUP}; afterwards only if the job keeps a configuration file",
     purpose="give the setup the job's copies of configuration files; notice the files that the program writes or polls",
     reason="an audit hook cannot redirect a call, and would slow every step",
+)
+STORED_WRAPPERS = Patch(
+    "bz2._builtin_open tarfile.bltn_open tokenize._builtin_open numpy.lib._datasource._open"
+    " pathlib._NormalAccessor.open .rename .replace .unlink",
+    when=f"{PINNED}, if the setup imports the module",
+    purpose="none of its own: the module stores a patched function (`pathlib` only in Python 3.10)",
+    reason="a program may read its configuration before it imports these modules",
 )
 DELETED_FILES = Patch(
     "os.stat .lstat",

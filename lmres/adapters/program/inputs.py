@@ -17,6 +17,7 @@ import xxhash
 
 from lmres.adapters.code.session import pinned_path
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.builtin_wrapper import BuiltinWrapper
 from lmres.adapters.variables.scopes import is_user_file, is_user_module
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import MAX_FILE_BYTES, referenced_env_variables
@@ -29,24 +30,17 @@ ARGUMENT_PREFIX = "argument "
 _SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/share/", "/usr/lib/")
 
 
-class _RecordingOpen:
-    """A wrapper of ``open`` that reports opened files. Like a built-in, it does not bind as a class attribute."""
-
-    __name__ = "open"
+class _RecordingOpen(BuiltinWrapper):
+    """A wrapper of ``open`` that reports opened files."""
 
     def __init__(self, original: Callable[..., object], on_open: Callable[[object, str], None]) -> None:
-        self.__wrapped__ = original
+        super().__init__(original)
         self._on_open = on_open
 
     def __call__(self, file: object, mode: str = "r", *args: Any, **kwargs: Any) -> object:
         opened = self.__wrapped__(file, mode, *args, **kwargs)
         self._on_open(file, mode)
         return opened
-
-    def __reduce__(self) -> tuple[object, ...]:
-        import pkgutil
-
-        return pkgutil.resolve_name, ("io:open",)
 
 
 class SetupInputs:

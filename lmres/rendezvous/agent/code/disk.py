@@ -23,6 +23,8 @@ _STATE_VALUE = re.compile(
     rb"""["']?\s*[:=]\s*([^,}\n]*)""",
     re.IGNORECASE | re.MULTILINE,
 )
+_AMBIGUOUS_KEYS = frozenset({b"step", b"iter", b"iteration", b"epoch"})
+"""Keys that are usually counters, but can also be settings."""
 _CHECKPOINT_NAME = re.compile(r".*\.(pt|pth|ckpt|safetensors|distcp)|(checkpoint|ckpt|(global_)?step|iter)[-_=]?\d+")
 
 
@@ -73,10 +75,13 @@ def looks_like_output(version: KeptVersion, path: str) -> bool:
     if new is None or old is None:
         return False
 
-    old_values = dict(_STATE_VALUE.findall(old))
-    if any(old_values.get(key) != value for key, value in dict(_STATE_VALUE.findall(new)).items()):
+    is_named_config = "conf" in Path(path).name
+    changed_keys = {key for key, _ in set(_STATE_VALUE.findall(new)) - set(_STATE_VALUE.findall(old))}
+    if is_named_config:
+        changed_keys -= _AMBIGUOUS_KEYS
+    if changed_keys:
         return True
-    if not path.endswith(".json") or "conf" in Path(path).name:
+    if is_named_config or not path.endswith(".json"):
         return False
     if _checkpoint_names(new) - _checkpoint_names(old):
         return True

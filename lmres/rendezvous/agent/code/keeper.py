@@ -123,7 +123,7 @@ class CodeKeeper:
         """Return a worker's command for the plan's version, and add the version to the worker's ``env``."""
         plan = self._launch_plan
         env.pop(CODE_VARIABLE, None)
-        if plan is None or not self._is_enabled:
+        if plan is None:
             return command
 
         with self._lock, self._logging_failures():
@@ -133,7 +133,7 @@ class CodeKeeper:
             elif plan.code_version.arguments is not None:
                 self._log_once("arguments", "ignoring the new arguments in the plan, because this run has no secret")
 
-            if self._prepared_generation != plan.generation:
+            if self._is_enabled and self._prepared_generation != plan.generation:
                 self._prepared_generation = plan.generation
                 self._settings = None
                 self._settings = self._prepare_version(plan)
@@ -228,7 +228,7 @@ class CodeKeeper:
         if not self._is_enabled:
             return (
                 "the job keeps no copy of its code to return to, which needs a policy with workers.code: pinned; "
-                "use lmres rehearse to restart from the disk"
+                "until then, every restart reads the disk"
             )
         if update.arguments is None:
             return ""
@@ -334,7 +334,7 @@ class CodeKeeper:
             self._log_once(
                 "missing",
                 f"{consequence}: it cannot get the job's version of {describe_files(version.missing, self._root)}. "
-                "Restore the files on this host, or switch all nodes to the disk with lmres rehearse. Only a run with "
+                "Restore the files on this host, or switch all nodes to the disk with lmres update. Only a run with "
                 "a secret sends files between hosts",
                 logging.ERROR,
             )

@@ -46,11 +46,12 @@ def copy_from_disk(running: NodeVersion, new: NodeVersion) -> StagedFiles:
         try:
             new.files.add(path, entry.kind, content, is_recent=entry.is_recent)
         except LimitExceeded as error:
-            problems.append(f"{describe_files([path], new.root)} cannot be kept, because {error}; use lmres rehearse")
+            problems.append(f"{describe_files([path], new.root)} cannot be kept, because {error}; make it smaller")
 
-    common = {relative_name(path, new.root): digest for path, digest in changes.items() if path not in running.per_host}
+    changes |= dict.fromkeys(changes.keys() & running.per_host, "per host")  # the hosts need not agree on the content
+    by_name = {relative_name(path, new.root): digest for path, digest in changes.items()}
     return StagedFiles(
-        changes_digest=_changes_digest(common),
+        changes_digest=_changes_digest(by_name),
         changed=display_names(changes, new.root)[:MAX_LISTED],
         problem=next(iter(problems), ""),
     )

@@ -158,7 +158,7 @@ class NodeVersion:
         if conflicts:
             log.warning(
                 "this host runs other contents than another host in %s; each host keeps its own. If that is not "
-                "intended, make the files equal and run lmres rehearse",
+                "intended, make the files equal and restart the job",
                 describe_files(conflicts, self.root),
             )
         self.per_host.update(conflicts)
