@@ -74,12 +74,12 @@ class Extensions:
         start_metrics: Starts the metrics sink, given the node id and address. Returns None if neither the policy nor
             the environment enables metrics.
         replica_env: In quorum mode, returns the environment variables that make the local workers part of a replica
-            group, given the host's address and the group's index.
+            group, given the host's address and the group's sub-plan.
         notifier: The webhook notifier, if any.
     """
 
     start_metrics: Callable[[str, str], MetricsSink | None] = lambda node_id, address: None
-    replica_env: Callable[[str, int], Mapping[str, str]] = lambda address, group: {}
+    replica_env: Callable[[str, Plan], Mapping[str, str]] = lambda address, plan: {}
     notifier: Notifier | None = None
 
 

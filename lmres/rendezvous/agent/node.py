@@ -190,7 +190,7 @@ class AgentNode:
                 self._compare_launches()
                 match self._loop.outcome:
                     case CycleOutcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
-                        if plan.generation == formed.generation > self.generation:
+                        if plan.generation == formed.generation > self.generation and self._loop.has_code_for(plan):
                             return self._join_group(plan, formed, slot)
                 wait(1.0)
             return agent_exit
@@ -297,7 +297,7 @@ class AgentNode:
             else:
                 env[HOSTS_VARIABLE] = formed.master_address
         if plan.group is not None:
-            env |= self._extensions.replica_env(context.me.address, plan.group)
+            env |= self._extensions.replica_env(context.me.address, plan)
         else:
             env |= self._role_env(plan)
             if self.options.master_port is not None:
