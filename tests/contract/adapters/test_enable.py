@@ -20,7 +20,7 @@ from tests.contract.resume_kit import COMMON, Nursery, Trial
 from tests.support.messages import mentions
 from tests.support.waiting import until
 
-PAGE = Path(__file__).parents[3] / "docs" / "state.md"
+PAGE = Path(__file__).parents[3] / "docs" / "enable.md"
 RANKS = 2
 BOUND_S = 120.0
 LAST_SAVES = """
