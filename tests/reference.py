@@ -42,7 +42,7 @@ API_DIRECTIVES = {
 
 
 def patches_table() -> str:
-    lines = ["| replaced | when | what for | why no hook serves |", "| --- | --- | --- | --- |"]
+    lines = ["| patched object | when | purpose | why a hook is not enough |", "| --- | --- | --- | --- |"]
     for row in TABLE:
         groups = itertools.groupby((each.rpartition(".") for each in row.targets), key=lambda parts: parts[0])
         names = "; ".join(f"`{owner}`: " + ", ".join(f"`{each[2]}`" for each in found) for owner, found in groups)
@@ -184,7 +184,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "events of the state": lambda: events(event_table.STATE_EVENTS),
     **{name: lambda name=name: meanings("field", event_table.EVENTS[name].fields) for name in OWN_TABLES},
     "parts": lambda: table(
-        "part, the worker is in, to shorten it",
+        "part, time spent in, how to shorten it",
         (
             (f"`{name}`", phases.START_PART_DESCRIPTIONS[name], advice)
             for name, advice in phases.START_PART_ADVICE.items()
