@@ -54,6 +54,12 @@ def test_the_programs_own_failure_never_leads_down():
     assert after(cause(), streak=own).fallback == Fallback(hands_off=True, own_failure="own")
 
 
+def test_the_last_attempt_after_a_storage_error_stays_protected():
+    error = ExceptionInfo(type_name="OSError", message="[Errno 116] Stale file handle: 'shard-7.bin'")
+    own = FailureStreak(signature="own", count=2)
+    assert after(cause(exception=error), streak=own).fallback == Fallback(own_failure="own")
+
+
 def test_an_older_state_gets_all_attempts_after_a_damaged_one():
     choice = after(cause(STATE_DAMAGED), Fallback(failures=2, direct=True), state=(20, 1))
     assert (choice.fallback, choice.is_counted) == (Fallback(), False)

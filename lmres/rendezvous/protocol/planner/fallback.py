@@ -26,11 +26,13 @@ A *program failure* (``Fallback.own_failure``) is one that occurred in a generat
 occurred long after the restore (``blame.RESTORE_WINDOW_STEPS``), or for which a snapshot was already abandoned. It
 never triggers a fallback, and neither does an error during setup or after the training loop. Before a program failure
 stops the run for lack of progress (exit code 76), one attempt runs without snapshots or monitoring (``hands_off``).
+Storage errors are exempt: they often clear by themselves, and that attempt would then train on unprotected.
 
 External failures (a signal, a lost host, a stopped process) are blamed on the program or the resume only if they keep
 recurring. GPU hardware errors and network failures (``network.py``) never are.
 """
 
+import errno
 import signal
 from dataclasses import dataclass, replace
 
@@ -57,6 +59,7 @@ _STATE_LOST = "lmres.quorum.epoch.StateLost"
 """Reported if a worker must restart because all other replica groups are restarting."""
 _PROGRAM_ERROR = "lmres.errors.ProgramError"
 _CONFIG_ERROR = "lmres.errors.ConfigError"
+_STORAGE_ERRNOS = (errno.ENOENT, errno.EIO, errno.EACCES, errno.EROFS, errno.ESTALE)
 DIRECT_AFTER_FAILURES = 2
 MAX_FAILURES = 3
 """The number of consecutive failed resumes after which the snapshot is abandoned."""
@@ -131,9 +134,16 @@ def next_fallback(
     elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
         if streak.count and not is_external(cause):  # the program has failed
             program_failure = fallback.own_failure if streak.after_restore else streak.signature
-            fallback = replace(fallback, own_failure=program_failure, hands_off=streak.count == limit - 1)
+            hands_off = streak.count == limit - 1 and not _is_storage_error(cause)
+            fallback = replace(fallback, own_failure=program_failure, hands_off=hands_off)
         return FallbackChoice(fallback=fallback, streak=streak)
     return _escalate(newest, cause, streak, failures + 1, exact=exact)
+
+
+def _is_storage_error(cause: Cause) -> bool:
+    """Return whether a file was missing or unreadable, which snapshots and monitoring cannot cause."""
+    error = cause.exception
+    return error is not None and any(f"[Errno {number}]" in error.message for number in _STORAGE_ERRNOS)
 
 
 def reset_fallback(newest: Plan, reason: str = "") -> FallbackChoice:
