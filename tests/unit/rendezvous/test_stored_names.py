@@ -19,6 +19,12 @@ from lmres.scout.hangs.report import HangReport
 from lmres.store.api import StoreEntry
 
 KEYS = {
+    "AwaitingUpdate": "ctl/awaiting-update",
+    "CodeStaged": "rep/staged/{generation}/{node_id}",
+    "TrialReport": "rep/trial/{generation}/{node_id}",
+    "Update": "reg/update",
+    "UpdateAccepted": "reg/updated/{generation}",
+    "UpdateDeclined": "reg/no-update/{generation}/{number}",
     "Banned": "reg/banned/{step}/{origin}",
     "Begun": "reg/begun",
     "Call": "ctl/call/{node_id}",
