@@ -128,3 +128,23 @@ def test_recoveries_ignore_edits(tmp_path: Path, unedited_result: list[str], sta
         assert printed(first, "pointer") == printed(second, "pointer") + printed(standby, "pointer") == ["0", "5", "5"]
         assert [event["level"] for event in first.events("recovery_completed")] == ["exact", "exact"]
         assert not list(tmp_path.glob(f"*/state/{CODE_DIR}"))
+
+
+def test_a_node_without_the_version_does_not_train(tmp_path: Path, unedited_result: list[str]) -> None:
+    project = write_project(tmp_path / "project")
+    allow(project, 10)
+    program = [str(project / "train.py")]
+    with e2e.cluster(tmp_path, program=program, imported=("tests.e2e.untrusted_store",)) as run:
+        first, second = run.form("a", "b")
+        first.wait_step(10)
+        (project / "constants.py").write_text("SCALE = 3.0\n")
+        second.kill_node()
+        late = run.start("c")
+        late.wait_event("agent_parked")
+        assert "it lacks the job's version of" in late.log and not late.events("generation_started")
+
+        (project / "constants.py").write_text(FILES["constants.py"])
+        late.wait_event("generation_started", generation=2)
+        allow(project, 30)
+        assert late.wait_exit() == 0
+        assert printed(late, "result") == unedited_result

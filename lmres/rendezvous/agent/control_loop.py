@@ -236,6 +236,14 @@ class ControlLoop:
             self._lifecycle.wake()
             yield self._outcome_changed.wait
 
+    def has_code_for(self, plan: Plan) -> bool:
+        """Return whether this node has the plan's code version. If it cannot get that version, give up the slot."""
+        problem = self._code.launch_problem(plan)
+        if problem and self._reporter.is_first_time((plan.generation, problem)):
+            cause = self.context.make_cause("node_unhealthy", problem)
+            self.workers.faults.add(cause, generation=plan.generation, is_healthy=False)
+        return problem == ""
+
     def begin_generation(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
         """Prepare all components for the plan's workers, and add their variables to the workers' ``env``."""
         hands_off = plan.fallback.hands_off
@@ -443,7 +451,7 @@ class ControlLoop:
                 *workers.reports,
                 *self._reporter.reports,
                 *filter(None, (self._stager.report, self._trial.report)),
-                *detectors.reports,
+                *self._code.with_health(detectors.reports),
                 *self._readiness.reports,
                 *self._peers.loss_reports,
             ),

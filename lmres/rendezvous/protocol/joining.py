@@ -19,7 +19,7 @@ from lmres.errors import ExitCode
 from lmres.policy.schema import diff_policies
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, StoreAttempt, StoreRequests
 from lmres.rendezvous.protocol.planner.preemption import describe_checkpoint_result, was_preempted
-from lmres.rendezvous.protocol.records import Member, Refused, RegistrationFence, RunConfig
+from lmres.rendezvous.protocol.records import HostHealth, Member, Refused, RegistrationFence, RunConfig
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
@@ -224,6 +224,9 @@ class RunJoiner:
         puts = [cache.put_op(me), cache.put_op(fence), cache.heartbeat_op(inputs)]
         if cache.view.config is None:
             puts.append(cache.put_op(self.config))
+        for report in inputs.reports:
+            if isinstance(report, HostHealth):  # or a waiting run would give a slot to an unhealthy node
+                puts.append(cache.put_op(cache.with_identity(report)))
 
         self.registration_sent = True
         cache.needs_all_leases = False

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from lmres.drill.cluster import wait_until
 from lmres.link.code import CODE_DIR
 from lmres.link.environment import LINK_VARIABLE, bootstrap_env
 from lmres.rendezvous.agent.code.keeper import CodeKeeper
@@ -39,6 +40,7 @@ class Host:
             attaches_to_workers=True,
             policy=SimpleNamespace(workers=SimpleNamespace(code=code)),
             state_dir=folder,
+            wake=lambda: None,
             agent=SimpleNamespace(keys=KEYS),
         )
         with pytest.MonkeyPatch.context() as patch:
@@ -72,7 +74,11 @@ class Host:
 
     def run(self, *command: str, code: CodeVersion = FIRST, previous: CodeVersion | None = None) -> str:
         """Run a worker of the next generation, and return its output."""
-        self.keeper.begin_generation(self.follow(code, previous))
+        plan = self.follow(code, previous)
+        wait_until("the check of the files", lambda: self.keeper.launch_problem(plan) is not None)
+        if problem := self.keeper.launch_problem(plan):
+            return problem
+        self.keeper.begin_generation(plan)
         env = bootstrap_env({**os.environ, LINK_VARIABLE: "lmres-1-unused", "PYTHONPATH": str(ROOT)})
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(self.disk)

@@ -266,9 +266,11 @@ def test_an_untrusted_store_carries_no_content(
     assert prompt.run() == "1 lr: 1\n"
 
     late.follow()
-    wait_until("the standby's error", lambda: "this standby would run different code" in caplog.text)
+    wait_until("the standby's error", lambda: "this node cannot train" in caplog.text)
     late.slot = 1
-    assert late.run() == "1 lr: 2\n" and "DIFFERENT CODE" in caplog.text
+    assert late.run() == "it lacks the job's version of run.yaml"
+    late.write(SMALL)
+    assert late.run() == "1 lr: 1\n"
     (entries,) = store.transact(Txn(success=(Range(prefix=KEYS.base),)), timeout_ms=1000).reads
     assert not [entry.key for entry in entries if "/packs/" in entry.key]
     assert "secret" in active.stage(arguments=("x",)).problem

@@ -3,12 +3,15 @@
 A background thread exchanges the versions with the other nodes. The first slot publishes its files immediately. The
 other active nodes wait for a random time, after which they rarely have anything to add. Only standbys poll the store.
 A launch uses the store only if the node is new to the version, or if a file differs on its disk.
+
+A node that cannot get the version reports itself as unhealthy, and starts no workers if it gets a slot anyway.
 """
 
 import contextlib
 import logging
 import math
 import random
+import re
 import shutil
 import socket
 import threading
@@ -31,7 +34,7 @@ from lmres.rendezvous.agent.code.version import NodeVersion
 from lmres.rendezvous.agent.context import AgentContext, start_thread
 from lmres.rendezvous.agent.shared_files import SharedFiles
 from lmres.rendezvous.protocol.plan import CodeVersion, Plan, UpdateTrial
-from lmres.rendezvous.protocol.records import Update
+from lmres.rendezvous.protocol.records import HostHealth, Update
 from lmres.store.api import StoreClient
 
 log = logging.getLogger("lmres")
@@ -76,6 +79,10 @@ class CodeKeeper:
         self._is_closing = False
         self._role: _Role | None = None
         self._launch_plan: Plan | None = None
+        self._wake_agent = context.wake
+        self._checked_generation = 0
+        self._problem: str | None = None
+        """Why this node cannot run the job's version. Empty once that is resolved, and None if it never happened."""
 
         self._lock = threading.Lock()
         """Guards the fields below. It is held during I/O, so the control thread never takes it."""
@@ -93,7 +100,13 @@ class CodeKeeper:
     def start(self) -> None:
         shutil.rmtree(self._directory, ignore_errors=True)
         if self._is_enabled:
-            start_thread("lmres-code", self._run, self._log_failure)
+            with self._logging_failures(), contextlib.suppress(StoreUnavailable):
+                self._check_before_joining()
+            start_thread("lmres-code", self._run, self._disable)
+
+    def _disable(self, error: BaseException) -> None:
+        self._is_enabled = False
+        self._log_failure(error)
 
     def close(self) -> None:
         self._is_closing = True
@@ -112,6 +125,81 @@ class CodeKeeper:
         self._role = _Role(plan, slot, trial.previous if trial is not None else None)
         if is_new:
             self._wake.set()
+
+    # -- eligibility ---------------------------------------------------------------------------------------------------
+
+    def with_health(self, reports: tuple[object, ...]) -> tuple[object, ...]:
+        """Add a lack of the job's files to the detectors' reports, unless the host is unhealthy anyway."""
+        problem = self._problem
+        if problem is None or any(isinstance(report, HostHealth) and not report.fit for report in reports):
+            return reports
+        others = (report for report in reports if not isinstance(report, HostHealth))
+        return (HostHealth(node_id="", incarnation="", fit=not problem, reason=problem), *others)
+
+    def launch_problem(self, plan: Plan) -> str | None:
+        """Return why the plan's workers must not start here: empty if they may, and None while that is unknown."""
+        if not self._is_enabled or plan.action == "start":
+            return ""
+        if self._checked_generation != plan.generation:
+            return None
+        return self._problem or ""
+
+    def _check_before_joining(self) -> None:
+        """Compare the disk with the running version, because a run that waits gives a slot to a new node at once.
+
+        Nothing is kept, since the store may still hold the records of an earlier job.
+        """
+        if self._is_trusted:
+            return
+        lacking: set[str] = set()
+        if (stored := self._shared.get(SUMMARY_KEY)) is not None:
+            name = Path(msgspec.json.decode(stored.value, type=CodeSummary).directory).name
+            if re.fullmatch(r"\d+\.\d+", name):
+                version = NodeVersion(self._directory / name, self._root, self._shared, is_trusted=False)
+                version.remove()
+                lacking = version.lacking_on_disk(self._disk)
+        self._set_missing(lacking)
+
+    def _check_slot(self, plan: Plan) -> None:
+        """Get the version of a plan that gives this node a slot, unless the node has it or takes it from its disk."""
+        missing: set[str] = set()
+        try:
+            version = self._version(plan.code_version)
+            if self._comes_from_others(version, plan):
+                version.adopt(self._disk)
+                missing = version.missing
+        except StoreUnavailable:
+            return
+        except _FAILURES as error:
+            self._log_failure(error)
+        self._set_missing(missing)
+        self._checked_generation = plan.generation
+        self._wake_agent()
+
+    def _comes_from_others(self, version: NodeVersion, plan: Plan) -> bool:
+        if version.is_own:
+            return False
+        if self._launched is None:
+            return plan.action != "start"
+        is_new_from_disk = not plan.code_version.request and self._launched.name != version.name
+        return version.is_in_store or plan.rejected_code is not None or not is_new_from_disk
+
+    def _set_missing(self, missing: set[str]) -> None:
+        problem = ""
+        if missing:
+            problem = f"it lacks the job's version of {describe_files(missing, self._root)}"
+        if problem == (self._problem or ""):
+            return
+        self._problem = problem
+        self._wake_agent()
+        if problem:
+            log.error(
+                "this node cannot train, because %s. Restore the files on this host, or switch the job to the edited "
+                "files with lmres update. Only a run with a secret sends files between hosts",
+                problem,
+            )
+        else:
+            log.info("this node now has the job's version of all files")
 
     # -- launching -----------------------------------------------------------------------------------------------------
 
@@ -146,15 +234,14 @@ class CodeKeeper:
         version = self._version_to_launch(plan)
         version.is_own = True
         self._launched = version
-        self._report_missing(version, "this node's workers run DIFFERENT CODE than the job has run so far")
+        if version.missing:
+            names = describe_files(version.missing, self._root)
+            self._log_once(
+                "missing", f"if this node's workers begin to use {names}, they get other contents than the job"
+            )
 
         differing = self._disk.differing(version.files)
-        outputs = [path for path in differing if looks_like_output(version.files, path)]
-        for path in outputs:
-            version.files.mark_live(path)
-        if outputs:
-            names = describe_files(outputs, self._root)
-            log.warning("the workers read %s from the disk, because the changes look like a program's output", names)
+        outputs = self._release_outputs(version, differing)
         edits = [path for path in differing if path not in outputs]
         if edits and plan.rejected_code is None:
             self._log_once(
@@ -176,6 +263,16 @@ class CodeKeeper:
             has_deletions=not all(map(self._disk.get, edits)),
         )
 
+    def _release_outputs(self, version: NodeVersion, differing: list[str]) -> list[str]:
+        """Make the changed files live that the job seems to have written, and return them."""
+        outputs = [path for path in differing if looks_like_output(version.files, path)]
+        for path in outputs:
+            version.files.mark_live(path)
+        if outputs:
+            names = describe_files(outputs, self._root)
+            log.warning("restarts read %s from the disk, because the changes look like a program's output", names)
+        return outputs
+
     def _version_to_launch(self, plan: Plan) -> NodeVersion:
         code = plan.code_version
         running = self._launched
@@ -188,9 +285,13 @@ class CodeKeeper:
             if version.missing or self._disk.differing(version.files):
                 with self._logging_failures():
                     self._exchange(version)  # another node may know that the job has written the file
-        elif running is not None and running.name != version.name and not code.request and not version.is_in_store:
-            copy_from_disk(running, version)
-        elif plan.action != "start" or running is not None:
+        elif not self._comes_from_others(version, plan):
+            if running is None:
+                version.began_s = time.time()
+                version.job_began_s = version.began_s
+            else:
+                copy_from_disk(running, version)
+        else:
             with self._logging_failures():
                 version.adopt(self._disk)
             is_new_version = code.number > 1 and not code.request and code.from_step == plan.recovery_step
@@ -248,8 +349,13 @@ class CodeKeeper:
             # The control thread reports an unavailable store, and the next tick tries again.
             with self._lock, self._logging_failures(), contextlib.suppress(StoreUnavailable):
                 role = self._role
+                if role is None and self._problem:
+                    self._check_before_joining()
                 if role is None or self._is_closing:
                     continue
+                if role.slot is not None and self._checked_generation != role.plan.generation:
+                    self._check_slot(role.plan)
+
                 version = self._versions.get(_name_of(role.plan.code_version))
                 if role.slot is None:
                     self._follow_as_standby(role)
@@ -271,7 +377,7 @@ class CodeKeeper:
             self._version(role.previous).adopt(self._disk)
         version = self._version(role.plan.code_version)
         version.adopt(self._disk)
-        self._report_missing(version, "this standby would run different code if it took over")
+        self._set_missing(version.missing)
 
     def _publish_if_due(self, version: NodeVersion, role: _Role, *, is_urgent: bool) -> None:
         if not version.has_unpublished_changes:
@@ -289,6 +395,8 @@ class CodeKeeper:
     def _publish_summary(self, version: NodeVersion, number: int) -> None:
         if version.files.has_completed_setup:
             version.adopt(self._disk)
+        if not self._is_trusted:  # a new standby could never get the old content of such a file
+            self._release_outputs(version, self._disk.differing(version.files))
         blank = CodeSummary(
             number=number, host=socket.gethostname(), root=self._root, directory=version.files.directory
         )
@@ -328,16 +436,6 @@ class CodeKeeper:
         version.publish()
         if version.files.has_completed_setup:  # until then, the workers may still read this host's own files
             version.adopt(self._disk)
-
-    def _report_missing(self, version: NodeVersion, consequence: str) -> None:
-        if version.missing:
-            self._log_once(
-                "missing",
-                f"{consequence}: it cannot get the job's version of {describe_files(version.missing, self._root)}. "
-                "Restore the files on this host, or switch all nodes to the disk with lmres update. Only a run with "
-                "a secret sends files between hosts",
-                logging.ERROR,
-            )
 
     @contextlib.contextmanager
     def _logging_failures(self) -> Iterator[None]:

@@ -4,6 +4,7 @@ A file that only the new code uses is kept when a worker first reads it, so its 
 """
 
 import os
+import time
 from dataclasses import dataclass
 
 from lmres.link.code import LIVE, LimitExceeded, digest_of, read_disk
@@ -23,6 +24,7 @@ class StagedFiles:
 def copy_from_disk(running: NodeVersion, new: NodeVersion) -> StagedFiles:
     """Copy the files, and compile the Python files that have changed."""
     new.is_own = True
+    new.began_s = time.time()
     new.job_began_s = running.job_began_s
     changes: dict[str, str] = {}
     problems = []

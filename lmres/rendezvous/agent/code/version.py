@@ -214,6 +214,13 @@ class NodeVersion:
             self.files.mark_setup_completed()
         self._adopted_revision = self._manifest_revision
 
+    def lacking_on_disk(self, disk: DiskDigests) -> set[str]:
+        """Return the files of the manifest that this host's disk cannot provide, without keeping any file."""
+        self._poll_manifest()
+        manifest = self._manifest()
+        names = manifest.files.keys() - manifest.live - manifest.per_host
+        return {self._path(name) for name in names if disk.get(self._path(name)) != manifest.files[name].digest}
+
     def _keep_own(self, path: str, file: _File) -> None:
         """Keep this host's own content of a per-host file, instead of one that came from another host."""
         self.missing.discard(path)
