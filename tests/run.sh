@@ -10,6 +10,7 @@
 #   bash tests/run.sh --failed                 the tests that have failed and not passed since, also after an edit
 #   bash tests/run.sh tests/unit -k policy     pytest with these arguments
 #
+#   --shard I/N   with --full or --all: runs shard I of N. The shards 1/N to N/N together run each test once
 #   --continue    leaves out what has passed since the same check began last, also after an edit
 #   --renew       writes the seconds of the tests that have passed to tests/seconds.txt
 #   --coverage    says how much of each package the tests have run, in all processes
@@ -31,7 +32,9 @@ cd "$ROOT"
 setup_venv dev
 
 export OMP_NUM_THREADS=1
-export PATH=$PATH:${XDG_CACHE_HOME:-${HOME:-/tmp}/.cache}/lmres-tests/seaweedfs/bin # where .ci/run installs it
+for programs in "${XDG_CACHE_HOME:-${HOME:-/tmp}/.cache}"/lmres-tests/*/bin; do # installed by .ci/run
+    [[ ! -d $programs ]] || PATH=$PATH:$programs
+done
 unset XDG_RUNTIME_DIR # state folders of runs then lie in the temporary folder, like all that tests write
 unset PYTHONDONTWRITEBYTECODE # hundreds of processes would compile the package again
 exec "$VENV/bin/python" -m tests.check "$@"

@@ -16,11 +16,12 @@ from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 from tests import environments
-from tests.check import journal, line_coverage, parts, seconds
+from tests.check import journal, line_coverage, parts, seconds, shards
 
 STATE = Path(os.environ.get("LMRES_TESTS_STATE") or Path(sys.prefix, "check"))
 JOURNAL = STATE / "journal"
 PYTEST = (sys.executable, "-m", "pytest", "-o", "python_files=test_*.py every_mode.py")
+PLUGIN = ("-p", "tests.check.plugin", f"--journal={JOURNAL}")
 ALL_SEEDS = {"LMRES_SIM_SEEDS": os.environ.get("LMRES_SIM_SEEDS", "2000")}
 """So many are collected. ``tests/seconds.txt`` says how many of them each check plays."""
 NO_TESTS = 5
@@ -38,12 +39,15 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     for flag in ("--quick", "--full", "--failed", "--parts"):
         what.add_argument(flag, action="store_true")
     what.add_argument("--all", nargs="*", choices=parts.PARTS)
+    parser.add_argument("--shard", type=shards.parse)
     parser.add_argument("--continue", dest="goes_on", action="store_true")
     parser.add_argument("--renew", action="store_true")
     parser.add_argument("--coverage", action="store_true")
     given, rest = parser.parse_known_args(words)
     if rest and (given.quick or given.full or given.failed or given.parts or given.goes_on or given.all is not None):
         parser.error(f'found "{" ".join(rest)}" beside the name of a check; expected a check or arguments of pytest')
+    if given.shard and not given.full and given.all is None:
+        parser.error("found --shard without a check to divide; expected --full or --all with it")
     given.pytest = rest
     given.check = "full" if given.full else "default" if given.all is None and not given.failed and not rest else "all"
     given.chosen_parts = ["source", "quick", "seeds"] if given.quick else given.all or list(parts.PARTS)
@@ -53,7 +57,7 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
 def pytest(*arguments: str | Path) -> bool:
     """Run pytest, and return whether it has found nothing wrong."""
     # -v undoes the -q of pyproject.toml. -r names what has failed and what was skipped.
-    command = [*PYTEST, "-v", "-rfEs", "-p", "tests.check.plugin", f"--journal={JOURNAL}", *arguments]
+    command = [*PYTEST, "-v", "-rfEs", *PLUGIN, *arguments]
     if (code := subprocess.run(command, check=False).returncode) not in (0, 1, NO_TESTS):
         print(f"FAILED: pytest has ended with {code}, so tests may not have run. Repeat the check with --continue.")
     return code in (0, NO_TESTS)
@@ -74,6 +78,13 @@ def run_files(files: Collection[str], markers: str, *options: str) -> bool:
     return is_good
 
 
+def selected_parts(*arguments: str) -> set[str]:
+    """Return the parts of the tests that pytest selects. The run that follows reports any collection errors."""
+    command = [*PYTEST, *PLUGIN, "--collect-only", *arguments]
+    listed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
+    return {parts.part_of(line) for line in listed.splitlines() if line.startswith("tests/") and "::" in line}
+
+
 def run_check(given: argparse.Namespace, passed: Collection[str], scratch: Path) -> bool:
     """Run a check without the tests that have ``passed``."""
     lines = seconds.read()
@@ -82,13 +93,19 @@ def run_check(given: argparse.Namespace, passed: Collection[str], scratch: Path)
     ]
     # To collect a file takes time too. One that is not listed yet is collected in any case.
     needless = {seconds.file_of(line.test) for line in lines} - {seconds.file_of(line.test) for line in own}
-    if given.check != "default":
-        environments.add_layers({parts.part_of(line.test) for line in own})
     if given.check == "all":
         os.environ[journal.THOROUGH] = "1"
     (scratch / "without").write_text("\n".join([*passed, *(line_coverage.DISTURBED if given.coverage else ())]))
     files = [file for file in parts.files() if file not in needless or parts.part_of(file) == "quick"]
-    return run_files(files, " or ".join(given.chosen_parts), f"--check={given.check}", f"--without={scratch}/without")
+    markers = " or ".join(given.chosen_parts)
+    options = [f"--check={given.check}", f"--without={scratch}/without"]
+    if given.shard:
+        options.append(f"--shard={given.shard}")
+        # tests/seconds.txt does not have the id of every case, so only pytest knows what the shard contains.
+        environments.add_layers(selected_parts(*files, "-m", markers, *options))
+    elif given.check != "default":
+        environments.add_layers({parts.part_of(line.test) for line in own})
+    return run_files(files, markers, *options)
 
 
 def run_failed(scratch: Path) -> bool:
@@ -107,6 +124,8 @@ def run_failed(scratch: Path) -> bool:
 def beginning(given: argparse.Namespace) -> float:
     """Return when this check began: now, or with ``--continue`` when the same check began last."""
     mark = STATE / f"began-{given.check}{'-quick' * given.quick}{''.join(f'-{part}' for part in given.all or ())}"
+    if given.shard:
+        mark = mark.with_name(f"{mark.name}-{given.shard.number}-of-{given.shard.count}")
     if given.pytest or given.failed:
         return time.time()
     if not (given.goes_on and mark.exists()):
@@ -166,7 +185,7 @@ def main(words: Sequence[str]) -> int:
             is_good = run_check(given, [each.test for each in results() if each.outcome == "passed"], Path(scratch))
     print()
     if given.coverage:
-        is_good &= report_coverage(covered, is_gate=given.full and not given.goes_on)
+        is_good &= report_coverage(covered, is_gate=given.full and not given.goes_on and not given.shard)
     if given.renew:
         renew(results())
     if any(each.outcome == "failed" for each in results()):

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.check import journal, seconds
+from tests.check import journal, seconds, shards
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--journal", type=Path, required=True)
     parser.addoption("--check", choices=seconds.CHECKS, default="all", help="only the tests of this check")
+    parser.addoption("--shard", type=shards.parse, help="only the tests of this shard: I/N")
     parser.addoption("--only", type=Path, help="a file with the ids of the only tests or files to run, one in a line")
     parser.addoption("--without", type=Path, help="the same, of those to leave out")
 
@@ -33,6 +34,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item
         for item in items
         if seconds.includes(config.option.check, lines[item.nodeid])
+        and (config.option.shard is None or item.nodeid in config.option.shard)
         and (only is None or item.nodeid in only or seconds.file_of(item.nodeid) in only)
         and (without is None or item.nodeid not in without)
     ]

@@ -1,12 +1,14 @@
 """The command of the checks, in a small project of its own."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 
 import pytest
 
+from tests.check import journal
 from tests.check.parts import ROOT
 
 SOURCE = '''"""A module."""
@@ -38,7 +40,7 @@ def check(tmp_path):
         "tests/__init__.py": "",
         "tests/conftest.py": "def pytest_itemcollected(item):\n    item.add_marker('quick')\n",
         "tests/e2e/every_mode.py": "",
-        "tests/environments.py": "def add_layers(parts):\n    pass\n",
+        "tests/environments.py": "def add_layers(parts):\n    print('layers of', *sorted(parts))\n",
         "tests/seconds.txt": "tests/test_a.py\n  full 9 1 test_slow\n  default 1 1 test_gone\n",
         "tests/test_a.py": TESTS,
     }
@@ -78,3 +80,13 @@ def test_seconds_are_renewed_and_a_killed_process_counts_for_the_coverage(check,
         ("full", "test_slow"),
     ]
     assert float(rows[0][1]) > 0 and float(rows[2][1]) < 9
+
+
+def test_shards_run_each_test_once_and_install_only_their_own_layers(check, tmp_path):
+    (tmp_path / "tests/e2e/every_mode.py").write_text("def test_framework():\n    pass\n")
+    outputs = [check("--all", "--shard", f"{number}/2")[2] for number in (1, 2)]
+    counts = [sum(map(int, re.findall(r"\d+", output.splitlines()[-1]))) for output in outputs]
+    assert min(counts) > 0 and sum(counts) == len(journal.read(tmp_path / "state/journal")) == 4
+    for output in outputs:
+        assert ("layers of modes" in output) == ("every_mode.py ." in output)
+    assert check("--shard", "1/2")[0] == 64
