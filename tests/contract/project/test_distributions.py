@@ -11,10 +11,12 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from torch.distributed.run import get_args_parser
 
 from lmres import __version__
-from lmres.cli.main import main
+from lmres.cli.main import build_parser, main
 from tests.support.distributions import ROOT, build, copy_source
+from tests.support.pages import commands
 
 
 @pytest.fixture(scope="module")
@@ -58,6 +60,7 @@ def test_all_name_the_same_version(unpacked: dict[str, Path], capsys: pytest.Cap
     assert email.message_from_bytes((info / "METADATA").read_bytes())["Version"] == __version__
     assert (info / "licenses" / "LICENSE").exists()
     assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)[0] == __version__
+    assert f'\nversion = "{__version__}"' in (ROOT / "compat/torchft/pyproject.toml").read_text(encoding="utf-8")
     shown = subprocess.check_output(
         [sys.executable, "-m", "lmres", "-V"], cwd=unpacked["wheel"], text=True, timeout=120
     )
@@ -65,3 +68,21 @@ def test_all_name_the_same_version(unpacked: dict[str, Path], capsys: pytest.Cap
     for words in (["--version", "--json"], ["version", "--json"]):
         assert main(words) == 0
         assert json.loads(capsys.readouterr().out)["lmres"] == __version__
+
+
+def test_twine_accepts_the_metadata_and_the_description(unpacked: dict[str, Path]) -> None:
+    archives = [path for path in unpacked["wheel"].parent.iterdir() if path.is_file()]
+    command = [sys.executable, "-m", "twine", "--no-color", "check", "--strict", *archives]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0 and done.stdout.count("PASSED") == 2, done.stdout + done.stderr
+
+
+def test_the_commands_of_the_description_turn_protection_on(unpacked: dict[str, Path]) -> None:
+    """The rendezvous backend takes snapshots only with a policy, and torchrun allows no restart by default."""
+    description = unpacked["sdist"] / "PKG-INFO"
+    (prefixed,) = commands(description, "lmres")
+    build_parser().parse_args(prefixed)
+    assert prefixed[0] == "run"
+    plain = get_args_parser().parse_args(list(commands(description, "torchrun"))[-1])
+    assert (plain.rdzv_backend, plain.rdzv_conf) == ("lm_resiliency", "policy=default")
+    assert plain.max_restarts > 0

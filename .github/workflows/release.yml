@@ -1,0 +1,43 @@
+# Tests a tag, and builds the package and the site as artifacts. Publishes nothing; see RELEASING.md.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4]
+    uses: ./.github/workflows/run.yml
+    with:
+      arguments: --full --shard ${{ matrix.shard }}/4
+
+  build:
+    needs: full
+    runs-on: ubuntu-24.04
+    container: python:3.11-bookworm
+    timeout-minutes: 30
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Build the package and the site
+        run: .ci/build "$GITHUB_REF_NAME"
+      - uses: actions/upload-artifact@v6
+        with:
+          name: package
+          path: dist/
+          if-no-files-found: error
+      - uses: actions/upload-artifact@v6
+        with:
+          name: site
+          path: site/
+          if-no-files-found: error
