@@ -12,7 +12,7 @@ LINES = seconds.read()
 
 @pytest.mark.parametrize("check", seconds.BUDGETS_S)
 def test_a_check_keeps_its_budget(check):
-    assert seconds.cost_s(check, LINES) <= seconds.BUDGETS_S[check], "make a test cheaper, or move one to a later check"
+    assert seconds.cost_s(check, LINES) <= seconds.BUDGETS_S[check], "make tests cheaper, or raise the budget"
 
 
 def test_each_test_that_may_be_slow_is_measured():
