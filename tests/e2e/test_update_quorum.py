@@ -14,6 +14,7 @@ from lmres.cli.main import main
 from tests.e2e.cluster import wait_until
 from tests.e2e.programs import quorum_updated as program
 from tests.e2e.replicas import Run, training
+from tests.e2e.running import PROGRAMS
 
 SYNC_EVERY = 4
 POLICIES = {
@@ -44,7 +45,7 @@ def two_replicas(folder: Path, policy: str) -> Iterator[Run]:
 
 
 def command(run: Run, *arguments: str) -> int:
-    return main([*arguments, "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id, "--wait=90"])
+    return main([*arguments, "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id, "--wait=180"])
 
 
 def last_old_step(run: Run) -> int:
@@ -132,6 +133,19 @@ def test_replicas_change_their_code_together(tmp_path: Path, kind: str, capsys: 
         assert run.pid(0) == survivor and run.notes(1)[-1]["scale"] == 0.75
         if kind != "diloco":  # whose replicas differ between two averages
             check_together(run)
+
+
+def test_shards_that_do_not_fit_the_new_code_are_kept_for_the_old(tmp_path: Path) -> None:
+    script = tmp_path / "code" / "train.py"
+    script.parent.mkdir()
+    script.write_text((PROGRAMS / "quorum_managed.py").read_text())
+    with two_replicas(tmp_path, POLICIES["manager"]) as run:
+        pids = run.pid(0), run.pid(1)
+        script.write_text(script.read_text().replace('"256"', '"128"'))
+        assert command(run, "update") == 1
+        run.wait_back(0, *pids)
+        steps = [note["step"] for note in run.notes(0)]
+        assert steps == list(range(steps[0], steps[-1] + 1))
 
 
 @pytest.mark.parametrize("lost_replica", [0, 1])

@@ -318,7 +318,7 @@ class JoiningReplica:
             settings=self._settings,
             reporter=self._reporter,
             sandbox=self._sandbox,
-            deferred_reads=DeferredReads(lambda: None, self._handle_errors),
+            deferred_reads=DeferredReads(lambda: False, self._handle_errors),  # never installed
             restored=self._donor_state.as_restored(),
             captured=self._read_state(),
             writer_class=ProgramWriter,

@@ -96,7 +96,8 @@ def _find_schedulers(optimizers: Sequence[Optimizer]) -> Iterator[LRScheduler]:
     )
     for optimizer in scheduled:
         for scheduler in schedulers:
-            if scheduler.optimizer.param_groups is optimizer.param_groups and id(scheduler) not in nested:
+            groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)  # a subclass may have none
+            if groups is optimizer.param_groups and id(scheduler) not in nested:
                 yield scheduler
                 yield from getattr(scheduler, "_schedulers", ())
 

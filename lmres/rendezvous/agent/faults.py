@@ -245,7 +245,9 @@ class NodeFaults:
 
     def on_crash(self, worker: WorkerProcess, crash: Crashed) -> None:
         """Classify and report a worker's fatal exception. A ``StateError`` also bans the restored snapshot."""
-        if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
+        # In a trial the new code may be at fault, and the rollback needs the snapshot.
+        is_damaged = crash.type == "lmres.errors.StateError" and not self._is_trial
+        if self._restored is not None and self._should_run(worker) and is_damaged:
             reason = f"it could not be restored completely: {crash.message[:500]}"
             self._ban([self._restored], reason, logging.DEBUG)  # The fault and the next plan are logged anyway.
 
