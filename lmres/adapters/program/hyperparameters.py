@@ -11,8 +11,9 @@ import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiStepLR, OneCycleLR, ReduceLROnPlateau
 
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import merge_functions
@@ -24,6 +25,8 @@ _PATH_SEPARATOR = " of "
 _RATE_KEYS = ("lr", "base_lrs")
 _SCALED_GROUP_KEYS = ("lr", "initial_lr", "max_lr", "min_lr")
 _ParamGroups = list[dict[str, Any]]
+_Assignment = tuple[Optimizer, int, str, object]
+"""An optimizer, the index of one of its parameter groups, a key and its value."""
 _SchedulerStates = list[tuple[LRScheduler, object]]
 
 
@@ -63,13 +66,46 @@ def read_hyperparameters(instance: Optimizer | LRScheduler) -> dict[str, object]
     """
     groups = getattr(instance, "param_groups", None)
     if groups:
-        settings = {key: [group.get(key) for group in groups] for key in groups[0] if not str(key).startswith("param")}
+        keys = [key for key in groups[0] if not str(key).startswith("param")]
+        settings = {key: [_as_number(group.get(key)) for group in groups] for key in keys}
         settings = {key: values[0] if len(values) == 1 else values for key, values in settings.items()}
     else:
         settings = {key: value for key, value in vars(instance).items() if not key.startswith(("_", "last_"))}
         for function in settings.get("lr_lambdas", ()):  # Transformers builds its schedules from partial functions
             settings |= getattr(function, "keywords", {})
+        settings |= _indirect_settings(instance)
     return {key: copy.copy(value) for key, value in settings.items() if _is_plain(value)}
+
+
+def _indirect_settings(scheduler: LRScheduler) -> dict[str, Any]:
+    """Return the arguments of torch's schedulers that they do not keep as plain attributes."""
+    if type(scheduler) is MultiStepLR:
+        return {"milestones": sorted(scheduler.milestones.elements())}
+    if type(scheduler) is not OneCycleLR:
+        return {}
+
+    rising_steps = scheduler._schedule_phases[0]["end_step"] + 1
+    settings = {"pct_start": round(rising_steps / scheduler.total_steps, 9)}
+    group = scheduler.optimizer.param_groups[0]
+    if type(group.get("min_lr")) is float and group["min_lr"]:
+        settings["div_factor"] = round(group["max_lr"] / group["initial_lr"], 6)
+        settings["final_div_factor"] = round(group["initial_lr"] / group["min_lr"], 6)
+    return settings
+
+
+def _as_number(value: Any) -> Any:
+    """Unwrap a scalar tensor, which a compiled optimizer takes as its learning rate. Pass other values through."""
+    if type(value) is Tensor and value.numel() == 1 and not value.is_meta:
+        return value.item()
+    return value
+
+
+def _assign(holder: Any, key: object, value: Any) -> None:
+    """Set an item. A tensor is updated in place, because a compiled graph may refer to it."""
+    if isinstance(holder[key], Tensor):
+        holder[key].data.fill_(value)
+    else:
+        holder[key] = value
 
 
 def initial_settings(objects: ProgramObjects) -> dict[str, object]:
@@ -126,6 +162,10 @@ class HyperparameterUpdater:
         self._initial_scheduler_states = [(scheduler, _copy_state(scheduler)) for scheduler in outermost]
         self._schedulers = schedulers
         self._instances = {name: instance for name, instance, _ in _named_instances(objects)}
+        self._assignments: list[_Assignment] = []
+        for _, instance, built in _named_instances(objects):
+            if isinstance(instance, Optimizer):
+                self._assignments += self._find_assignments(instance, built)
 
     def has_progress(self) -> bool:
         """Return whether an optimizer or a scheduler has the state of earlier steps."""
@@ -143,18 +183,20 @@ class HyperparameterUpdater:
         schedulers = self._schedulers_of(optimizer)
         return [(scheduler, state) for scheduler, state in self._initial_scheduler_states if scheduler in schedulers]
 
-    def changes_schedule(self, change: VariableDifference) -> bool:
-        """Return whether a changed setting affects the learning rates that a scheduler computes from its step."""
-        owner = self._owner(change)
-        if isinstance(owner, Optimizer):
-            return key_of(change) == "lr" and bool(self._schedulers_of(owner))
-        return owner in self._schedulers
+    def learning_rates(self) -> list[object]:
+        """Return the current learning rate of each optimizer's first parameter group."""
+        return [_as_number(optimizer.param_groups[0].get("lr")) for optimizer, groups in self._initial_groups if groups]
 
-    def replay_schedules(self) -> None:
-        """Step all schedulers from their state at the end of setup to their restored positions."""
+    def update(self, changed: Collection[VariableDifference]) -> list[VariableDifference]:
+        """Like ``overwrite``, but also recompute schedules with a new shape. The setup must have loaded no progress."""
+        applied = self.overwrite(changed)
+        if len(applied) == len(changed):
+            return applied
+
         for optimizer, groups in self._initial_groups:
             if schedulers := self._initial_states_of(optimizer):
                 _step_to(optimizer, groups, schedulers, tuple(_step_count(scheduler) for scheduler, _ in schedulers))
+        return [change for change in changed if change in applied or self._owner(change) in self._schedulers]
 
     def overwrite(self, changed: Collection[VariableDifference]) -> list[VariableDifference]:
         """Write new settings into the restored objects, and return the changes that have taken effect.
@@ -174,12 +216,13 @@ class HyperparameterUpdater:
                 rates[id(optimizer.param_groups)] = optimizer, change
             elif isinstance(owner, Optimizer):
                 for group, old, new in _changes_by_group(owner, change):
-                    if old != new:
-                        group[key] = new
+                    if not same_value(old, new):
+                        _assign(group, key, new)
             elif isinstance(owner, ReduceLROnPlateau):
                 setattr(owner, key, change.live)
             elif isinstance(owner, LambdaLR) and key not in vars(owner):  # an argument of the schedule's function
-                _evaluate_schedule(owner)
+                if self._schedulers_of(owner.optimizer) == [owner]:
+                    _evaluate_schedule(owner)
             else:
                 continue
             applied.append(change)
@@ -194,37 +237,55 @@ class HyperparameterUpdater:
         for index, (group, old, new) in enumerate(_changes_by_group(optimizer, change)):
             if old == new:
                 continue
-            base = group.get("initial_lr", old)
-            for key in _SCALED_GROUP_KEYS:
-                if key in group:
-                    group[key] = new if group[key] == base or not base else group[key] * new / base
+            base = _as_number(group.get("initial_lr", old))
+            rates = {key: _as_number(group[key]) for key in _SCALED_GROUP_KEYS if key in group}
+            for key, rate in rates.items():
+                _assign(group, key, new if rate == base or not base else new * (rate / base))
             for scheduler in schedulers:
                 if index < len(getattr(scheduler, "base_lrs", ())):
-                    scheduler.base_lrs[index] = new
+                    _assign(scheduler.base_lrs, index, new)
 
         if len(schedulers) == 1 and isinstance(schedulers[0], LambdaLR):
             _evaluate_schedule(schedulers[0])
         for scheduler in schedulers:
             scheduler._last_lr = [group["lr"] for group in optimizer.param_groups]
 
+    def _find_assignments(self, optimizer: Optimizer, built: Mapping[str, Any]) -> Iterator[_Assignment]:
+        """Yield the settings of parameter groups that come from neither the constructor nor a scheduler."""
+        groups = optimizer.param_groups
+        scheduled = []
+        cycles_momentum = False
+        for scheduler in self._schedulers_of(optimizer):
+            if isinstance(rates := getattr(scheduler, "_last_lr", None), list):
+                scheduled += rates
+            cycles_momentum |= bool(getattr(scheduler, "cycle_momentum", False))
+
+        for key, values in built.items():
+            initial_values = values if len(groups) > 1 and isinstance(values, list) else [values]
+            for index, (group, initial) in enumerate(zip(groups, initial_values, strict=False)):
+                value = group.get(key)
+                if not _is_plain(value) or same_value(value, initial):
+                    continue
+                if not ((key == "lr" and value in scheduled) or (cycles_momentum and key in ("momentum", "betas"))):
+                    yield optimizer, index, key, value
+
     def apply_assignments(
-        self, is_edited: Callable[[str, object], bool], changed: Collection[VariableDifference]
+        self, is_edited: Callable[[str, object, object], bool], changed: Collection[VariableDifference]
     ) -> list[VariableDifference]:
         """Repeat new assignments of the setup to parameter groups, such as ``group["lr"] = 1e-4``, and return them.
 
         Args:
-            is_edited: Called with a key and its value. Returns whether the user has added that assignment.
-            changed: The settings that differ already at construction, which are not assignments.
+            is_edited: Called with a key, its restored value and the setup's value. Returns whether that is an edit.
+            changed: The settings that differ already at construction. A user checkpoint may have reassigned these.
         """
         changed_keys = set(map(key_of, changed))
         applied = []
-        for optimizer, setup_groups in self._initial_groups:
-            for index, (group, setup_group) in enumerate(zip(optimizer.param_groups, setup_groups, strict=False)):
-                for key, value in setup_group.items():
-                    is_new = type(value) is float and value and not same_value(value, group.get(key))
-                    if is_new and key not in changed_keys and is_edited(key, value):
-                        applied.append(VariableDifference(f"{key} of parameter group {index}", group.get(key), value))
-                        group[key] = value
+        for optimizer, index, key, value in self._assignments:
+            group = optimizer.param_groups[index]
+            restored = group.get(key)
+            if key not in changed_keys and not same_value(restored, value) and is_edited(key, restored, value):
+                applied.append(VariableDifference(f"{key} of parameter group {index}", restored, value))
+                group[key] = value
         return applied
 
     def apply(
@@ -278,7 +339,7 @@ def _evaluate_schedule(scheduler: LambdaLR) -> None:
     """Set the learning rates to the values of the scheduler's functions at its current step."""
     groups = scheduler.optimizer.param_groups
     for group, base, function in zip(groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=False):
-        group["lr"] = base * function(scheduler.last_epoch)
+        _assign(group, "lr", base * function(scheduler.last_epoch))
     scheduler._last_lr = [group["lr"] for group in groups]
 
 

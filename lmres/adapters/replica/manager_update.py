@@ -58,10 +58,7 @@ class ManagerHyperparameters:
 
         if self._settings and previous.get("settings"):
             changed = hyperparameters.diff_settings(previous["settings"], self._settings)
-            scheduled = [diff for diff in changed if updater.changes_schedule(diff)]
-            applied = updater.overwrite([diff for diff in changed if diff not in scheduled]) + scheduled
-            if scheduled:
-                updater.replay_schedules()
+            applied = updater.update(changed)
         else:
             changed = hyperparameters.diff_settings(previous.get("arguments", {}), self._arguments)
             # With several parameter groups, it is unknown which of them use a constructor's argument.

@@ -133,18 +133,19 @@ def _tokens(text: str) -> Iterator[Token]:
         elif match[0] == "null":
             yield "none"
         else:
-            yield match[0].replace("-", "_")
+            yield match[0].replace("-", "_").lstrip("_")
 
 
 def _line_changes(old: str, new: str) -> Iterator[TextChange]:
     old_lines = [line.strip() for line in old.splitlines()]
     new_lines = [line.strip() for line in new.splitlines()]
+    moved = {line for line, _ in Counter(old_lines).items() & Counter(new_lines).items()}
     matcher = difflib.SequenceMatcher(None, old_lines, new_lines)
     for operation, old_start, old_end, new_start, new_end in matcher.get_opcodes():
         if operation == "equal":
             continue
-        removed = old_lines[old_start:old_end]
-        added = new_lines[new_start:new_end]
+        removed = [line for line in old_lines[old_start:old_end] if line not in moved]
+        added = [line for line in new_lines[new_start:new_end] if line not in moved]
         if len(removed) == len(added):
             yield from map(TextChange.between, removed, added)
         else:

@@ -70,9 +70,9 @@ class ProgramUpdate:
             user_checkpoint_step > 0 or schedules.has_progress()
         )
         """Whether the setup has loaded a checkpoint of this training, as opposed to data or pretrained weights."""
-        if changes.before_load is not None:
-            settings = changes.select(setup_differences, "setting")
-            self._edit.add_settings(settings[:MAX_REPORTED_SETTINGS])
+        settings = changes.select(setup_differences, "setting")
+        variables = [diff for diff in settings if not _HYPERPARAMETER_PATH.search(diff.path)]
+        self._edit.add_settings(variables[:MAX_REPORTED_SETTINGS])
         self._renew_identity()
 
     def _renew_identity(self) -> None:
@@ -117,17 +117,23 @@ class ProgramUpdate:
         """Return the changed hyperparameters that have taken effect, and those that keep their old values."""
         schedules = self._schedules
         changed = hyperparameters.diff_settings(self._changes.old_setup.built, self._changes.new_setup.built)
-        if not self._has_loaded_progress and any(map(schedules.changes_schedule, changed)):
-            schedules.overwrite([diff for diff in changed if not schedules.changes_schedule(diff)])
-            schedules.replay_schedules()
-            applied = changed
-        elif not self._has_loaded_progress:
-            applied = schedules.overwrite(changed)
-        else:  # a value that the edit does not explain may depend on the step at which the program starts
+        old_rates = schedules.learning_rates()
+        if self._has_loaded_progress:  # a value that the edit does not explain may depend on the step of the checkpoint
             applied = schedules.overwrite([diff for diff in changed if self._is_edited(diff)])
+        else:
+            applied = schedules.update(changed)
 
         kept = [diff for diff in changed if diff not in applied]
-        return [*applied, *schedules.apply_assignments(self._edit.assigns, changed)], kept
+        applied += schedules.apply_assignments(self._is_new_assignment, changed)
+        for old, new in dict.fromkeys(zip(old_rates, schedules.learning_rates(), strict=True)):
+            if old != new and not any((diff.saved, diff.live) == (old, new) for diff in applied):
+                applied.append(VariableDifference("the learning rate at this step", old, new))
+        return applied, kept
+
+    def _is_new_assignment(self, key: str, restored: object, assigned: object) -> bool:
+        if key == "lr":  # training changes it, so a checkpoint's value could match an edited number by chance
+            return self._edit.assigns(key, assigned)
+        return self._edit.explains(key, restored, assigned)
 
     def _is_edited(self, diff: VariableDifference) -> bool:
         return self._edit.explains(hyperparameters.key_of(diff), diff.saved, diff.live)
@@ -158,7 +164,8 @@ class ProgramUpdate:
             if _HYPERPARAMETER_PATH.search(path):
                 continue
             for key, value in node.parts().items():
-                if type(key) is not int and type(value) in (int, float, bool) and self._edit.replaces(key, value):
+                name = path if type(key) is int else key
+                if type(value) in (int, float, bool) and self._edit.replaces(name, value):
                     yield f"{nodes.path_of(path, node, key)} is still {value!r} after loading the checkpoint"
 
 

@@ -83,8 +83,43 @@ def test_another_loss_and_an_assignment_after_the_load_take_effect(nursery, tmp_
     assert life.last_words == job.changing(f"criterion = torch.nn.MultiMarginLoss(); {GROUP}['eps'] = 1e-3")
 
 
+LAMBDA = "LambdaLR(optimizer, lambda step: 0.97**step)"
+SCHEDULE_CASES = {
+    "a refactoring keeps the decay": (
+        [(LAMBDA, "StepLR(optimizer, 4, 0.5)")],
+        [("config.lr * 2", "lr=0.02")],
+        "pass",
+    ),
+    "a new rate keeps the loop's decay": (
+        [(LAMBDA, "StepLR(optimizer, 4, 0.5)"), ("step += 1", f"step += 1; {GROUP}['lr'] /= 1 + (step == 3)")],
+        [("lr = 0.01", "lr = 0.005")],
+        f"{GROUP}['lr'] /= 2",
+    ),
+    "milestones": ([(LAMBDA, "MultiStepLR(optimizer, [20])")], [("[20]", "[12]")], "schedule.milestones = {12: 1}"),
+    "a tensor as the rate": (
+        [(LAMBDA, "StepLR(optimizer, 4, 0.5)"), ("config.lr * 2", "torch.tensor(config.lr)")],
+        [("lr = 0.01", "lr = 0.005")],
+        f"{GROUP}['lr'] /= 2",
+    ),
+    "assignments": (
+        [("step = first *", f"{GROUP}['eps'] = config.noise / 8; step = first *")],
+        [("noise = 0.125", "noise = 0.25"), ("# end of setup", f"{GROUP}.update(weight_decay=0, betas=(0.8, 0.95))")],
+        f"config.noise = 0.25; {GROUP}.update(eps=0.25 / 8, weight_decay=0, betas=(0.8, 0.95))",
+    ),
+}
+
+
+@pytest.mark.parametrize(("variant", "edits", "change"), SCHEDULE_CASES.values(), ids=SCHEDULE_CASES)
+def test_edits_of_the_optimization(nursery, tmp_path, variant, edits, change):
+    job = Job(nursery, tmp_path, source=edited(SOURCE, *variant))
+    life = job.updated(*edits)
+    applied, overridden = report(life)
+    assert (bool(applied), overridden) == (change != "pass", "")
+    assert life.last_words == job.changing(change)
+
+
 def test_overridden_settings_are_named(nursery, tmp_path):
-    cosine = ("LambdaLR(optimizer, lambda step: 0.97**step)", "CosineAnnealingLR(optimizer, 24)")
+    cosine = (LAMBDA, "CosineAnnealingLR(optimizer, 24)")
     job = Job(nursery, tmp_path, ["--saves"], edited(SOURCE, cosine))
     life = job.updated(("noise = 0.125", "noise = 0.25"), ("temperature = 3.0", "temperature = 5.0"), ("24)", "60)"))
     applied, overridden = report(life)
@@ -135,6 +170,6 @@ def test_a_refactoring_with_other_results_fails_before_any_snapshot(nursery, tmp
 def test_after_a_rollback_the_checkpoint_of_the_rejected_code_is_not_used(nursery, tmp_path):
     trial = Trial(nursery, tmp_path, "updated.py", "--saves")
     recorded = trial.recorded(STEP, STEP + 4)
-    life = trial.resumed(STEP, files=STEP + 4, settings={"follows_rejected_update": True})
+    life = trial.resumed(STEP, files=STEP + 4, settings={"repeats_rejected_steps": True})
     assert life.level == ("exact", "")
     assert life.last_words == recorded.last_words
