@@ -30,7 +30,7 @@ jobs:
         with:
           persist-credentials: false
       - name: Build the package and the site
-        run: .ci/build "$GITHUB_REF_NAME"
+        run: .ci/build-release "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v6
         with:
           name: package
