@@ -108,7 +108,7 @@ class ManagerSnapshots:
         """
         self._step = step
         self._hyperparameters = ManagerHyperparameters(optimizers, has_loaded=step > 0)
-        needs_snapshot = self._settings.is_update or self._settings.follows_rejected_update
+        needs_snapshot = self._settings.is_update or self._settings.repeats_rejected_steps
         try:
             rank = int(self._session.environment["RANK"])
             self._vault, stored = open_vault(self._settings, rank, self._reporter)
@@ -119,7 +119,9 @@ class ManagerSnapshots:
             loaded = read(stored.own, stored.shared)
             state = _decode(loaded, self._get_state())
         except (StateError, CaptureError) as error:
-            fail_worker(self._session, "lmres.errors.StateError", str(error))
+            # A StateError that arrives just after the rollback would ban the snapshot that the old code restores.
+            type_name = "StateMismatch" if self._settings.is_update else "StateError"
+            fail_worker(self._session, f"lmres.errors.{type_name}", str(error))
         except LmresError as error:
             self._reporter.report_protection_off(str(error))
             return False
