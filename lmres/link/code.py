@@ -26,6 +26,8 @@ LIVE = "live"
 MAX_FILES = {SOURCE: 4096, CONFIG: 256, LIVE: 1024}
 LINK_SUFFIX = "/"
 """Appended to the path of a script that is behind a symbolic link. The content of that entry is the resolved path."""
+REREAD_SUFFIX = "/reread"
+"""Appended to the path of a kept file that the training loop reads repeatedly. That entry is live."""
 
 
 class LimitExceeded(ValueError):
@@ -218,6 +220,18 @@ def absolute(path: str) -> str:
     if parent:  # the parent of a link is not the directory that contains the link
         path = f"{os.path.realpath(head + parent).rstrip('/')}/{tail}"
     return os.path.abspath(path)
+
+
+def is_named_by(path: str, command: list[str]) -> bool:
+    """Return whether a word of a command line, or the value of an ``--option=value``, names this file."""
+    values = (word.rpartition("=")[2].removeprefix("./") for word in command)
+    return any(f"/{path}".endswith(f"/{value}") for value in values)
+
+
+def is_named_config(path: str) -> bool:
+    """Return whether the name of a file or of one of its nearest directories says that it is a configuration."""
+    *folders, name = path.lower().split("/")[-4:]
+    return "conf" in name or any(folder.startswith("conf") or folder.endswith("configs") for folder in folders)
 
 
 def read_disk(path: str) -> bytes | None:

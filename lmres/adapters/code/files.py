@@ -88,14 +88,46 @@ def _is_called_by_lookup() -> bool:
     return str(sys._getframe(3).f_globals.get("__name__")).startswith(("lmres.adapters.code.", "lmres.link.code"))
 
 
+class _ListDir(_FileFunction):
+    """Lists the modules that a directory had in this version, for a setup that imports all that it finds there."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        names = super().__call__(*args, **kwargs)
+        session = self._session
+        target = args[0] if args else kwargs.get("path", ".")
+        folder = self._program_path(target, suffixes=("",))
+        if folder is None or isinstance(target, bytes) or not session.is_active or not session.is_in_setup:
+            return names
+        sources = (path.rpartition("/") for path in session.version.kept() if path.endswith(".py"))
+        kept = [name for parent, _, name in sources if parent == folder]
+        if not kept:
+            return names
+
+        def is_new_module(name: str) -> bool:
+            if name.endswith(".py"):
+                return session.is_new(f"{folder}/{name}")
+            return session.is_new(f"{folder}/{name}/__init__.py")
+
+        return [name for name in dict.fromkeys([*names, *kept]) if not is_new_module(name)]
+
+
 def install(session: CodeSession) -> None:
+    watch_files(session)
+    if session.settings.is_restart:
+        _replace(table.DELETED_FILES, "listdir", _ListDir(os.listdir, session), os)
+    if session.settings.has_deletions:
+        for name in ("stat", "lstat"):
+            _replace(table.DELETED_FILES, name, _Stat(getattr(os, name), session), os)
+
+
+def watch_files(session: CodeSession) -> None:
+    """Patch the functions that open, rename and remove files, unless they are patched already."""
+    if patches.is_installed(table.PINNED_FILES):
+        return
     _replace(table.PINNED_FILES, "open", _Open(builtins.open, session), builtins, io)
     _replace(table.PINNED_FILES, "open_code", _OpenCode(io.open_code, session), io)
     for name in ("rename", "replace", "remove", "unlink"):
         _replace(table.PINNED_FILES, name, _RenameOrRemove(getattr(os, name), session), os)
-    if session.settings.has_deletions:
-        for name in ("stat", "lstat"):
-            _replace(table.DELETED_FILES, name, _Stat(getattr(os, name), session), os)
 
 
 def _replace(patch: table.Patch, name: str, wrapper: BuiltinWrapper, *modules: object) -> None:

@@ -20,9 +20,10 @@ from _frozen_importlib_external import (
 )
 from io import FileIO
 
+from lmres.adapters.code import files
 from lmres.adapters.code.session import CodeSession
 from lmres.adapters.interpose import patches, table
-from lmres.link.code import digest_of, write_private
+from lmres.link.code import CONFIG_SUFFIXES, digest_of, write_private
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -34,11 +35,19 @@ if TYPE_CHECKING:
 def install(session: CodeSession) -> None:
     original_get_code = SourceFileLoader.get_code
 
+    def get_data(self: SourceFileLoader, path: str) -> bytes:
+        """Serve ``pkgutil.get_data``."""
+        if str(path).endswith(CONFIG_SUFFIXES) and (program_path := session.program_path(str(path))):
+            path = session.attempt(session.on_read, program_path) or path
+        return FileLoader.get_data(self, path)
+
     def get_code(self: SourceFileLoader, fullname: str) -> object:
         filename = os.fsdecode(self.get_filename(fullname))
         path = session.program_path(filename)
-        if path is not None and type(self).get_data is FileLoader.get_data:
+        if path is not None and type(self).get_data is get_data:
             source = session.attempt(session.load_source, fullname, path)
+            if session.must_watch_writes:
+                files.watch_files(session)
             if source is not None:
                 return _compile(session, self, source)
         return original_get_code(self, fullname)
@@ -48,6 +57,7 @@ def install(session: CodeSession) -> None:
     def find_spec(cls: type, /, *args: Any, **kwargs: Any) -> ModuleSpec | None:
         return finder.find_spec(cls, *args, **kwargs)
 
+    patches.set_attribute(table.PINNED_MODULES, SourceFileLoader, "get_data", get_data)
     patches.set_attribute(table.PINNED_MODULES, SourceFileLoader, "get_code", get_code)
     patches.set_attribute(table.PINNED_MODULES, PathFinder, "find_spec", classmethod(find_spec))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from lmres.link.code import is_named_by
 from lmres.link.modules import InstallLocations
 
 _FOREIGN_PARTS = ("/site-packages/", "/dist-packages/", "/torchinductor_", "/transformers_modules/")
@@ -29,7 +30,7 @@ class ProgramPaths:
         if restart_context := os.environ.get("LMRES_RESTART_CONTEXT"):
             foreign.append(os.path.abspath(restart_context))
         self._foreign_prefixes = tuple(foreign)
-        self._arguments = [argument.rpartition("=")[2] for argument in sys.argv]
+        self._arguments = list(sys.argv)
 
     def contains(self, path: str) -> bool:
         """Return whether a file with this absolute path can belong to the program."""
@@ -41,7 +42,7 @@ class ProgramPaths:
 
     def is_argument(self, path: str) -> bool:
         """Return whether the command line names this file."""
-        return any(f"/{path}".endswith(f"/{argument.removeprefix('./')}") for argument in self._arguments)
+        return is_named_by(path, self._arguments)
 
 
 def is_state_or_credential(path: str) -> bool:

@@ -1,10 +1,10 @@
 """Decide for each of a process's file accesses whether it gets the job's copy or the disk.
 
 1. A source file is kept when it is first loaded. Every later process gets the copy.
-2. The configuration files that the first setup reads are kept when that setup ends. Only later setups get the copies.
+2. The configuration files that the first setup reads are kept when that setup ends. Later processes get the copies.
 3. A file that the program writes, polls or reloads becomes *live*: it is read from the disk from then on.
 4. A file that changed after the version began may be the job's output. It is kept only if the command line names it, or
-   if it is a module among the program's other modules. It becomes live if it changes again under a starting worker.
+   if it lies among the program's other files. It becomes live if it changes again under a starting worker.
 
 After an error, the process warns and reads the disk.
 """
@@ -55,8 +55,10 @@ class CodeSession:
         self._has_ended_setup = False
         self._inherited = set(self.version.entries)
         self._reads: dict[str, _SetupRead] = {}
+        self._read_counts = {SOURCE: 0, CONFIG: 0}
         self._aliases: dict[str, str] = {}  # the paths in ``_reads``, by their resolved paths
         self._loaded: set[tuple[str, str]] = set()
+        self._late_reads: set[tuple[str, int]] = set()  # paths and call sites
         self._warnings: set[str] = set()
         self._digest = (-1, "")
 
@@ -115,9 +117,9 @@ class CodeSession:
                 self._keep(path, SOURCE, content, changed_at(path))
 
         source = self.version.read(path)
-        if source and self.is_in_setup:
+        if source:
             is_plain_data = b"=" in source and not any(word in source for word in (b"def ", b"class ", b"import "))
-            self.must_watch_writes |= is_plain_data or self.version.entries[path].is_recent
+            self.must_watch_writes |= (is_plain_data and self.is_in_setup) or self.version.entries[path].is_recent
         return source
 
     def follow_disk(self, path: str) -> None:
@@ -140,7 +142,7 @@ class CodeSession:
         if not self.is_in_setup:
             if read is not None and _call_site() in read.call_sites:  # the first iteration was taken for setup
                 self._mark_live(path)
-            return None
+            return self._on_late_read(path)
 
         if is_state_or_credential(path):
             return None
@@ -153,6 +155,23 @@ class CodeSession:
 
         self.version.refresh()
         self._follow_if_regenerated(path)
+        return self._existing_copy(path)
+
+    def _on_late_read(self, path: str) -> str | None:
+        """After the setup, hide an edit from before the restart, unless the program reads the file repeatedly."""
+        reread = path + code.REREAD_SUFFIX
+        if self.version.copy_of(path) is None or self.version.is_live(reread):
+            return None
+        late_read = (path, _call_site())
+        if late_read in self._late_reads:
+            self.version.mark_live(reread)
+            return None
+        self._late_reads.add(late_read)
+        if self.settings.is_restart and changed_at(path) < self.settings.launched_s:
+            return self._existing_copy(path)
+        return None
+
+    def _existing_copy(self, path: str) -> str | None:
         copy = self.version.copy_of(path)
         if copy is not None:
             os.stat(copy)  # a lost copy must not raise in the program
@@ -162,14 +181,19 @@ class CodeSession:
         read = self._reads.get(path)
         if read is None:
             is_kept = path in self.version.entries
-            if not is_kept and len(self._reads) >= code.MAX_FILES[CONFIG]:
-                self._warn_of_limit(path, f"a job keeps at most {code.MAX_FILES[CONFIG]} {CONFIG} files")
+            kind = _kind_of(path)
+            if not is_kept and self._read_counts[kind] >= code.MAX_FILES[kind]:
+                self._warn_of_limit(path, f"a job keeps at most {code.MAX_FILES[kind]} {kind} files")
+                return
+            if not is_kept and _is_copying_tree():
                 return
             read = _SetupRead(path)
             is_data = path.endswith(".json") and len(read.content or b"") > code.MAX_FILE_BYTES
             if not is_kept and (read.content is None or is_data):
                 return
             self._reads[path] = read
+            self._read_counts[kind] += 1
+            self.must_watch_writes |= kind == SOURCE
             self._aliases[os.path.realpath(path)] = path
 
         call_site = _call_site()
@@ -195,7 +219,7 @@ class CodeSession:
         self.version.refresh()
         for path, read in self._reads.copy().items():
             if read.content is not None and path not in self.version.entries and not self.settings.is_restart:
-                self._keep(path, CONFIG, read.content, read.changed_s)
+                self._keep(path, _kind_of(path), read.content, read.changed_s)
             read.content = None
         self._has_ended_setup = True
         self.must_watch_writes |= any(entry.kind == CONFIG for entry in self.version.kept().values())
@@ -216,8 +240,7 @@ class CodeSession:
         if is_recent and not self._may_be_edit(path, kind, content):
             return
         is_new_json = path.endswith(".json") and changed_s > self.settings.job_began_s
-        is_named_config = any("conf" in name for name in path.split("/")[-2:])
-        if is_new_json and not is_named_config and not self.paths.is_argument(path):
+        if is_new_json and not code.is_named_config(path) and not self.paths.is_argument(path):
             return
         try:
             self.version.add(path, kind, content, is_recent=is_recent)
@@ -228,14 +251,14 @@ class CodeSession:
         """Return whether a file that changed after the version began is more likely a finished edit than an output."""
         if self.settings.is_restart and self.is_in_setup:
             return False
-        if not self.is_in_setup and not self.must_watch_writes:  # the program may have written it unobserved
-            return False
-        if kind == CONFIG:
-            return self.paths.is_argument(path)
+        if kind == CONFIG and (self.paths.is_argument(path) or code.is_named_config(path)):
+            return True
 
         folders = tuple(f"{os.path.dirname(kept)}/" for kept in self.version.kept() if kept.endswith(".py"))
         if folders and not path.startswith(folders):
             return False
+        if kind == CONFIG:
+            return True
         try:
             compile(content, path, "exec", dont_inherit=True)
         except (SyntaxError, ValueError):  # keeping a half-written file would make every restart fail
@@ -266,6 +289,18 @@ def changed_at(path: str) -> float:
         return os.stat(path).st_ctime
     except OSError:
         return 0.0
+
+
+def _kind_of(path: str) -> str:
+    return SOURCE if path.endswith(".py") else CONFIG
+
+
+def _is_copying_tree() -> bool:
+    """Return whether ``shutil.copytree`` is running. A backup of the project does not use the files that it reads."""
+    frame = sys._getframe().f_back
+    while frame is not None and frame.f_code.co_name != "copytree":
+        frame = frame.f_back
+    return frame is not None
 
 
 def _call_site() -> int:

@@ -137,7 +137,7 @@ CRASHES = Patch(
 # -- the job's own version of the code ---------------------------------------------------------------------------------
 
 PINNED_MODULES = Patch(
-    "importlib.machinery.SourceFileLoader.get_code importlib.machinery.PathFinder.find_spec",
+    "importlib.machinery.SourceFileLoader.get_code .get_data importlib.machinery.PathFinder.find_spec",
     when=PINNED,
     purpose="import the program's modules from the job's copies",
     reason="an import finder does not see a module that is loaded by its path",
@@ -162,9 +162,9 @@ STORED_WRAPPERS = Patch(
     reason="a program may read its configuration before it imports these modules",
 )
 DELETED_FILES = Patch(
-    "os.stat .lstat",
+    "os.stat .lstat .listdir",
     when=DURING_SETUP,
-    purpose="after one of the job's files was deleted from the disk, let the restarted setup still find it",
+    purpose="let a restarted setup find the job's deleted files, and hide new modules from it",
     reason="these functions have no hooks",
 )
 PINNED_LINES = Patch(

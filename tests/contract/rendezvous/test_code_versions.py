@@ -181,6 +181,54 @@ def test_the_output_of_the_job_is_read_from_the_disk(hosts: Hosts) -> None:
     assert [host.run(PYTHON, "-B", "train.py", now) for now in "123"] == ["0\n", "1\n", "2\n"]
 
 
+def test_edits_that_resemble_output_are_ignored(hosts: Hosts) -> None:
+    files = {
+        "configs/a.json": '{"epoch": 1}',
+        "named.json": '{"init": "1.pt"}',
+        "other.yaml": "lr: 1\nschedule: {step: 1}",
+    }
+    host = hosts(files | {"train.py": f"print([open(name).read() for name in {list(files)}])\nSTEP"})
+    command = (PYTHON, "train.py", "--settings=named.json")
+    host.run(*command)
+    host.write({name: text.replace("1", "2") for name, text in files.items()})
+    assert host.run(*command) == f"{list(files.values())}\n"
+
+
+def test_files_that_are_saved_during_the_start_are_kept(hosts: Hosts) -> None:
+    program = """
+        import os, sys
+        if sys.argv[1:]:
+            os.system("touch conf/a.yaml late.py")
+        print(open("conf/a.yaml").read())
+        STEP
+        import late
+        """
+    host = hosts({"train.py": program, "conf/a.yaml": "1", "late.py": "print(1)"})
+    host.run(PYTHON, "train.py", "--touch")
+    host.write({"conf/a.yaml": "2", "late.py": "print(2)"})
+    assert host.run() == "1\n1\n"
+
+
+def test_backups_plugins_package_data_and_reads_after_the_setup(hosts: Hosts) -> None:
+    program = """
+        import importlib, os, pkgutil, shutil
+        shutil.copytree("zoo", f"backup{os.getpid()}")
+        for module in pkgutil.iter_modules(["plugins"]):
+            importlib.import_module(f"plugins.{module.name}")
+        print(pkgutil.get_data("plugins", "a.yaml"), open("once.yaml").read(), open("polled.yaml").read())
+        STEP
+        print(open("once.yaml").read(), *[open("polled.yaml").read() for _ in range(2)])
+        """
+    configs = ("plugins/a.yaml", "once.yaml", "polled.yaml")
+    host = hosts({f"zoo/{n}.{suffix}": "" for n in range(MAX_FILES[CONFIG]) for suffix in ("py", "yaml")})
+    host.write({"train.py": program, "plugins/__init__.py": "", "plugins/old.py": "print('old')"})
+    host.write(dict.fromkeys(configs, "1"))
+    assert host.run() == "old\nb'1' 1 1\n1 1 1\n"
+    host.write(dict.fromkeys(configs, "2") | {"plugins/new.py": "def ("})
+    (host.disk / "plugins/old.py").unlink()
+    assert host.run() == "old\nb'1' 1 1\n1 2 2\n"
+
+
 def test_a_program_that_waits_polls_or_reloads_sees_the_disk(hosts: Hosts) -> None:
     program = """
         import importlib, os, sys, tuning

@@ -7,10 +7,10 @@ code, a subprocess or a credential service can only be recognized by its content
 import os
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from lmres.link.code import CONFIG, LINK_SUFFIX, KeptVersion, digest_of, read_disk
+from lmres.link.code import CONFIG, LINK_SUFFIX, KeptVersion, digest_of, is_named_by, is_named_config, read_disk
 
 MAX_LISTED = 100
 _MAX_LOGGED = 5
@@ -62,28 +62,30 @@ def _read_digest(path: str) -> str:
     return digest_of(content)
 
 
-def looks_like_output(version: KeptVersion, path: str) -> bool:
+def looks_like_output(version: KeptVersion, path: str, command: Sequence[str] = ()) -> bool:
     """Return whether a program, rather than a person, seems to have changed a kept configuration file.
 
-    That is assumed if a step counter or a token in the file has a new value. For JSON, it is also assumed if the file
-    names another checkpoint than before, or lies among checkpoints and apart from the sources.
+    A file that the workers' ``command`` names, or that is named like a configuration, counts as edited unless only a
+    token or an unmistakable counter has changed. Another file is an output if such a value has changed, if nothing but
+    counters and checkpoint names have changed, or if it is JSON and lies among checkpoints, apart from the sources.
     """
-    if version.entries[path].kind != CONFIG or path.endswith(".py"):
+    if version.entries[path].kind != CONFIG:
         return False
     new = read_disk(path)
     old = version.read(path)
     if new is None or old is None:
         return False
 
-    is_named_config = "conf" in Path(path).name
     changed_keys = {key for key, _ in set(_STATE_VALUE.findall(new)) - set(_STATE_VALUE.findall(old))}
-    if is_named_config:
-        changed_keys -= _AMBIGUOUS_KEYS
-    if changed_keys:
+    has_new_state = bool(changed_keys - _AMBIGUOUS_KEYS)
+    is_rest_equal = _words_without_state(new) == _words_without_state(old)
+    if is_named_config(path) or is_named_by(path, list(command)):
+        return has_new_state and is_rest_equal
+    if has_new_state or (changed_keys and is_rest_equal):
         return True
-    if is_named_config or not path.endswith(".json"):
+    if not path.endswith(".json"):
         return False
-    if _checkpoint_names(new) - _checkpoint_names(old):
+    if is_rest_equal and _words(new) != _words(old):
         return True
 
     folder = Path(path).parent
@@ -92,8 +94,12 @@ def looks_like_output(version: KeptVersion, path: str) -> bool:
     return any(_CHECKPOINT_NAME.fullmatch(entry.name) for entry in folder.glob("*"))
 
 
-def _checkpoint_names(content: bytes) -> set[str]:
-    return set(filter(_CHECKPOINT_NAME.fullmatch, re.findall(r"[\w.=-]+", content.decode(errors="replace"))))
+def _words(content: bytes) -> list[str]:
+    return re.findall(r"[\w.=-]+", content.decode(errors="replace"))
+
+
+def _words_without_state(content: bytes) -> list[str]:
+    return [word for word in _words(_STATE_VALUE.sub(rb" \1 ", content)) if not _CHECKPOINT_NAME.fullmatch(word)]
 
 
 def relative_name(path: str, root: str) -> str:

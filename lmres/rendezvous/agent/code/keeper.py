@@ -224,15 +224,16 @@ class CodeKeeper:
             if self._is_enabled and self._prepared_generation != plan.generation:
                 self._prepared_generation = plan.generation
                 self._settings = None
-                self._settings = self._prepare_version(plan)
+                self._settings = self._prepare_version(plan, command)
             if self._settings is not None and self._launched is not None:
                 env[CODE_VARIABLE] = self._settings.encode()
                 command = commands.with_kept_script(command, self._launched.files)
         return command
 
-    def _prepare_version(self, plan: Plan) -> CodeSettings:
+    def _prepare_version(self, plan: Plan, command: Sequence[str]) -> CodeSettings:
         version = self._version_to_launch(plan)
         version.is_own = True
+        version.command = command
         self._launched = version
         if version.missing:
             names = describe_files(version.missing, self._root)
@@ -265,7 +266,7 @@ class CodeKeeper:
 
     def _release_outputs(self, version: NodeVersion, differing: list[str]) -> list[str]:
         """Make the changed files live that the job seems to have written, and return them."""
-        outputs = [path for path in differing if looks_like_output(version.files, path)]
+        outputs = [path for path in differing if looks_like_output(version.files, path, version.command)]
         for path in outputs:
             version.files.mark_live(path)
         if outputs:

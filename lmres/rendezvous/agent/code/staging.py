@@ -38,7 +38,7 @@ def copy_from_disk(running: NodeVersion, new: NodeVersion) -> StagedFiles:
             continue
 
         if digest_of(content) != entry.digest or path in running.missing:
-            if looks_like_output(running.files, path):
+            if looks_like_output(running.files, path, running.command):
                 changes[path] = LIVE  # the content may change between the reads of two nodes
                 new.files.mark_live(path)
                 continue

@@ -13,6 +13,7 @@ import logging
 import os
 import shutil
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -64,6 +65,7 @@ class NodeVersion:
 
     Attributes:
         is_own: Whether this node has launched or staged the version. Otherwise it only follows the other nodes.
+        command: The command with which this node has launched the version.
         missing: The files that other nodes use, and that this node could not get.
         per_host: The files that differ between hosts.
     """
@@ -75,6 +77,7 @@ class NodeVersion:
         self.began_s = time.time()
         self.job_began_s = self.began_s
         self.is_own = False
+        self.command: Sequence[str] = ()
         self.missing: set[str] = set()
         self.per_host: set[str] = set()
         self._shared = shared
@@ -135,7 +138,8 @@ class NodeVersion:
     def _merge_into(self, manifest: _Manifest) -> list[str]:
         """Add this node's files to a manifest, within the limits of a version. Return the names that are new."""
         manifest.has_completed_setup |= self.files.has_completed_setup
-        manifest.live |= {name for name in manifest.files if self.files.is_live(self._path(name))}
+        names = (name + suffix for name in manifest.files for suffix in ("", code.REREAD_SUFFIX))
+        manifest.live |= {name for name in names if self.files.is_live(self._path(name))}
         free_bytes = code.MAX_TOTAL_BYTES - sum(file.size for file in manifest.files.values())
         kinds = [file.kind for file in manifest.files.values()]
         room = {kind: code.MAX_FILES[kind] - kinds.count(kind) for kind in (SOURCE, CONFIG)}
@@ -190,11 +194,13 @@ class NodeVersion:
             self.began_s = manifest.began_s
             self.job_began_s = manifest.job_began_s
 
+        for path in map(self._path, manifest.live):
+            self.files.mark_live(path)
+
         packs: dict[str, dict[str, bytes]] = {}
         for name, file in manifest.files.items():
             path = self._path(name)
             if name in manifest.live:
-                self.files.mark_live(path)
                 self.missing.discard(path)
             elif path in self.per_host:
                 self._keep_own(path, file)
