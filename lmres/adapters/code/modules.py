@@ -38,7 +38,8 @@ def install(session: CodeSession) -> None:
     def get_data(self: SourceFileLoader, path: str) -> bytes:
         """Serve ``pkgutil.get_data``."""
         if str(path).endswith(CONFIG_SUFFIXES) and (program_path := session.program_path(str(path))):
-            path = session.attempt(session.on_read, program_path) or path
+            copy = session.attempt(session.on_read, program_path)
+            path = copy or path
         return FileLoader.get_data(self, path)
 
     def get_code(self: SourceFileLoader, fullname: str) -> object:
