@@ -108,7 +108,9 @@ class ResumeSettings:
     must_repeat_results: bool = False
     """Whether the update fails unless the repeated steps have the same results (``lmres update --same``)."""
     follows_rejected_update: bool = False
-    """Whether the steps after ``resume_step`` were made by a code version that has been rolled back."""
+    """Whether the previous worker ran a code version that has been rolled back."""
+    repeats_rejected_steps: bool = False
+    """Whether a user checkpoint from ``resume_step`` on may come from a code version that has been rolled back."""
 
     @property
     def is_update(self) -> bool:

@@ -31,7 +31,7 @@ class UpdateResult:
     """The outcome of an update.
 
     Attributes:
-        outcome: ``checked`` is a dry run without a problem. ``not_rolled_back`` means that the new version failed when
+        outcome: ``checked`` is a dry run without a problem. ``not_rolled_back`` means that the trial ended early when
             the previous version's snapshot was already gone. ``unfinished`` means that the trial's result is unknown.
         succeeded: Whether the outcome is ``applied``, ``checked`` or ``unchanged``.
         version: The number of the new code version, if the workers were restarted with it.
@@ -198,6 +198,9 @@ def update_result(view: StoreView, request: Update, run_id: str, cutoff_text: st
             return _rolled_back(view, started, plan)
         if (accepted := view.get(UpdateAccepted, plan.generation)) is not None:
             return _accepted(view, started, accepted)
+        if plan.action == "stop":
+            message = f"the run ended during the trial, with a snapshot of code version {code.number}: {plan.reason}"
+            return replace(started, outcome="not_rolled_back", reason=plan.reason, message=message)
     return started if cutoff_text else None
 
 

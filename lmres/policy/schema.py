@@ -295,7 +295,7 @@ class Recovery(Section):
         " on_nonfinite: auto, NaN is left to the program instead.",
     )
     wait_for_update_s: Seconds = setting(
-        0.0, "How long a run that would end with exit code 76 keeps its state in memory and waits for lmres update."
+        0.0, "How long a run that a bug in the program would end keeps its state in memory and waits for lmres update."
     )
     rehearse_at_step: Count | None = setting(
         None, "Restart the workers once at this step, and repeat three steps to verify the resume; null: never."

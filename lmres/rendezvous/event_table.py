@@ -192,7 +192,7 @@ RECOVERY_EVENTS = {
         {"version": "the rejected version", "step": "the last step of the previous version", "reason": ""},
     ),
     "waiting_for_update": EventDescription(
-        "the run would have ended with exit code 76, and waits for `lmres update` instead",
+        "the run would have ended because the program fails, and waits for `lmres update` instead",
         {"reason": "", "timeout_s": "`recovery.wait_for_update_s`"},
     ),
 }

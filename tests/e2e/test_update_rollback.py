@@ -130,6 +130,30 @@ def test_a_run_with_a_bug_waits_for_its_fix(tmp_path: Path) -> None:
         assert_equals_unedited_run(run)
 
 
+def test_a_standby_continues_the_wait_of_a_lost_host(tmp_path: Path) -> None:
+    policy = "recovery: {wait_for_update_s: 600, no_progress_limit: 1}\ncheckpoint: {interval_steps: 1}\n"
+    source = in_step(f"assert not os.path.exists({str(tmp_path / 'bug')!r})")
+    with editable(tmp_path, source, nnodes="1:2", policy=policy) as run:
+        nodes = run.cluster.form("a", "s")
+        run.wait_step(30)
+        (active,) = run.active()
+        (standby,) = (node for node in nodes if node is not active)
+        (tmp_path / "bug").touch()
+        active.wait_event("waiting_for_update")
+        active.kill_node()
+        standby.wait_event("waiting_for_update", generation=2)
+        fix = update_to(run, SOURCE)
+        assert fix.outcome == "applied" and fix.step > 0, f"{fix}\n{run.logs()}"
+        assert_equals_unedited_run(run)
+
+
+def test_a_run_without_restarts_waits_and_then_ends_with_exit_code_1(tmp_path: Path) -> None:
+    with editable(tmp_path, BUG, nnodes="1:1", max_restarts=0, policy="recovery: {wait_for_update_s: 2}\n") as run:
+        (node,) = run.cluster.form("a")
+        assert "a bad sample" in node.wait_event("waiting_for_update")["reason"]
+        assert node.wait_exit() == 1, run.logs()
+
+
 @pytest.mark.parametrize(("wait_s", "exit_code"), [(2, 76), (600, 1)], ids=["timeout", "sigterm"])
 def test_a_wait_without_an_update_ends_with_a_checkpoint(tmp_path: Path, wait_s: int, exit_code: int) -> None:
     policy = (

@@ -129,3 +129,17 @@ def test_replica_update_is_awaited(golden: Golden) -> None:
     hold(story, NODES, "0@20/1")
     story.waits()
     assert story.commits(update_wait_over=True).exit_code == 76 and versions(story) == {1}
+
+
+def test_replica_0_awaits_a_fix_whose_trial_survives_a_lost_host(golden: Golden) -> None:
+    story = golden(training("s", wait_for_update_s=60, no_progress_limit=1))
+    story.epoch(1, 2).of(0).raises("a", "KeyError", "a bug in the logging", step=24)
+    hold(story, NODES, "0@20/1")
+    story.waits(step=25)
+    request_update(story)
+    trial = story.commits().trial
+
+    story.trains(0, 1, 2).goes("b")
+    hold(story, "ac", "0@20/1")
+    story.of(1).holds("s")
+    assert story.commits().trial == trial and versions(story) == {2}

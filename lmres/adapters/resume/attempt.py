@@ -83,7 +83,7 @@ class ResumeAttempt:
     def must_use_snapshot(self) -> bool:
         """Whether the snapshot must be restored even if a user checkpoint of a later step exists."""
         settings = self.settings
-        is_planned = settings.is_rehearsal or settings.is_update or settings.follows_rejected_update
+        is_planned = settings.is_rehearsal or settings.is_update or settings.repeats_rejected_steps
         return is_planned or settings.distrusts_log or settings.reruns_numerical_fault
 
     @property

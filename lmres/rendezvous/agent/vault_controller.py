@@ -736,4 +736,5 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         trial_until_step=plan.trial.until_step if plan.trial is not None else 0,
         must_repeat_results=plan.trial is not None and plan.trial.same,
         follows_rejected_update=plan.rejected_code is not None,
+        repeats_rejected_steps=plan.repeats_rejected_steps,
     )

@@ -303,6 +303,7 @@ class Plan:
         code: The code version that the workers run, or None for the version with which the job started.
         trial: Set if this plan starts ``code`` because of ``lmres update``.
         rejected_code: The code version that this plan rolls back, because it failed its trial.
+        rejected_until_step: The last step for which any rejected code version may have written a user checkpoint.
         time: The Unix time on the committing agent's host, for display only.
     """
 
@@ -360,6 +361,7 @@ class Plan:
     code: CodeVersion | None = None
     trial: UpdateTrial | None = None
     rejected_code: CodeVersion | None = None
+    rejected_until_step: int | None = None
     time: float | None = None
 
     def __post_init__(self) -> None:
@@ -409,6 +411,11 @@ class Plan:
         """Whether the steps after the restored snapshot were executed before and then abandoned as suspect."""
         restored = (self.recovery_step, self.recovery_origin)
         return self.recovery_step > 0 and any(restored <= (suspect.step, suspect.origin) for suspect in self.doubts)
+
+    @property
+    def repeats_rejected_steps(self) -> bool:
+        """Whether a user checkpoint of the restored step or a later one may come from a rejected code version."""
+        return self.rejected_until_step is not None and self.recovery_step <= self.rejected_until_step
 
     def slot_of(self, node_id: str, incarnation: str) -> int | None:
         for node in self.active:

@@ -24,6 +24,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 from typing_extensions import dataclass_transform
 
+from lmres.errors import ExitCode
 from lmres.gemini.protocol.interval import IntervalChoice
 from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.link.messages import Participation
@@ -443,12 +444,17 @@ class AwaitingUpdate:
         reason: Why the run would have ended.
         cause: The first cause of the last failure.
         step: The number of steps that the run had completed at that failure.
+        exit_code: The exit code with which the run ends if no update arrives.
     """
 
     generation: int
     reason: str
     cause: Cause | None = None
     step: int = 0
+    exit_code: int = int(ExitCode.NO_PROGRESS)
+
+    def __post_init__(self) -> None:
+        ExitCode(self.exit_code)  # raises ValueError for an unknown code
 
 
 @store_record("reg/rollback")

@@ -32,7 +32,16 @@ from lmres.gemini.protocol.inventory import parse_topology
 from lmres.link.messages import NumericalFault
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, FailureStreak, Fallback, Outage, Plan, format_names
+from lmres.rendezvous.protocol.plan import (
+    ActiveNode,
+    Cause,
+    FailureStreak,
+    Fallback,
+    Outage,
+    Plan,
+    UpdateTrial,
+    format_names,
+)
 from lmres.rendezvous.protocol.planner import (
     blame,
     elastic,
@@ -149,7 +158,7 @@ def _decide_generation(rules: "RecoveryRules", newest: Plan) -> Decision:
         pause = is_training and may_pause(rules, newest, shutdown)
         if wait := wait_to_leave(rules, newest, shutdown, pause=pause):
             return wait
-        return plan_shutdown(rules, newest, shutdown, pause=pause)
+        return plan_shutdown(rules, newest, shutdown, pause=pause, trial=view.open_trial())
 
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
         reason = f"{pluralize(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
@@ -456,7 +465,9 @@ def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
     return Wait(reason=reason, pause=pause, may_exit=shutdown.nodes)
 
 
-def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
+def plan_shutdown(
+    rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool, trial: UpdateTrial | None = None
+) -> Decision:
     """Build the stop plan for a shutdown, and have the newest snapshot written to files if it is to be kept.
 
     Args:
@@ -464,6 +475,7 @@ def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
         newest: The newest committed plan.
         shutdown: The pending shutdown, which provides the reason and the exit code.
         pause: Whether the workers stay paused until the plan is committed.
+        trial: The run's open trial, if any. The snapshot from before that trial is preferred.
 
     Returns:
         A ``Commit``, or a ``Wait`` for inventories while the grace period allows it.
@@ -472,6 +484,8 @@ def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
     checkpointing = rules.checkpointing
     steps_made = rules.steps_made(newest, None)
     plan = planning.stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code)
+    if trial is not None and trial.follows_wait:
+        shutdown = update_wait.keeping_state(rules.view, shutdown)
     if not shutdown.keeps_state(checkpointing):
         plan = replace(plan, reason=plan.reason + preemption.describe_lost_progress(steps_made))
         return Commit(plan=with_plan_id(plan), settle="now")
@@ -482,6 +496,8 @@ def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
         if wait is not None:
             return replace(wait, pause=pause)
     state = rules.resume_point(newest, newest.active)
+    if trial is not None:
+        state = trials.state_before(rules, newest) or state
     if state is not None and state.is_suspect and has_time:  # the next job would resume from a suspect step
         wait = rules.wait_for_checkpoint_scan(newest, state)
         if wait is not None:
@@ -577,14 +593,16 @@ def _decide_update_wait(rules: RecoveryRules, newest: Plan, awaited: AwaitingUpd
     """Start the update for which the run is waiting, or end the run on a shutdown or after the timeout."""
     view = rules.view
     observed = rules.observed
+    # No worker restores the state on a standby during the wait, so it is saved if all active nodes are preempted.
     shutdown = preemption.pending_shutdown(view, newest, spare=0, phase=observed.leaving, others_wait=True)
     if shutdown is not None:
         if wait := wait_to_leave(rules, newest, shutdown, pause=False):
             return replace(wait, freeze=True)
-        stop = view.stop_request()
-        shutdown = replace(shutdown, sets_aside=stop is None or not stop.discard)  # as without the wait
+        shutdown = update_wait.keeping_state(view, shutdown)
         return plan_shutdown(rules, newest, shutdown, pause=False)
 
+    if not observed.update_wait_over and (replacement := update_wait.wait_on_standbys(rules, newest, awaited)):
+        return replacement
     if (request := updates.pending_update(view)) is not None:
         return update_wait.continue_with_update(rules, newest, awaited, request)
     if not observed.update_wait_over:
@@ -593,7 +611,7 @@ def _decide_update_wait(rules: RecoveryRules, newest: Plan, awaited: AwaitingUpd
         return wait
 
     reason = f"{awaited.reason}; no update fixed this within {rules.policy.wait_for_update_s:g} s"
-    plan = planning.stop_plan(newest, observed.generation_ms, reason, ExitCode.NO_PROGRESS)
+    plan = planning.stop_plan(newest, observed.generation_ms, reason, ExitCode(awaited.exit_code))
     if awaited.cause is not None:
         plan = replace(plan, cause=awaited.cause, failure_class=awaited.cause.failure_class)
     state = rules.resume_point(newest, newest.active)
@@ -628,7 +646,7 @@ def _end_trial(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> Decisi
     case = replace(case, state=old_state)
     earlier_wait = view.get(AwaitingUpdate)
     if trial.follows_wait and earlier_wait is not None:
-        return update_wait.wait_again(rules, base, case, earlier_wait)
+        return update_wait.repeat_trial(rules, newest, case) or update_wait.wait_again(rules, base, case, earlier_wait)
     return rules.fill_slots(base, case)
 
 
@@ -1090,7 +1108,9 @@ def _stop_if_out_of_restarts(
         return wait
     code = fallback.exit_code_for(case.cause, ExitCode.TRAINING_FAILED)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
-    return Commit(plan=_with_state_preserved(rules, newest, plan, case.state, steps_made), settle="window")
+    plan = _with_state_preserved(rules, newest, plan, case.state, steps_made)
+    failure = case.cause.headline() if case.cause is not None else ""
+    return Commit(plan=plan, settle="window", failure=failure, is_out_of_restarts=True)
 
 
 def _describe_lost_steps(steps_made: int) -> str:
@@ -1134,6 +1154,8 @@ def _stop_instead_of_fallback(
     if code is None and has_only_copy and user_checkpoint is None:
         code = fallback.exit_code_for_unusable_state(resume_failure)
         reason += "; the run ends rather than train again from step 0"
+    if code is None and has_only_copy and resume_failed and update_wait.replaces_fallback(rules, case):
+        code = ExitCode.NO_PROGRESS
     if code is None:
         return None
 
@@ -1164,7 +1186,8 @@ def handle_no_standby(
     cause = case.cause
     code = fallback.exit_code_for(cause, ExitCode.TRAINING_FAILED)
     settle: EvidenceWait = "window"
-    if any(v.dismissed for v in empty):
+    is_out_of_restarts = any(v.dismissed for v in empty)
+    if is_out_of_restarts:
         reason = f"{details}, and no standby is available to take over"
         settle = "brief"
     elif rules.policy.on_no_standby == "fail":
@@ -1194,6 +1217,8 @@ def handle_no_standby(
     return Commit(
         plan=_with_state_preserved(rules, newest, plan, case.state, steps_made, is_requested=steps_made > 0),
         settle=settle,
+        failure=f"{cause.headline()}; {details}" if cause is not None else details,
+        is_out_of_restarts=is_out_of_restarts,
     )
 
 

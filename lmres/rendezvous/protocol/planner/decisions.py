@@ -140,6 +140,7 @@ class Commit:
         request: The restart request that the plan fulfills. The commit fails if another agent has declined it.
         awaited: A record to commit with the plan, so that the plan starts no workers.
         failure: For a stop plan, why the run cannot continue, without what the plan does with the state.
+        is_out_of_restarts: For a stop plan, whether the run ends because it has used up ``--max-restarts``.
     """
 
     plan: Plan
@@ -148,6 +149,7 @@ class Commit:
     request: records.RestartRequest | None = None
     awaited: records.AwaitingUpdate | None = None
     failure: str = ""
+    is_out_of_restarts: bool = False
 
 
 Decision: TypeAlias = Wait | Commit | Finished

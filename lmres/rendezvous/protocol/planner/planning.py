@@ -176,6 +176,7 @@ def recovery_plan(
         skipped=newest.skipped,
         troubles=newest.troubles,
         code=newest.code,
+        rejected_until_step=newest.rejected_until_step,
     )
 
 

@@ -355,7 +355,7 @@ def plan_group_shutdowns(run: RunRules, shutdown: preemption.Shutdown) -> dict[i
     decisions = {}
     for rules in run.all_groups():
         newest = newest_plan(rules.view)
-        decision = plan_shutdown(rules, newest, shutdown, pause=False)
+        decision = plan_shutdown(rules, newest, shutdown, pause=False, trial=run.view.open_trial())
         if isinstance(decision, Commit) and run.view.open_trial() is not None:
             decision = replace(decision, plan=trials.follow_snapshot(decision.plan, newest))
         decisions[rules.group] = decision

@@ -215,9 +215,18 @@ def _retry_or_roll_back(run: RunRules, fault: blame.ObservedFault, *, is_retry: 
 
     trial = run.view.open_trial()
     assert trial is not None
-    earlier_wait = run.view.get(AwaitingUpdate) if trial.follows_wait and not is_retry else None
     parts = _with_reason(_sub_plans(outcomes), fault.cause.headline())
-    conclude = trials.retried if is_retry else trials.rolled_back
+    newest = newest_plan(run.view)
+    is_replaced = all(parts[part.group or 0].has_all_nodes for part in newest.parts if part.has_all_nodes)
+    has_state = max(part.recovery_step for part in parts.values()) == newest.recovery_step
+    earlier_wait = None
+    if is_retry:
+        conclude = trials.retried
+    elif is_replaced and has_state and trials.may_repeat(newest, fault.cause):
+        conclude = trials.repeated
+    else:
+        conclude = trials.rolled_back
+        earlier_wait = run.view.get(AwaitingUpdate) if trial.follows_wait else None
     for rules in run.all_groups():
         part = parts[rules.group]
         if earlier_wait is not None:
@@ -239,8 +248,7 @@ def decide_update_wait(run: RunRules, newest: Plan, awaited: AwaitingUpdate) -> 
     if shutdown is not None:
         if wait := wait_to_leave(run, newest, shutdown, pause=False):
             return _with_frozen_vaults(run, wait)
-        stop = run.view.stop_request()
-        shutdown = replace(shutdown, sets_aside=stop is None or not stop.discard)  # as without the wait
+        shutdown = update_wait.keeping_state(run.view, shutdown)
         return merge_decisions(run, plan_group_shutdowns(run, shutdown))
 
     if (request := updates.pending_update(run.view)) is not None:
@@ -249,7 +257,9 @@ def decide_update_wait(run: RunRules, newest: Plan, awaited: AwaitingUpdate) -> 
         return _with_frozen_vaults(run, update_wait.keep_waiting(run, awaited))
 
     reason = f"{awaited.reason}; no update fixed this within {run.policy.wait_for_update_s:g} s"
-    shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=ExitCode.NO_PROGRESS, sets_aside=True)
+    shutdown = preemption.Shutdown(
+        reason=reason, stops_run=True, exit_code=ExitCode(awaited.exit_code), sets_aside=True
+    )
     stops = plan_group_shutdowns(run, shutdown)
     for group, decision in stops.items():
         if isinstance(decision, Commit) and awaited.cause is not None:

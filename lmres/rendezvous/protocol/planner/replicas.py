@@ -328,7 +328,9 @@ def _recover(run: RunRules, newest: Plan) -> Decisions:
         if isinstance(decision, Commit) and decision.plan.action == "stop":
             ends_all = run.policy.on_no_standby == "fail" or decision.plan.failure_class in _RUN_WIDE_FAILURES
             is_refused = newest_plan(views[group]).is_new_job and is_state_mismatch(decision.plan.cause)
-            if ends_all or is_refused or len(run.for_group(group).donors) < run.quorum.min_replicas:
+            # A fix could not start without rank 0, so all groups wait for it.
+            awaits_fix = group == 0 and run.quorum.world == "fixed" and update_wait.starts_wait(run, decision)
+            if ends_all or is_refused or awaits_fix or len(run.for_group(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 shutdown = preemption.Shutdown(reason=f"replica {group} failed", stops_run=True, exit_code=code)
                 return merge_decisions(run, {**plan_group_shutdowns(run, shutdown), group: decision}, lead=group)

@@ -13,9 +13,9 @@ from dataclasses import replace
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan
 from lmres.rendezvous.protocol.planner import fallback
 from lmres.rendezvous.protocol.planner.blame import ObservedFault
-from lmres.rendezvous.protocol.planner.decisions import Wait
+from lmres.rendezvous.protocol.planner.decisions import PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.planning import with_plan_id
-from lmres.rendezvous.protocol.planner.resume import next_suspect_ranges
+from lmres.rendezvous.protocol.planner.resume import ResumePoint, next_suspect_ranges
 from lmres.rendezvous.protocol.records import Done, Evidence, TrialReport, UpdateAccepted
 from lmres.rendezvous.protocol.view import StoreView
 
@@ -89,6 +89,26 @@ def retried(plan: Plan, newest: Plan) -> Plan:
     )
 
 
+def may_repeat(newest: Plan, cause: Cause | None) -> bool:
+    """Return whether a fix's trial starts again on other nodes, because a node was lost or (no cause) preempted."""
+    assert newest.trial is not None
+    return newest.trial.follows_wait and (cause is None or cause.failure_class == "node_lost")
+
+
+def repeated(plan: Plan, newest: Plan) -> Plan:
+    """Make a plan repeat the trial of ``newest`` with the same resume strategy."""
+    return replace(plan, code=newest.code, trial=newest.trial, fallback=newest.fallback, steps_made=newest.steps_made)
+
+
+def state_before(context: PlannerContext, newest: Plan) -> ResumePoint | None:
+    """Return the snapshot from which the trial of ``newest`` started, or None if it cannot be restored any more."""
+    state = context.resume_point(without_update(newest), newest.active)
+    restored = (newest.recovery_step, newest.recovery_origin)
+    if state is None or not state.step or (state.step, state.from_origin) != restored:
+        return None
+    return replace(state, newest_key=restored)
+
+
 def without_update(newest: Plan) -> Plan:
     """Return a trial's plan as the base of a rollback: with the previous version, and its own snapshots excluded."""
     assert newest.trial is not None
@@ -101,10 +121,12 @@ def rolled_back(plan: Plan, newest: Plan) -> Plan:
     assert newest.trial is not None
     previous = newest.trial.previous
     rejected = newest.code_version
+    last_step = max(newest.trial.until_step, plan.steps_made)  # the workers train on until their snapshot is safe
     plan = replace(
         plan,
         code=previous,
         rejected_code=replace(rejected, arguments=None),
+        rejected_until_step=max(last_step, newest.rejected_until_step or 0),
         reason=f"{plan.reason}; code version {rejected.number} is rolled back to version {previous.number}",
         steps_made=min(plan.steps_made, newest.recovery_step),
         run_failures=plan.run_failures if plan.failure_class == "node_lost" else newest.run_failures,

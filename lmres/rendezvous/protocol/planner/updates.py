@@ -112,7 +112,8 @@ def staged_changes(context: PlannerContext, newest: Plan, request: Update) -> St
     step_ms = max(report.longest_step_ms for report in reports.values()) or start_ms
     start_timeout_ms = 0
     step_timeout_ms = 0
-    if start_ms:
+    # The trial of a fix runs code that has never completed, such as a first evaluation, so its duration is unknown.
+    if start_ms and view.awaited_update() is None:
         start_timeout_ms = TIMEOUT_FACTOR * (start_ms + step_ms) + START_MARGIN_MS + seek_ms
         step_timeout_ms = TIMEOUT_FACTOR * step_ms + STEP_MARGIN_MS
     return StagedChanges(
