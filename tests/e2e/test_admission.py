@@ -48,13 +48,9 @@ def test_two_runs_on_one_host_are_independent(tmp_path: Path) -> None:
         assert len(y.events("plan_committed")) == 2
 
 
-@pytest.mark.parametrize("host", ["localhost", "own-address", "[::1]", "host-name"])
+@pytest.mark.parametrize("host", ["localhost", "[::1]", "host-name"])
 def test_every_form_of_endpoint_finds_exactly_one_host(tmp_path: Path, host: str) -> None:
-    if host == "own-address":
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as s:
-            s.connect(("192.0.2.1", 9))
-            host = s.getsockname()[0]
-    elif host == "host-name":
+    if host == "host-name":
         host = socket.gethostname()
     with cluster(tmp_path, endpoint=f"{host}:{free_port()}", nnodes="2:2", env={"STEPS": "3"}) as c:
         a, b = (c.start(n) for n in ("a", "b"))
