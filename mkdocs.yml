@@ -14,8 +14,14 @@ theme:
   font: false
   features: [content.code.copy, navigation.sections, navigation.footer, search.highlight]
   palette:
-    - {media: "(prefers-color-scheme: light)", scheme: default}
-    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+    - media: "(prefers-color-scheme)"  # without this entry, the theme of the first visit is kept
+      toggle: {icon: material/brightness-auto, name: Switch to the light theme}
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/brightness-7, name: Switch to the dark theme}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/brightness-4, name: Follow the system theme}
 extra_css: [site.css]
 
 markdown_extensions:
@@ -45,7 +51,13 @@ plugins:
             docstring_section_style: list
 
 nav:
-  - README.md
+  - Overview:
+      - README.md
+      - how-it-works.md
+      - comparison.md
+      - troubleshooting.md
+      - security.md
+      - glossary.md
   - Guides:
       - guides/loop.md
       - guides/transformers.md
@@ -75,15 +87,28 @@ nav:
       - sizing.md
       - migrating.md
       - torchft.md
+      - enable.md
   - Reference:
       - reference/policy.md
       - reference/options.md
       - reference/cli.md
+      - reference/launch.md
+      - reference/status.md
       - reference/exit-codes.md
       - reference/events.md
       - reference/metrics.md
       - reference/patches.md
       - reference/api.md
+      - reference/torchft.md
+      - reference/programs.md
+  - Detailed rules:
+      - reference/snapshots.md
+      - reference/resume-rules.md
+      - reference/recovery.md
+      - reference/detectors.md
+      - reference/numerical-faults.md
+      - reference/shutdown.md
+      - reference/quorum-rules.md
   - Limits:
       - limits.md
       - numbers.md

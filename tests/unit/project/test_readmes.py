@@ -15,7 +15,7 @@ from tests.support.repository import ROOT
 GUIDE = ROOT / "lmres" / "README.md"
 MOST_FUNCTIONS = 8
 FOLDERS = ("benchmarks", "docs", "examples", "lmres", "tests")
-FILE = re.compile(r"[\w./-]+\.(py|md|sh|yaml|yml|toml|json|jsonl|txt|csv|pt|sbatch)|\w[\w.-]*/[\w./-]*")
+FILE = re.compile(r"[\w./-]+\.(py|pth|md|sh|yaml|yml|toml|json|jsonl|txt|csv|pt|sbatch)|\w[\w.-]*/[\w./-]*")
 DOTTED = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
 PATCHED = {target.rpartition(".")[0] for row in TABLE for target in row.targets}
 """Frameworks among these need not be installed."""
@@ -24,6 +24,8 @@ NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",
     "own.pt",
+    "secrets.yaml",
+    "conf/a.yaml",
     "config.json",
     "generation_config.json",
     "model.safetensors",
