@@ -1,10 +1,10 @@
-"""What a new user does: install with pip into an empty environment, and run the first example of the README.
+"""What a new user does: install with pip into an empty environment, and follow the README to a recovery.
 
 The versions are those of ``constraints.txt``. With ``UNPINNED=1``, pip chooses them.
 """
 
 import os
-import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -14,11 +14,15 @@ from pathlib import Path
 import pytest
 
 from lmres import __version__
+from tests.e2e.cluster import free_port, wait_until
 from tests.e2e.prefixed import WAIT_S, Shell
 from tests.support.distributions import ROOT, build, copy_source
+from tests.support.pages import blocks, commands
 
 pytestmark = pytest.mark.timeout(3600)
 INSTALL_S = 2400
+README = ROOT / "README.md"
+EXAMPLE = "examples/char_lm.py"
 
 
 def run(*command: str | Path, cwd: Path) -> str:
@@ -27,46 +31,79 @@ def run(*command: str | Path, cwd: Path) -> str:
     return done.stdout
 
 
-@pytest.fixture(scope="module")
-def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Yield a new environment. Both tests share it, since torch is large: the first one finds it without torch."""
-    folder = tmp_path_factory.mktemp("install") / "environment"
-    run(sys.executable, "-m", "venv", folder, cwd=folder.parent)
-    assert "torch" not in run(folder / "bin" / "pip", "list", cwd=folder)
-    yield folder
+@pytest.fixture
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Yield the ``bin`` folder of a new environment, which is deleted afterwards because torch is large."""
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    folder = tmp_path / "environment"
+    run(sys.executable, "-m", "venv", folder, cwd=tmp_path)
+    assert "torch" not in run(folder / "bin" / "pip", "list", cwd=tmp_path)
+    yield folder / "bin"
     shutil.rmtree(folder)
 
 
-def first_example() -> str:
-    """Return the README's command after the installation."""
-    blocks = re.findall(r"^```\n(.*?)^```", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    _, command = next(block for block in blocks if block.startswith("pip install ")).splitlines()
-    return command.replace("examples/", f"{ROOT}/examples/")
+def package_url(source: Path, kind: str) -> str:
+    """Turn a copy of the source tree into a wheel, an sdist or a git repository, and return its URL for pip."""
+    if kind != "git":
+        return build(source, kind, source.parent).as_uri()
+    git = ("git", "-c", "user.name=test", "-c", "user.email=test@localhost", "-c", "commit.gpgsign=false")
+    for words in (("init",), ("add", "."), ("commit", "-m", "all")):
+        run(*git, *words, cwd=source)
+    return f"git+{source.as_uri()}"
 
 
-@pytest.mark.parametrize("way", ["wheel", "git"])
-def test_the_first_example_recovers_from_a_kill(
-    environment: Path, tmp_path: Path, way: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delenv("PYTHONPATH", raising=False)
-    source, programs = copy_source(tmp_path / "source"), environment / "bin"
-    if way == "git":
-        git = ("git", "-c", "user.name=test", "-c", "user.email=test@localhost", "-c", "commit.gpgsign=false")
-        for words in (("init",), ("add", "."), ("commit", "-m", "all")):
-            run(*git, *words, cwd=source)
-    package = f"git+{source.as_uri()}" if way == "git" else build(source, "wheel", tmp_path)
-    pins = () if os.environ.get("UNPINNED") else ("-c", ROOT / "constraints.txt")
-    run(programs / "pip", "uninstall", "--yes", "lmres", cwd=tmp_path)
-    run(programs / "pip", "install", "--no-cache-dir", *pins, package, cwd=tmp_path)
-    shutil.rmtree(source)
-    assert run(programs / "lmres", "--version", cwd=tmp_path).split() == ["lmres", __version__]
+def recover_from_a_kill(programs: Path, folder: Path, command: str, **env: str) -> None:
+    """Start a command beside the README's example and policy, kill a worker, and stop the recovered run.
 
-    with Shell(tmp_path / "run", programs / "python") as shell:
-        shell.env["PATH"] = f"{programs}:{os.environ['PATH']}"
-        started = shell.start(first_example())
+    Args:
+        programs: The ``bin`` folder of the environment.
+        folder: The working directory to create.
+        command: The launch command.
+        env: Further environment variables.
+    """
+    with Shell(folder, programs / "python", PATH=f"{programs}:{os.environ['PATH']}", **env) as shell:
+        (folder / EXAMPLE).parent.mkdir()
+        shutil.copy(ROOT / EXAMPLE, folder / EXAMPLE)
+        policy = dict(blocks(README))["yaml"]
+        (folder / "policy.yaml").write_text(policy.replace("/scratch", str(folder)))
+
+        started = shell.start(command)
         shell.wait_protected()
         shell.kill_worker()
         shell.wait_for("level exact")
-        assert shell.ask("incidents")["incidents"][0]["result"] == "recovered"
+        wait_until("the incident", lambda: shell.ask("incidents")["incidents"][0]["result"] == "recovered")
         shell.ask("stop")
         assert started.wait(WAIT_S) == 1
+
+
+def follow_the_readme(programs: Path, folder: Path) -> None:
+    """Run the example with the prefix, and then with the plain torchrun command, reduced to one host."""
+    prefixed = next(words for words in commands(README, "lmres") if EXAMPLE in words)
+    recover_from_a_kill(programs, folder / "prefix", f"lmres {shlex.join(prefixed)}")
+
+    plain = shlex.join(next(commands(README, "torchrun")))
+    endpoint = f"127.0.0.1:{free_port()}"
+    replacements = {
+        "--nnodes=2:3 --nproc-per-node=8": "--nnodes=1 --nproc-per-node=2",
+        "host0:29400": endpoint,
+        "train.py": f"{EXAMPLE} --steps=100000",
+    }
+    for old, new in replacements.items():
+        assert old in plain
+        plain = plain.replace(old, new)
+    selection = {"PET_RDZV_ENDPOINT": endpoint, "PET_RDZV_ID": "my-run"}
+    recover_from_a_kill(programs, folder / "plain", f"torchrun {plain}", **selection)
+
+
+@pytest.mark.parametrize("kind", ["wheel", "sdist", "git"])
+def test_the_first_example_recovers_from_a_kill(programs: Path, tmp_path: Path, kind: str) -> None:
+    source = copy_source(tmp_path / "source")
+    _, target = next(commands(README, "pip"))
+    requirement = f"lmres{target.removeprefix('.')} @ {package_url(source, kind)}"
+    pins = () if os.environ.get("UNPINNED") else ("-c", ROOT / "constraints.txt")
+    run(programs / "pip", "install", "--no-cache-dir", *pins, requirement, cwd=tmp_path)
+    shutil.rmtree(source)
+
+    assert run(programs / "lmres", "--version", cwd=tmp_path).split() == ["lmres", __version__]
+    assert list(programs.parent.glob("lib/*/site-packages/lmres.pth"))
+    follow_the_readme(programs, tmp_path)
