@@ -79,6 +79,7 @@ PARTS = {
     "no replay": "detection: {corruption: {replay: false}}\n",
     "no detection": "detection: {enabled: false}\n",
     "no capture": "checkpoint: {enabled: false}\n",
+    "no pinning": "workers: {code: disk}\n",
     "quorum": "mode: quorum\n",
     "no policy": None,
 }

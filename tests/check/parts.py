@@ -30,7 +30,7 @@ PARTS = {
     "trainers": "the public trainers of the corpus, such as torchtune and Composer, each with a failure",
     "modes": "frameworks that lose a worker and then a node, or that compute wrong results",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
-    "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
+    "install": "the wheel, the sdist and a git URL, each installed into a new environment; needs a package index",
     "size": "16 workers on 2 agents, 32 agents with workers, and 4,096 played hosts; needs 10 GiB of memory",
 }
 FOLDERS = {
