@@ -104,6 +104,7 @@ nav:
   - Detailed rules:
       - reference/snapshots.md
       - reference/resume-rules.md
+      - reference/code-rules.md
       - reference/recovery.md
       - reference/detectors.md
       - reference/numerical-faults.md

@@ -128,8 +128,8 @@ class Durable(Section):
     interval_steps: Count | None = setting(None, "Optimizer steps between two durable checkpoints; null: by time only.")
     interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
         600.0,
-        "Time between two durable checkpoints. With interval_steps it counts only if it is given too: then whichever"
-        " comes first. null: by steps only.",
+        "Time between two durable checkpoints. If you set only interval_steps, this default is off. If you set both,"
+        " whichever comes first applies. null: by steps only.",
     )
     keep: Count = setting(2, "Number of durable checkpoints to keep. Replay may keep two more.")
     keep_every: Count | None = setting(
@@ -173,7 +173,8 @@ class Checkpoint(Section):
     )
     overhead_budget: Fraction = setting(
         0.01,
-        "Share of the step time that protection may cost. It limits how often states are captured and compared.",
+        "Target share of the step time for protection. It limits how often states are captured and compared, but not"
+        " the cost of monitoring each step, which can exceed it if steps are short.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
         2, "Copies of each state in host memory, in different failure domains; the host's own copy counts."
