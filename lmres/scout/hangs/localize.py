@@ -232,14 +232,12 @@ def _group_has_advanced(group: GroupProgress, active: set[int], waiting: set[int
         return True
 
     max_entered = max(group.observations[member].entered for member in active_members)
-    max_completed = max(group.observations[member].left for member in active_members)
     max_step = max(group.ranks[member].observation.step for member in active_members)
     for member in waiting_members:
         entered = group.entered[member]
-        if max_entered > entered or (group.is_waiting(member) and max_completed >= entered):
-            return True
-        # ``left`` alone is not enough: the gradient reductions of a backward pass count as completed only after it.
-        if max_entered == entered and max_step > group.ranks[member].observation.step:
+        # ``left`` cannot decide this, because gradient reductions are not counted as completed when they end.
+        may_have_passed = group.is_waiting(member) or max_step > group.ranks[member].observation.step
+        if max_entered > entered or (max_entered == entered and may_have_passed):
             return True
     return False
 

@@ -578,7 +578,8 @@ def test_a_rank_that_waits_for_other_replicas_excuses_its_shards() -> None:
 
 
 @pytest.mark.parametrize(("quiet_ms", "is_excused"), [(14, True), (10**7, False)])
-def test_a_wait_may_be_over_if_the_other_rank_has_just_finished_that_step(quiet_ms, is_excused):
+@pytest.mark.parametrize(("phase", "step"), [("user", 12), ("optimizer", 12), ("user", 13)])
+def test_a_wait_may_be_over_if_the_other_rank_has_just_finished_that_step(quiet_ms, is_excused, phase, step):
     observed_earlier = worker(0, group(18, 0, ranks=(0, 1)), phase="backward", step=12)
-    observed_later = worker(1, group(18, 0, ranks=(0, 1)), phase="user", step=13, quiet_ms=quiet_ms)
+    observed_later = worker(1, group(18, 0, ranks=(0, 1)), phase=phase, step=step, quiet_ms=quiet_ms)
     assert localize(sights(observed_earlier, observed_later)).tolerated == is_excused
