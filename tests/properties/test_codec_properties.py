@@ -17,7 +17,7 @@ from lmres.scout.hangs.report import WORK_PHASES, DeviceTiming
 from tests.unit.rendezvous.every_record import RECORDS
 
 KINDS: tuple[type, ...] = tuple(type(r) for r in RECORDS)
-CHECKED = {"Plan", "Epoch", "SnapshotInventory"}
+CHECKED = {"Plan", "Epoch", "SnapshotInventory", "AwaitingUpdate"}
 """Records that refuse some values of their fields' types."""
 SIMPLE: tuple[type, ...] = (
     *(kind for kind in KINDS if kind.__name__ not in CHECKED),

@@ -28,7 +28,7 @@ def context(**parts: Any) -> AgentContext:
         "run_id": "r",
         "policy": Policy(),
         "attaches_to_workers": True,
-        "agent": SimpleNamespace(me=ME),
+        "agent": SimpleNamespace(me=ME, view=SimpleNamespace(open_trial=lambda: None)),
         "events": None,
         "guardian": None,
         "state_dir": None,
