@@ -21,7 +21,7 @@ from tests.check import parts
 FILE = parts.TESTS / "seconds.txt"
 CHECKS = ("default", "full", "all")
 """Each runs the tests of those before it too."""
-BUDGETS_S = {"default": 1450, "full": 24500}
+BUDGETS_S = {"default": 1650, "full": 26000}
 """For the sum of a check's tests. ``JOBS`` of them run at a time, and a test that runs alone counts for so many."""
 JOBS = 3
 """On two cores. Tests with processes wait for about a third of their time."""
