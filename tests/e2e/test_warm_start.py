@@ -154,10 +154,10 @@ def test_a_standby_that_takes_over_has_what_the_program_imports(tmp_path: Path) 
 
 SETS_VARIABLE = """
 import os, sys, time
-print("warm" if "torch" in sys.modules else "cold", end=" ")
+starts = ["warm" if "torch" in sys.modules else "cold"]
 os.environ["MKL_NUM_THREADS"] = "1" if int(os.environ["LMRES_GENERATION"]) < 3 else "2"
 import torch
-print("with", torch.get_num_threads(), flush=True)
+print(f"{starts.pop()} with {torch.get_num_threads()}", flush=True)
 model = torch.nn.Linear(2, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
 while True:
