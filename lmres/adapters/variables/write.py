@@ -1019,6 +1019,9 @@ class GraphWriter:
                 return live
 
         generator = _new_generator(node.label, self._libraries)
+        if generator is MISSING and is_same_function:  # in Python 3.10, the label of a method lacks its class
+            module, _, _ = node.label.partition(":")
+            generator = _new_generator(f"{module}:{live.__qualname__}", self._libraries)
         self._restored[index] = generator
         if generator is not MISSING and self._run_to_yield(node, generator, baseline):
             return generator
