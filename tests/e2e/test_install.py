@@ -49,7 +49,7 @@ def package_url(source: Path, kind: str) -> str:
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@localhost", "-c", "commit.gpgsign=false")
     for words in (("init",), ("add", "."), ("commit", "-m", "all")):
         run(*git, *words, cwd=source)
-    return f"git+{source.as_uri()}"
+    return f"git+file://localhost{source}"  # beside a name, older versions of pip reject a URL without a host
 
 
 def recover_from_a_kill(programs: Path, folder: Path, command: str, **env: str) -> None:
