@@ -80,7 +80,9 @@ def read_hyperparameters(instance: Optimizer | LRScheduler) -> dict[str, object]
 def _indirect_settings(scheduler: LRScheduler) -> dict[str, Any]:
     """Return the arguments of torch's schedulers that they do not keep as plain attributes."""
     if type(scheduler) is MultiStepLR:
-        return {"milestones": sorted(scheduler.milestones.elements())}
+        counts = scheduler.milestones
+        are_plain = all(type(step) in (int, float) and type(count) is int for step, count in counts.items())
+        return {"milestones": sorted(counts.elements())} if are_plain else {}
     if type(scheduler) is not OneCycleLR:
         return {}
 
