@@ -6,7 +6,8 @@ have after the same samples:
 
 1. The epoch, which is a loader pass or a ``range``, continues at the first step that has unused samples.
 2. An integer is taken for a batch counter, and moves with the epoch, if it exceeds its value in this process's first
-   iteration by the number of batches done.
+   iteration by the number of batches done. Epoch numbers and values that are unchanged since the setup, such as a
+   sampler's ``num_replicas``, can do so by chance, and stay as they are.
 3. Step counters in the user's code are converted if the program has a total that scaled with the epoch length. With a
    fixed total they are unchanged, and so is the learning rate.
 4. A trainer's ``global_step`` is unchanged, because it names the checkpoints. The trainer's ``max_steps`` is raised if
@@ -34,6 +35,7 @@ from lmres.adapters.variables.walk import WalkResult
 
 _COUNTER_NAME = re.compile(r"(?i)^(?!.*best).*(step|iter|update|^it$)")
 _TOTAL_NAME = re.compile(r"(?i)step|iter|update|^total$|total_batches|t_?(max|total)")
+_EPOCH_NAME = re.compile(r"(?i)_*((cur|current|n|num)_)?epochs?(_(id|idx|index|num|count|done))?")
 _MAX_FETCHED_AHEAD = 2
 """Maximum number of batches that a loop is assumed to prefetch beyond those of its current step."""
 
@@ -337,8 +339,11 @@ class ProgressRescaler:
             number for number in numbers if type(number.live) is int and number.value - number.live == change.done
         ]
         for number in filter(_CapturedInt.is_as_captured, batch_counters):
+            if _EPOCH_NAME.fullmatch(number.name):
+                continue
+            is_setting = number.value == number.initial
             may_count_steps = number.initial is not None and (number.is_user_code or _COUNTER_NAME.search(number.name))
-            if not may_count_steps or self._loop_of(number) is not None:
+            if not (is_setting or may_count_steps) or self._loop_of(number) is not None:
                 number.set(number.live + change.new_done)
 
     def _convert_counters(self, numbers: Sequence[_CapturedInt], change: EpochChange, largest_total: int) -> None:

@@ -88,9 +88,12 @@ def steps_with_rows(life: Life) -> list[Step]:
     ]
 
 
-def check_place(nursery: Nursery, folder: Path, arguments: str, old: int, new: int) -> tuple[list[Step], str]:
+def check_place(
+    nursery: Nursery, folder: Path, arguments: str, old: int, new: int, step: int | None = None
+) -> tuple[list[Step], str]:
     """Check that each row is used in each epoch across a change of ranks. Return the later steps and the message."""
-    job, step = Job(nursery, folder, COMMON / "scheduled.py"), IN_SECOND_EPOCH[old]
+    job = Job(nursery, folder, COMMON / "scheduled.py")
+    step = step or IN_SECOND_EPOCH[old]
     planned = steps_with_rows(job.trained(old, *arguments.split(), keep=step))
     life = job.trained(new, *arguments.split(), step=step)
     after = steps_with_rows(life)

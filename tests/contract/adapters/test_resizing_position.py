@@ -18,3 +18,14 @@ def test_a_formula_with_a_total_from_the_loader_goes_on_without_a_jump(nursery: 
 def test_a_cycle_ends_with_the_last_of_the_longer_epochs(nursery: Nursery, tmp_path: Path) -> None:
     after, _ = check_place(nursery, tmp_path, "epochs cycle", 3, 2)
     assert after[-1].rate == pytest.approx(4e-7)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "old", "new", "step"),
+    [
+        pytest.param("epochs formula", 4, 2, 15, id="two batches done, two replicas fewer"),
+        pytest.param("steps formula", 2, 3, 27, id="one batch done, in epoch one"),
+    ],
+)
+def test_an_integer_that_matches_the_batch_count_by_chance_is_not_moved(nursery, tmp_path, arguments, old, new, step):
+    check_place(nursery, tmp_path, arguments, old, new, step)
