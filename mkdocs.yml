@@ -64,6 +64,8 @@ nav:
       - guides/lightning.md
       - guides/torchtitan.md
       - guides/slurm.md
+      - guides/kubernetes.md
+      - guides/ssh.md
       - guides/update.md
   - Concepts:
       - state.md

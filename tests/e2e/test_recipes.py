@@ -20,7 +20,7 @@ from tests.e2e.hosts import Hosts, hosts
 from tests.e2e.pods import Pods
 from tests.e2e.running import PROGRAMS, clean_end
 from tests.e2e.slurm import Slurm, slurm
-from tests.support.repository import EXAMPLES
+from tests.support.repository import EXAMPLES, ROOT
 
 pytestmark = pytest.mark.timeout(600)
 START_S = 180
@@ -31,7 +31,7 @@ PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 
 def project(folder: Path, recipe: str, *, epochs: int = 1000) -> Path:
-    """Make a folder as the README of the recipe says, with a program that trains for a long time."""
+    """Make a folder as the guide of the recipe says, with a program that trains for a long time."""
     shutil.copytree(EXAMPLES / recipe, folder)
     state = PROGRAMS / "state"
     shutil.copy(state / "common.py", folder)
@@ -72,10 +72,10 @@ def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path) -> None:
     assert done.returncode == 64 and "was given no secret_file" in done.stderr, done.stderr
 
 
-def secret_of_readme(folder: Path) -> dict[str, Path]:
-    """Run the README's command with a stand-in for kubectl. Return the folder of the Secret by its name."""
-    readme = (EXAMPLES / "kubernetes" / "README.md").read_text()
-    ((before, name, key),) = re.findall(r"(.*)kubectl create secret generic (\S+) --from-file=(\w+)=/dev/stdin", readme)
+def secret_of_guide(folder: Path) -> dict[str, Path]:
+    """Run the guide's command with a stand-in for kubectl. Return the folder of the Secret by its name."""
+    guide = (ROOT / "docs" / "guides" / "kubernetes.md").read_text()
+    ((before, name, key),) = re.findall(r"(.*)kubectl create secret generic (\S+) --from-file=(\w+)=/dev/stdin", guide)
     folder.mkdir()
     subprocess.run(["bash", "-c", f"{before} cat >{key}"], cwd=folder, timeout=30, check=True)
     return {name: folder}
@@ -93,7 +93,7 @@ def two_pods(tmp_path: Path, nnodes: str) -> Iterator[Pods]:
     image = project(tmp_path / "image", "kubernetes")
     with (image / "policy.yaml").open("a") as policy:
         policy.write(FORKED)
-    files = {"policy": image, "checkpoints": tmp_path / "checkpoints", **secret_of_readme(tmp_path / "secret")}
+    files = {"policy": image, "checkpoints": tmp_path / "checkpoints", **secret_of_guide(tmp_path / "secret")}
     files["checkpoints"].mkdir()
     with hosts("h1", "h2") as net, Pods("train", job, net, image, files, tmp_path / "pods") as pods:
         yield pods
