@@ -134,20 +134,23 @@ def _start_c10d_agent(trial: Trial, name: str) -> Node:
 
 
 def _start_ft_launcher(trial: Trial, fault: str) -> None:
-    command = [
-        trial.python,
-        *("-m", FT_LAUNCHER),
-        "--nnodes=2:3",
-        "--nproc-per-node=1",
-        "--max-restarts=10",
-        f"--rdzv-endpoint={trial.endpoint}",
-        f"--rdzv-id={trial.run_id}",
-    ]
-    if fault == "hang":
-        command += ["--ft-initial-rank-heartbeat-timeout=60", f"--ft-rank-heartbeat-timeout={HANG_S}"]
-        command.append(str(HERE / "heartbeats.py"))
-    env = {"NVRX_ENABLE_MULTI_LAUNCHERS_PER_NODE": "1"}
-    in_turn(trial, "abc", lambda name: trial.run(name, [*command, *trial.program], env))
+    def start(name: str) -> Node:
+        command = [
+            trial.python,
+            *("-m", FT_LAUNCHER),
+            "--nnodes=2:3",
+            "--nproc-per-node=1",
+            "--max-restarts=10",
+            f"--rdzv-endpoint={trial.endpoint}",
+            f"--rdzv-id={trial.run_id}",
+            f"--rdzv-conf=is_host={name == 'a'}",  # otherwise every launcher on this host tries to serve the store
+        ]
+        if fault == "hang":
+            command += ["--ft-initial-rank-heartbeat-timeout=60", f"--ft-rank-heartbeat-timeout={HANG_S}"]
+            command.append(str(HERE / "heartbeats.py"))
+        return trial.run(name, [*command, *trial.program], {"NVRX_ENABLE_MULTI_LAUNCHERS_PER_NODE": "1"})
+
+    in_turn(trial, "abc", start)
 
 
 def _start_lm_resiliency(trial: Trial, fault: str) -> None:
