@@ -24,6 +24,8 @@ therefore compare kernel time and host time separately:
    explains a delay of at least 5 ms and 20% of the peers' work. The cause is the device, the host or the input.
 8. Hosts are compared phase by phase, and extra time counts only to the extent that it delays that phase on the GPU. A
    host that runs ahead blocks on the full launch queue in some phase, which must not offset a difference in another.
+   That wait looks like work, and grows as the queue fills. So while a rank stays slow and its peers run ahead, it is
+   compared with their lowest host time since it became slow.
 9. Hosts that never wait for their GPU can keep a constant offset at equal speed. No host is therefore slow while steps
    take about as long as they did when no rank was late.
 
@@ -36,6 +38,7 @@ The ``RankTiming`` counters are cumulative since the workers started. If a count
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median, median_low
@@ -125,6 +128,8 @@ class _SlowStreak:
     usual_us: float = 0.0
     num_peers: int = 0
     """The number of other ranks in the same pipeline stage."""
+    peer_host_work_us: float = math.inf
+    """The peers' host work that the rank was last compared with during this streak."""
     reported_ms: int | None = None
     recovered: bool = True
 
@@ -138,6 +143,7 @@ class _SlowStreak:
     def reset(self) -> None:
         self.streak = 0
         self.excess_us = {}
+        self.peer_host_work_us = math.inf
         self.recovered = True
 
 
@@ -263,7 +269,7 @@ class StragglerDetector:
                 is_balanced = False
                 if timing.stream:
                     peers = [times[peer] for peer in sampled_ranks if peer != rank]
-                    excess = self._excess_on_device(timing, peers, usual_us, step_us)
+                    excess = self._excess_on_device(timing, peers, track, step_us)
                 elif timing.work >= self.slowdown * usual_us:
                     excess = {"compute": timing.busy - peer_busy_us[rank], "input": timing.data - peer_data_us[rank]}
 
@@ -304,19 +310,20 @@ class StragglerDetector:
         return verdicts
 
     def _excess_on_device(
-        self, timing: _StepTimes, peers: Sequence[_StepTimes], usual_us: float, step_us: float
+        self, timing: _StepTimes, peers: Sequence[_StepTimes], track: _SlowStreak, step_us: float
     ) -> dict[SlowCause, float]:
         """Attribute a late GPU rank's delay to its device, host or input (rules 7 to 9 in the module docstring).
 
         Args:
             timing: The late rank's step times.
             peers: The step times of a sample of its peers.
-            usual_us: The peers' median work per step.
+            track: The rank's streak. Its ``peer_host_work_us`` is updated.
             step_us: The median step duration in this window.
 
         Returns:
             The extra microseconds per step by cause, or an empty dict if the rank is late but not slow.
         """
+        usual_us = track.usual_us
         peer_kernels_us = median(peer.kernels for peer in peers)
         extra_kernels_us = max(0.0, timing.kernels - peer_kernels_us)
 
@@ -344,6 +351,10 @@ class StragglerDetector:
             hidden_work_us.append(min(phase_delay_us, extra_blocked_us))
         host_work_us = sum(timing.host) + sum(hidden_work_us)
         peer_host_work_us = sum(timing.host) - sum(extra_host_us)
+        peers_run_ahead = usual_us - peer_kernels_us < _min_delay_us(usual_us)  # their GPUs never wait for their hosts
+        if peers_run_ahead:
+            peer_host_work_us = min(peer_host_work_us, track.peer_host_work_us)
+        track.peer_host_work_us = peer_host_work_us
         if host_work_us < self.slowdown * peer_host_work_us or host_delay_us < _min_delay_us(usual_us):
             return {}
 

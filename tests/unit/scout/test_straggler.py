@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from lmres.scout.hangs.report import RankTiming
+from lmres.scout.hangs.report import DeviceTiming, RankTiming
 from lmres.scout.straggler import REPORT_COOLDOWN_MS, StragglerDetector, StragglerVerdict
 from tests.support.messages import mentions
 
@@ -177,3 +177,27 @@ def test_slow_windows_outlast_the_restart_of_another_replica_only(kept: tuple[in
     run.judge.regroup(3, kept=kept)
     run.see()
     assert [slow.rank for slow in run.go(2, slow_in(1, busy=3))] == found
+
+
+@pytest.mark.parametrize(("peer_host_ms", "expected"), [([75, 110, 115], [(1, "host")]), ([115, 110, 115], [])])
+def test_a_slow_host_stays_slow_while_the_launch_queues_of_its_peers_fill(peer_host_ms, expected):
+    def timing(rank, windows):
+        scale = windows * 10_000  # from milliseconds per step to microseconds in all windows
+        starved_ms = 117 if rank == 1 else 1
+        host_us = 155 * scale if rank == 1 else sum(peer_host_ms[:windows]) * 10_000
+        device = DeviceTiming(
+            kernels_us=53 * scale,
+            stream_us=(starved_ms * scale, 27 * scale, 26 * scale, 0, 0),
+            host_us=(host_us, 5 * scale, 5 * scale, 0, 0),
+            held_us=(0,) * 5,
+        )
+        busy_us = sum(device.stream_us)
+        return RankTiming(
+            rank=rank, steps=10 * windows, busy_us=busy_us, input_us=0, waiting_us=172 * scale - busy_us, device=device
+        )
+
+    detector = StragglerDetector(ranks=3, slowdown=1.5, windows=3)
+    verdicts = []
+    for windows in range(4):
+        verdicts += detector.observe({f"node{rank}": [timing(rank, windows)] for rank in range(3)}, 2_000 * windows)
+    assert [(verdict.rank, verdict.cause) for verdict in verdicts] == expected
