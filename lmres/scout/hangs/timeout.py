@@ -7,7 +7,8 @@ default policy, ``hang_timeout_s: auto``, uses two timeouts:
   no activity (see ``activity``). It is ten times the longest such stall that has resolved itself in this run, and at
   least one minute. It does not apply before the third step, while the usual call sites are still unknown.
 - The **long timeout** applies to any quiet worker. It is ten times the longest gap in this run, and at least ten
-  minutes. It is two hours before the first forward pass, when a program may be preparing its data, and in a debugger.
+  minutes. It is two hours before the first forward pass, when a program may be preparing its data or loading a
+  checkpoint, and in a debugger.
 
 Neither timeout scales beyond 30 minutes. If the policy sets a number instead, that fixed timeout applies regardless of
 activity. Before the first step and during interpreter exit, it is tripled and raised to at least ten minutes.
@@ -102,6 +103,7 @@ def timeout_ms(
     phase: Phase = "user",
     steps: int = SETTLED_STEPS,
     stopped: bool = False,
+    in_loop: bool = True,
 ) -> int:
     """Return how long a worker may go without progress even if it shows activity: the long or the fixed timeout.
 
@@ -111,11 +113,16 @@ def timeout_ms(
         phase: The phase of the worker's main thread.
         steps: The number of steps that the worker has completed since it started.
         stopped: Whether the process is stopped by a signal, in which case it gets no extra time to start or exit.
+        in_loop: Whether the first forward pass has begun.
     """
     if setting_s == "auto":
-        if phase == "start" and steps == 0 and not stopped:
-            return SETUP_TIMEOUT_MS
-        return max(_scaled_ms(history.longest_ms), LONG_TIMEOUT_MIN_MS)
+        long_ms = max(_scaled_ms(history.longest_ms), LONG_TIMEOUT_MIN_MS)
+        is_setting_up = phase == "start" or (phase in ("loader", "checkpoint_io") and not in_loop)
+        if not is_setting_up or steps > 0 or stopped:
+            return long_ms
+        if phase == "loader" and history.has_stepped:  # an earlier worker has shown how long the first batch takes
+            return max(long_ms, START_FACTOR * history.first_step_ms)
+        return SETUP_TIMEOUT_MS
     fixed_ms = max(1, round(setting_s * 1000))
     if (steps == 0 or phase == "end") and not stopped:
         return max(LONG_TIMEOUT_MIN_MS, START_FACTOR * fixed_ms)

@@ -424,6 +424,26 @@ def test_a_replica_that_comes_back_has_a_short_limit_if_it_is_stuck_in_its_loop(
     assert seen.timeout_ms // 1000 - limit_s in range(60)
 
 
+@pytest.mark.parametrize(
+    ("phase", "in_loop", "history", "limit_s"),
+    [
+        ("checkpoint_io", False, StallHistory(), 7_200),
+        ("checkpoint_io", False, StallHistory(has_stepped=True), 7_200),
+        ("checkpoint_io", True, StallHistory(), 600),
+        ("loader", False, StallHistory(), 7_200),
+        ("loader", False, StallHistory(has_stepped=True), 600),
+        ("loader", False, StallHistory(has_stepped=True, first_step_ms=900_000), 2_700),
+    ],
+)
+def test_the_setup_has_time_to_load_a_checkpoint_and_the_first_batch(phase, in_loop, history, limit_s):
+    worker = Worker(0, os.getpid(), Page(view(1, T0, phase=phase, started=False, in_loop=in_loop)))
+    seen = WatchedWorker(cast(Any, worker), T0, history, restores=history.has_stepped, is_replica=False)
+    for second in range(20):
+        seen.poll(T0 + 1000 * second, is_exempt=False)
+        seen.update_timeout("auto")
+    assert seen.timeout_ms // 1000 - limit_s in range(60)
+
+
 def goes_slowly(scene: Scene, ranks: int) -> None:
     """Rank 1 on b is slow."""
 

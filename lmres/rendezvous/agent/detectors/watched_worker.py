@@ -171,7 +171,10 @@ class WatchedWorker:
         """Recompute ``timeout_ms`` from ``detection.hang_timeout_s``, inspecting the worker during a long stall."""
         view = self.view
         phase = view.phase if view is not None else "start"
-        limit_ms = timeout_ms(setting_s, self._history, phase=phase, steps=self.steps, stopped=self.is_stopped)
+        in_loop = view is not None and view.in_loop
+        limit_ms = timeout_ms(
+            setting_s, self._history, phase=phase, steps=self.steps, stopped=self.is_stopped, in_loop=in_loop
+        )
 
         restore_ms = 0
         resume_ms = None
