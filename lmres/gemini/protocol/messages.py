@@ -484,10 +484,12 @@ class Rescue(VaultMessage):
 
     Attributes:
         doubts: The suspect steps. Checkpoints in these ranges are marked as abandoned.
+        fallback_directories: The directories to try, in order, if writing to ``directory`` fails.
     """
 
     directory: str
     doubts: tuple[SuspectStepRange, ...] = ()
+    fallback_directories: tuple[str, ...] = ()
 
 
 class SetMemoryLimit(VaultMessage, tag="Limit"):

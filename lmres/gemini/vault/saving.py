@@ -128,7 +128,7 @@ class Saver:
         """Start persisting the safe key, and each newer key that other vaults may already consider safe.
 
         Args:
-            command: Names the directory and the suspect steps.
+            command: Names the directories and the suspect steps.
             verdict: The last verdict that this vault received.
             local_ranks: The ranks of this host. For each key, they are written before the peer copies.
         """
@@ -159,7 +159,7 @@ class Saver:
                     ranks=tuple(sorted(rank_group)),
                     sharing=tuple(sharing),
                     shared_by=writers,
-                    directories=(command.directory,),
+                    directories=(command.directory, *command.fallback_directories),
                     for_good=False,
                     within_s=timeout_s,
                     is_abandoned=is_abandoned,
@@ -300,8 +300,8 @@ class _WriteTask:
         marks_before: list[str] = []
         marks_after: list[str] = []
         # Mark an abandoned state before writing it. The run may end at any moment, and the checkpoint must be neither
-        # resumed from nor pruned.
-        if command.is_abandoned and is_run_directory:
+        # resumed from nor pruned. A rescue writes several steps, so its suspect ones need the marker in any directory.
+        if command.is_abandoned and (is_run_directory or command.is_rescue):
             marks_before += [layout.BANNED, layout.SET_ASIDE]
         if command.is_rescue and not has_files:
             marks_before.append(layout.RESCUED)

@@ -264,10 +264,12 @@ class VaultController:
             return
 
         self._is_rescued = True
-        directory, *_ = set_aside_directories(policy, f"{self._token[:8]}-last")
+        directory, *fallbacks = set_aside_directories(policy, f"{self._token[:8]}-last")
+        if not is_exiting:  # The run may still continue, and nothing would delete the files in the other directories.
+            fallbacks = []
         log.warning("the store is not responding; saving the newest snapshot to %s as a precaution", directory)
         self.freeze(generation, list_all_ranks=list_all_ranks)
-        self._commands.put(lambda: vault.set_aside(Rescue(directory, suspect_ranges)))
+        self._commands.put(lambda: vault.set_aside(Rescue(directory, suspect_ranges, tuple(fallbacks))))
 
     def close(self, *, urgent: bool = False) -> None:
         """Shut the vault down, after it has written any snapshot that is being set aside.

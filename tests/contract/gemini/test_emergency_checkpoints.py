@@ -55,6 +55,18 @@ def test_a_suspect_step_is_abandoned_also_for_vaults_that_do_not_know(stack: Exi
     assert {copy.rank for copy in found if copy.step == 1} == {0, 1, 2}
 
 
+def test_the_next_directory_is_tried_and_suspect_steps_stay_marked(stack: ExitStack, tmp_path: Path) -> None:
+    node = one_step_ahead(stack, tmp_path).nodes[2]
+    unwritable = tmp_path / "a file"
+    unwritable.touch()
+    after_step_1 = SuspectStepRange(step=1, origin=1, until=1)
+    node.vault.freeze(1)
+    node.vault.set_aside(Rescue(str(unwritable), (after_step_1,), (str(tmp_path / "home"),)))
+    until(lambda: not node.status()["is_rescuing"], "the end of the rescue")
+    found = {(copy.step, copy.rank, copy.is_banned) for copy in layout.scan(tmp_path / "home", RUN).copies}
+    assert found == {(1, 1, False), (1, 2, False), (2, 1, True), (2, 2, True)}
+
+
 def test_a_run_that_goes_on_does_not_wait_for_the_rescue(stack: ExitStack, tmp_path: Path) -> None:
     group, files = one_step_ahead(stack, tmp_path), tmp_path / "files"
     node = group.nodes[1]
