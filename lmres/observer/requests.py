@@ -17,7 +17,7 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.replica_rules import has_leave_request
 from lmres.rendezvous.protocol.planner.vacancies import assign_standbys, find_vacancies
-from lmres.rendezvous.protocol.records import Finished, Member, NodeOverride, StopRequest
+from lmres.rendezvous.protocol.records import Finished, Member, NodeOverride, StopRequest, Unprotected
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import join_truncated, pluralize
 
@@ -184,6 +184,12 @@ def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | No
         return None, f"{node_id} will not be assigned a slot; {outcome}"
 
     group_records = group_view(view, group_of(view, node_id))
+    is_unprotected = any(record.reason for record in view.by_node(Unprotected, view.generation).values())
+    if is_unprotected and group_records.group is None:
+        outcome += (
+            ". The run is not protected, so the replacement loses all steps since the last snapshot or, "
+            "without one, since the program's own checkpoint or step 0"
+        )
     replacement = _forecast_replacements(view).get(role.slot)
     decision = forecast_decisions(view).get(group_records.group)
     is_leaving = _is_leaving(view, group_records)

@@ -19,7 +19,7 @@ from lmres.policy.paths import escape_dollars, resolve_directory
 from lmres.prefix.command import LaunchCommand
 from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choose_size, standby_endpoint
 from lmres.prefix.reports import RunRequest
-from lmres.prefix.run_ids import derived_id, explicit_id, has_checkpoints
+from lmres.prefix.run_ids import checkpoint_modes, derived_id, explicit_id
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
 from lmres.rendezvous.options import BACKEND, DEFAULT_POLICY, RDZV_CONF_KEYS, policy_file
 from lmres.system.auth import make_secret, read_secret
@@ -44,6 +44,7 @@ class RendezvousChoice:
         restarts: The value of ``--max-restarts``.
         node_rank: The value of ``--node-rank``, if any.
         directory: The checkpoint directory that results from these settings, if any.
+        mode: The policy's ``mode``.
     """
 
     size: GroupSize
@@ -53,6 +54,7 @@ class RendezvousChoice:
     restarts: int
     node_rank: int | None
     directory: str | None
+    mode: str
 
 
 def effective_job(job: Job, command: LaunchCommand) -> Job:
@@ -117,6 +119,7 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
         restarts=command.restarts or DEFAULT_RESTARTS,
         node_rank=node_rank,
         directory=checkpoint_dir,
+        mode=policy.mode,
     )
 
 
@@ -258,18 +261,22 @@ def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str
 
     if size.total == 1 and job.count > 1:
         line += f". It trains separately from the {pluralize(job.count - 1, 'other task')} of this job"
-    if _has_only_other_runs(rendezvous.directory, rendezvous.run_id):
-        line += (
-            ". It begins at step 0. To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
-        )
+    if advice := _unused_checkpoints_advice(rendezvous):
+        line += f". It begins at step 0. {advice}"
     return line
 
 
-def _has_only_other_runs(folder: str | None, run_id: str) -> bool:
-    """Return whether a directory contains checkpoints of other runs but none of this run. Buckets are not checked."""
+def _unused_checkpoints_advice(rendezvous: RendezvousChoice) -> str:
+    """Explain how to use the directory's checkpoints if this job will use none of them. Buckets are not checked."""
+    folder = rendezvous.directory
     if not folder or is_url(folder):
-        return False
-    try:
-        return not has_checkpoints(folder, run_id) and any(Path(folder).glob("*/step-*-g*"))
-    except OSError:  # the agent reports a directory that cannot be used
-        return False
+        return ""
+    modes = checkpoint_modes(folder, rendezvous.run_id)
+    if rendezvous.mode in modes:
+        return ""
+    if modes:
+        return f"To continue from this run's checkpoints instead, set 'mode: {modes[0]}' in the policy"
+    with contextlib.suppress(OSError):  # the agent reports a directory that cannot be used
+        if any(Path(folder).glob("*/step-*-g*")):
+            return "To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
+    return ""

@@ -52,7 +52,7 @@ def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str 
         legacy_id = name  # the id that lmres 0.7 derived
         if name.isdecimal():
             legacy_id += f"-{command_digest(args)}"
-        if has_checkpoints(directory, legacy_id):
+        if checkpoint_modes(directory, legacy_id):
             return legacy_id
         if _RANDOM_ID.fullmatch(name):
             name = "" if spans_jobs else job.name
@@ -106,11 +106,12 @@ def _option_value(argument: str) -> str:
     return value
 
 
-def has_checkpoints(directory: str, run_id: str) -> bool:
-    """Return whether the checkpoint directory has a non-empty folder for this run or for its first replica group."""
-    for name in (run_id, f"{run_id}.0"):
+def checkpoint_modes(directory: str, run_id: str) -> list[str]:
+    """Return the modes in which this run has written checkpoints. Quorum mode has a folder for each replica group."""
+    modes = []
+    for mode, name in (("restart", run_id), ("quorum", f"{run_id}.0")):
         folder = run_folder(directory, name)
         with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read
             if open_storage(folder).list(folder):
-                return True
-    return False
+                modes.append(mode)
+    return modes

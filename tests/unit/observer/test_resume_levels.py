@@ -86,6 +86,13 @@ def test_a_start_from_files_is_a_try_and_no_incident():
     assert (run.status().way_back.level, run.status().way_back.generation) == ("exact", 1) and run.incidents() == []
 
 
+def test_a_drain_warns_that_an_unprotected_run_loses_steps():
+    run = Protected()
+    assert "not protected" not in run.drain("a").message
+    run.write(Unprotected(generation=1, node_id="b", reason="no memory"))
+    assert "loses all steps since" in run.drain("a").message
+
+
 def test_a_node_without_protection_is_not_covered_until_captures_or_new_workers_come():
     run = Protected()
     before = run.status().not_covered

@@ -129,6 +129,15 @@ def test_only_the_same_command_continues_from_a_directory(typed, tmp_path, varia
     assert chosen("t.py --config=c.yaml").split()[3] != before
 
 
+def test_checkpoints_of_the_other_mode_are_pointed_out(typed, tmp_path):
+    (run_folder(tmp_path / "ck", "mine.0") / "step-000000000001-g000001").mkdir(parents=True)
+    (tmp_path / "quorum.yaml").write_text("schema_version: 1\nmode: quorum\n")
+    command = "--id mine --checkpoints ck -- torchrun t.py"
+    summary = typed("", command)[2]
+    assert "begins at step 0" in summary and "set 'mode: quorum'" in summary
+    assert "begins at step 0" not in typed("", f"--policy quorum.yaml {command}")[2]
+
+
 def test_the_store_host_is_held_back_unless_the_command_gives_it_a_rank(typed):
     _, from_scheduler, _ = typed(SRUN, f"--standbys 1 {WORKER}")
     _, from_command, _ = typed("", "--standbys 1 -- torchrun --nnodes=4 --node-rank=0 --master-addr=g08 t.py")
