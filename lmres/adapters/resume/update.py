@@ -100,14 +100,15 @@ class ProgramUpdate:
             raise UpdateDiffers(f"the update changes the optimization: {join_findings(applied)}")
 
         graph = attempt.contents.walk(scopes(frame)).graph
-        applied += self._changed_variables(graph)
+        changed_variables = list(self._changed_variables(graph))
+        applied += changed_variables
         overridden = [
             f"{diff.path} stays {diff.saved!r} instead of {diff.live!r}, as the program loads its own checkpoint"
             for diff in kept
         ]
         overridden += self._replaced_by_loop()
         if self._has_loaded_progress:
-            overridden += self._replaced_by_checkpoint(graph)
+            overridden += self._replaced_by_checkpoint(graph, changed_variables)
 
         report = UpdatedSettings(limit_lines(list(map(_describe, applied))), limit_lines(overridden))
         attempt.reporter.report_updated_settings(report)
@@ -158,14 +159,22 @@ class ProgramUpdate:
             if self._edit.replaces(diff.path, diff.initial) and self._edit.assigns(diff.path, diff.live):
                 yield f"{diff.path} stays {diff.saved!r} instead of {diff.live!r}, as the training loop assigns it"
 
-    def _replaced_by_checkpoint(self, graph: nodes.Graph) -> Iterator[str]:
-        """Describe the locations that have the name of an edited setting, but still hold its old value."""
+    def _replaced_by_checkpoint(self, graph: nodes.Graph, settings: Sequence[VariableDifference]) -> Iterator[str]:
+        """Describe the locations that have the name of an edited setting, but still hold its old value.
+
+        Args:
+            graph: The variables after the restore.
+            settings: The changed variables that the restore has kept. Other changes of the setup are no evidence,
+                because a counter from the checkpoint can match the edit by chance.
+        """
+        edit = read_edit(self._changes)
+        edit.add_settings(settings[:MAX_REPORTED_SETTINGS])
         for path, node in nodes.reachable_nodes(graph, [0]):
             if _HYPERPARAMETER_PATH.search(path):
                 continue
             for key, value in node.parts().items():
                 name = path if type(key) is int else key
-                if type(value) in (int, float, bool) and self._edit.replaces(name, value):
+                if type(value) in (int, float, bool) and edit.replaces(name, value):
                     yield f"{nodes.path_of(path, node, key)} is still {value!r} after loading the checkpoint"
 
 

@@ -130,6 +130,19 @@ def test_overridden_settings_are_named(nursery, tmp_path):
     assert life.last_words == job.recorded.last_words
 
 
+def test_a_counter_that_changes_by_the_factor_of_the_edit_is_no_setting(nursery, tmp_path):
+    """As in Lightning, the counter is 1 both at the start and in the snapshot, but 4 in the checkpoint."""
+    counter = (
+        ("# end of setup", "config.started = 4 if saved else 1"),
+        ("# loop head", "# loop head\n            config.started = step % 8 + 1"),
+        ("/ temperature", "/ (temperature + config.started)"),
+    )
+    job = Job(nursery, tmp_path, ["--saves"], edited(SOURCE, *counter))
+    life = job.updated(("lr = 0.01", "lr = 0.04"))
+    assert "started" not in "".join(report(life))
+    assert life.last_words == job.changing(f"schedule.base_lrs = [0.08]; {GROUP}['lr'] = 0.08 * 0.97**step")
+
+
 def test_a_rate_that_follows_from_the_checkpoint_is_no_new_setting(nursery, tmp_path):
     job = Job(nursery, tmp_path, ["--saves"], edited(SOURCE, ("config.lr * 2", "config.lr * 0.7**first")))
     life = job.updated(("step += 1", "step += 1; print(step % 10 == 0, 1, 2)"), same=True)
