@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from tests.contract.resume_kit import COMMON, Trial
+from tests.e2e.cluster import wait_until
 from tests.e2e.commands import lmres
 from tests.e2e.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON, TORCHRUN, nursery_with
 from tests.e2e.running import PROGRAMS, running
@@ -18,6 +19,13 @@ EDITS = {
     "# log": "os.write(1, f'new line {step}\\n'.encode())",
 }
 HOLD_AT = 35
+LAST_SAVE_AT = 32
+"""A recovery prefers the program's checkpoint of this step to an older snapshot, and is then not bit for bit."""
+
+
+def safe_step(run):
+    nodes = json.loads(lmres(run.cluster, "status", "--json"))["nodes"]
+    return min((node["state"] or {}).get("safe_step") or 0 for node in nodes)
 
 
 def assert_update_equals_change(nursery, folder, name, **settings):
@@ -46,6 +54,8 @@ def assert_update_equals_change(nursery, folder, name, **settings):
         assert run.printed()[: HOLD_AT - 1] == list(range(1, HOLD_AT))
         assert f"new line {step + 1}\n" in first.log and f"new line {step}\n" not in first.log
         (source / "settings.py").write_text(original)
+        if name != "plain_loop.py":
+            wait_until("a snapshot as new as the program's checkpoint", lambda: safe_step(run) >= LAST_SAVE_AT)
         run.kill_worker(random.Random(1))
 
         env = {**TORCHRUN, "CHANGE_AT": str(step)}

@@ -22,6 +22,7 @@ class OwnLoss(Trainer):
 
 set_seed(1)
 folder = os.path.join(sys.argv[1], "transformers")
+os.makedirs(folder, exist_ok=True)  # the Trainer creates it only on rank 0, but every rank lists it
 model = GPT2LMHeadModel(GPT2Config(vocab_size=64, n_positions=16, n_embd=32, n_layer=1, n_head=2))
 arguments = TrainingArguments(
     folder,
