@@ -70,7 +70,7 @@ def setting(default: object, text: str, *, is_secret: bool = False) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatPolicy(Section):
-    """How dead agents are noticed."""
+    """Detection of lost agents."""
 
     interval_s: Annotated[float, Meta(ge=0.01, le=MAX_SECONDS)] = setting(
         0.5, "Time between two heartbeats of an agent."
@@ -105,7 +105,9 @@ class Workers(Section):
         True, "Fork restarted workers from a process that has already imported what the program needs."
     )
     preload: bool = setting(
-        False, "Fork the first workers too. For programs that set no environment variables before they import torch."
+        False,
+        "Fork the first workers too. Requires warm, and a program that sets no environment variables before it"
+        " imports torch.",
     )
     code: Literal["pinned", "disk"] = setting(
         "pinned",
@@ -114,7 +116,9 @@ class Workers(Section):
     )
     resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
         "auto",
-        "How a program resumes; exact: resume exactly or end the run; framework, hop and fast_forward mean auto.",
+        "auto: seek to the saved position in the training loop; exact: the same, but end the run if the resume is not"
+        " exact (restart mode only); env: the program starts its loop at LMRES_RESUME_STEP; none: take no snapshots."
+        " The other values are aliases of auto.",
     )
 
 
@@ -123,7 +127,7 @@ class Durable(Section):
     """Checkpoints in files."""
 
     directory: Line | None = setting(
-        None, "Folder for durable checkpoints that all hosts share, or a URL such as s3://bucket/folder; null: none."
+        None, "Checkpoint directory that all hosts share, or a URL such as s3://bucket/folder; null: none."
     )
     interval_steps: Count | None = setting(None, "Optimizer steps between two durable checkpoints; null: by time only.")
     interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
@@ -131,7 +135,9 @@ class Durable(Section):
         "Time between two durable checkpoints. If you set only interval_steps, this default is off. If you set both,"
         " whichever comes first applies. null: by steps only.",
     )
-    keep: Count = setting(2, "Number of durable checkpoints to keep. Replay may keep two more.")
+    keep: Count = setting(
+        2, "Number of durable checkpoints to keep. With detection.corruption.replay, up to two more are kept."
+    )
     keep_every: Count | None = setting(
         None, "Write a checkpoint at every multiple of this many steps, and never prune it; null: none."
     )
@@ -160,31 +166,33 @@ def _is_network(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint(Section):
-    """Copies of the training state."""
+    """Snapshots in host memory, and durable checkpoints in files."""
 
     enabled: bool = setting(True, "Keep snapshots of the training state in host memory.")
     interval_steps: Count | Auto = setting(
         AUTO,
-        "Optimizer steps between two snapshots; auto: from the cost of one and the run's rate of failures, within"
-        " overhead_budget.",
+        "Optimizer steps between two snapshots; auto: derived from the cost of a snapshot and the run's failure rate,"
+        " within overhead_budget.",
     )
     max_interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
         None, "Maximum training time between two snapshots, regardless of their cost; null: no limit."
     )
     overhead_budget: Fraction = setting(
         0.01,
-        "Target share of the step time for protection. It limits how often states are captured and compared, but not"
-        " the cost of monitoring each step, which can exceed it if steps are short.",
+        "Target fraction of the step time for protection. It limits how often snapshots are taken and compared, but"
+        " not the cost of monitoring each step, which can exceed the budget if steps are short.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
-        2, "Copies of each state in host memory, in different failure domains; the host's own copy counts."
+        2, "Copies of each snapshot in host memory, in different failure domains, including the host's own copy."
     )
-    memory_limit_fraction: Fraction = setting(0.5, "Fraction of the host's available memory that the copies may use.")
+    memory_limit_fraction: Fraction = setting(0.5, "Fraction of the host's available memory that snapshots may use.")
     max_copy_gbps: Annotated[float, Meta(ge=0.01, le=1e6)] | None = setting(
         None, "Bandwidth in Gb/s that a host may use to send snapshot copies during training; null: no limit."
     )
     copy_network: Line | None = setting(
-        None, "Interfaces or subnets for copies and restores, such as ib or 10.1.0.0/16; null: that of the store."
+        None,
+        "Comma-separated interfaces or subnets for snapshot transfers, such as ib,10.1.0.0/16; null: the store's"
+        " network.",
     )
     durable: Durable = Durable()
 
@@ -220,8 +228,10 @@ class Straggler(Section):
 class Corruption(Section):
     """Wrong results or flipped bits that raise no error."""
 
-    interval_steps: Count = setting(10, "Minimum number of steps between two replays. Every snapshot is compared, too.")
-    replay: bool = setting(True, "Replay: compute parts of the model again, and compare the results between replicas.")
+    interval_steps: Count = setting(
+        10, "Minimum number of steps between two replays. The replicas' states are also compared at every snapshot."
+    )
+    replay: bool = setting(True, "Periodically recompute a module of the model, and compare the results between ranks.")
     action: Reaction = setting("replace", "Report the rank only, or replace its node.")
 
 
@@ -234,7 +244,7 @@ class HealthPolicy(Section):
     )
     checks: tuple[HealthCheckName, ...] = setting(DEFAULT_CHECKS, "Built-in checks to run.")
     command: Line | None = setting(
-        None, "A command of your own; an exit code other than 0 means that the host is unhealthy."
+        None, "Shell command to run as a health check; a nonzero exit code marks the host as unhealthy."
     )
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -244,11 +254,13 @@ class HealthPolicy(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Detection(Section):
-    """Detection of failures that do not crash."""
+    """Detection of failures that do not crash a worker."""
 
     enabled: bool = setting(True, "Look for hangs, stragglers, corruption and unhealthy hosts.")
     hang_timeout_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] | Auto = setting(
-        AUTO, "Time without progress that counts as a hang; auto: a minute if stuck, ten with signs of work."
+        AUTO,
+        "Time without progress that counts as a hang. auto: at least 1 minute for an idle worker and 10 minutes for a"
+        " busy one; longer during startup, and if the run has had long pauses.",
     )
     straggler: Straggler = Straggler()
     corruption: Corruption = Corruption()
@@ -257,22 +269,26 @@ class Detection(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovery(Section):
-    """Decisions about failures."""
+    """How the run responds to failures."""
 
-    evidence_window_s: Seconds = setting(0.5, "How long to wait for more evidence before a decision.")
-    node_strikes: Count = setting(2, "Crashes and hangs of workers on one node before the node is replaced.")
+    evidence_window_s: Seconds = setting(0.5, "How long to collect further fault reports before a recovery is planned.")
+    node_strikes: Count = setting(2, "Number of worker crashes and hangs after which a standby replaces their node.")
     strikes_window_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         3600.0, "Time after which a crash or hang no longer counts for node_strikes."
     )
     no_progress_limit: Count = setting(
-        3, "How often the same failure may happen without a new step; then the run ends."
+        3,
+        "Number of identical failures without a new step that ends the run. The limit is five times as high for"
+        " external failures, such as a killed worker.",
     )
     on_no_standby: Literal["wait", "shrink", "fail"] = setting(
-        "wait", "What to do when a node is lost and there is no standby."
+        "wait",
+        "What to do when a node is lost and there is no standby: wait up to join_timeout, continue with fewer nodes,"
+        " or end the run. With elastic_min_nodes, wait means shrink, unless workers.resume is exact.",
     )
     grow: bool = setting(True, "Add standbys to a group that has shrunk, without losing a step.")
     grow_after_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
-        60.0, "How long a standby waits before the group grows; standbys that join meanwhile come with it."
+        60.0, "How long a standby waits before the group grows; standbys that join meanwhile are added too."
     )
     quarantined: Literal["park", "exit"] = setting("park", "What the agent of a quarantined node does: wait, or exit.")
     leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
@@ -281,22 +297,26 @@ class Recovery(Section):
     )
     on_nonfinite: Literal["auto", "retry", "skip", "report"] = setting(
         "auto",
-        "If NaN or infinity damages the model. auto: repeat the steps, and if it comes again, give the program time to"
-        " recover; retry: end the run instead; skip: leave out that update instead; report: train on without a repeat.",
+        "Response to NaN or infinity in the model. report: keep training. The other values repeat the steps first. If"
+        " the fault recurs, auto gives the program time to recover, retry ends the run, and skip omits that optimizer"
+        " update.",
     )
     nonfinite_timeout_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
-        900.0, "With on_nonfinite: auto, how long the program may train on with a damaged model before the run ends."
+        900.0, "With on_nonfinite: auto, how long training may continue with a non-finite model before the run ends."
     )
     on_spike: Literal["report", "skip"] = setting(
-        "report", "If the loss stays far above its level. skip: roll back, and skip the updates around the spike."
+        "report",
+        "Response to a lasting loss spike. report: keep training; skip: roll back, and skip the optimizer updates"
+        " around the spike (restart mode only).",
     )
     bad_numbers_limit: Count = setting(
         10,
-        "How often within 1,000 steps the run may roll back for new NaNs or loss spikes; the next one ends it. With"
-        " on_nonfinite: auto, NaN is left to the program instead.",
+        "Maximum number of rollbacks for new NaNs or loss spikes within 1,000 steps. One more fault ends the run, but"
+        " after a NaN, on_nonfinite: auto first gives the program time to recover.",
     )
     wait_for_update_s: Seconds = setting(
-        0.0, "How long a run that a bug in the program would end keeps its state in memory and waits for lmres update."
+        0.0,
+        "If a bug in the program would end the run, how long to keep the snapshots and wait for lmres update instead.",
     )
     rehearse_at_step: Count | None = setting(
         None, "Restart the workers once at this step, and repeat three steps to verify the resume; null: never."
@@ -305,12 +325,14 @@ class Recovery(Section):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quorum(Section):
-    """Settings of mode quorum."""
+    """Settings that apply only in quorum mode."""
 
     min_replicas: Count = setting(1, "Minimum number of replicas; with fewer, training waits.")
     replica_nodes: Count = setting(1, "Nodes in one replica.")
     world: Literal["fixed", "dynamic"] = setting(
-        "fixed", "fixed: standbys fill up to MIN nodes; dynamic: any number of replicas."
+        "fixed",
+        "fixed: MIN of --nnodes is the number of training nodes, and the rest are standbys; dynamic: all nodes train,"
+        " for programs that use the torchft API.",
     )
     algorithm: Literal["ddp", "local_sgd", "diloco"] = setting(
         "ddp",

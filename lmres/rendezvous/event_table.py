@@ -46,11 +46,12 @@ _FAULT_FIELDS = {
     "failure_class": _format_choices(*FAILURE_CLASSES),
     "suspects": "a list of objects with `node_id` and `rank`; empty if the fault is not localized",
     "verdict": "`attributed`, or `inconclusive` if the failure is known but the rank at fault is not",
-    "evidence": "a list of objects, each with its `reporter`. Most have `weight`, `host`, `pid`, `exit_status`, `step`,"
-    " `output` and `exception` (`type`, `message`, `last_lines`). After a hang or a desync there is one for each"
-    " worker, with its progress and stack",
+    "evidence": "a list of objects, each with its `reporter`. Most have `weight` (`primary` for a cause, `secondary`"
+    " for a consequence, or `ambiguous`), `host`, `pid`, `exit_status`, `step`, `output` and `exception` (`type`,"
+    " `message`, `last_lines`). After a hang or a desync there is one for each worker, with its progress and stack",
     "detail": "a one-line, human-readable summary",
-    "trouble": "only for `bad_numbers`: `nonfinite`, `spike` or `shift`",
+    "trouble": "only for `bad_numbers`: `nonfinite`, `spike`, or `shift` (a jump in the loss that looks like a change"
+    " in the data)",
     "reaction": "only for `bad_numbers`: `recover` if a recovery follows, `report` if training continues",
 }
 _PLAN_FIELDS = {
@@ -62,14 +63,14 @@ _PLAN_FIELDS = {
     "verdict": "the verdict on the fault that caused the plan",
     "reason": "a one-line, human-readable summary",
     "active": "the node in each slot; in quorum mode this covers all replicas and omits empty slots",
-    "standby": "a list of nodes",
-    "quarantined": "a list of nodes",
+    "standby": "the ids of the standby nodes",
+    "quarantined": "the ids of the quarantined nodes",
     "recovery_step": "the step that all ranks restore, 0 if none; in quorum mode, the step of the replicas that keep"
     " training",
     "recovery_origin": "distinguishes snapshots of the same step from different generations",
-    "recovery_source": "for each slot, where its state is restored from",
-    "trust": "`verified` or `unverified`: whether the replicas agree on the restored state; `none` if nothing is"
-    " restored",
+    "recovery_source": "for each slot, the planned `source` (see `checkpoint_restored`), or `none`",
+    "trust": "`verified` if the restored state passed a check for silent data corruption, otherwise `unverified`;"
+    " `none` if nothing is restored",
     "steps_made": "the number of steps that the run had completed; 0 if unknown",
     "rehearsal": "whether the plan is a rehearsal",
     "rollback": "whether the operator requested a rollback; `action` is then `restart`",
@@ -93,7 +94,7 @@ _RECOVERY_FIELDS = {
     " immediately without a policy, and after 120 s with one",
     "exact": "whether the resume was exact",
     "reason": "why the resume was not exact",
-    "steps_lost": "the number of steps that are repeated",
+    "steps_lost": "the number of steps that are repeated; `null` if unknown",
     "verified": "what was compared between the repeated steps and their first execution: `weights` (fingerprints),"
     " `batches` (hashes) or `none`",
     **{name: f"seconds until {end}" for name, end in PHASE_ENDS.items()},
@@ -133,9 +134,9 @@ AGENT_EVENTS = {
     "run_finished": EventDescription(
         "the run ended",
         {
-            "outcome": "`succeeded`, `failed`",
+            "outcome": "`succeeded` for exit code 0, otherwise `failed`, even if the run was stopped",
             "reason": "",
-            "stopped": "the run ended only because of `lmres stop` or a signal",
+            "stopped": "whether `lmres stop` or a signal ended the run, although nothing failed",
         },
     ),
 }
@@ -146,7 +147,7 @@ RECOVERY_EVENTS = {
         _FAULT_FIELDS,
     ),
     "last_output": EventDescription(
-        "rank 0 exited or was stopped, and its output is redirected to files",
+        "rank 0 failed or was stopped; only if its output is redirected to files",
         {"rank": "", "lines": "the last lines of output"},
     ),
     "plan_committed": EventDescription(
@@ -155,18 +156,25 @@ RECOVERY_EVENTS = {
     ),
     "checkpoint_restored": EventDescription(
         "a worker restored its training state",
-        {"rank": "", "step": "", "source": "`local`, `replica`, `peer`, `durable`", "bytes": "", "duration_ms": ""},
+        {
+            "rank": "",
+            "step": "",
+            "source": "`local`: this node's memory; `peer`: a copy on another node; `replica`: another rank's"
+            " identical state on another node; `durable`: a checkpoint",
+            "bytes": "",
+            "duration_ms": "",
+        },
     ),
     "training_resumed": EventDescription(
         "a worker completed its first optimizer step of this generation", {"rank": "", "step": ""}
     ),
     "recovery_completed": EventDescription(
-        "all workers of this node completed a step after a recovery. Not written for an attempt that fails, or that"
-        " only runs the code after the training loop",
+        "all workers of this node completed a step after a recovery, or finished because no step was left. Not"
+        " written for an attempt that fails",
         _RECOVERY_FIELDS,
     ),
     "resume_degraded": EventDescription(
-        "the resume level is below `exact`; also written by a new job that resumes from a checkpoint",
+        "the resume level is below `exact`, after a recovery or when a new job resumes from a checkpoint",
         {"from": "`exact`, or the previous recovery's level if the new level is even lower"}
         | dict.fromkeys(("to", "step", "reason", "steps_lost"), ""),
     ),
@@ -183,7 +191,8 @@ RECOVERY_EVENTS = {
             "step": "the last step of the previous version",
             "changed": "the changed files",
             "applied": "the changed settings that took effect; empty with new arguments, which may hold secrets",
-            "overridden": "the changed settings that a checkpoint or the restored state replaced; likewise",
+            "overridden": "the changed settings that a checkpoint or the restored state replaced; also empty with new"
+            " arguments",
             "problem": "how the version failed, if it could not be rolled back; otherwise empty",
         },
     ),
@@ -196,7 +205,7 @@ RECOVERY_EVENTS = {
         {"reason": "", "timeout_s": "`recovery.wait_for_update_s`"},
     ),
 }
-_SNAPSHOT_KEY_FIELDS = {"step": "", "origin": ""}
+_SNAPSHOT_KEY_FIELDS = {"step": "", "origin": "like a plan's `recovery_origin`"}
 STATE_EVENTS = {
     "checkpoint_captured": EventDescription(
         "a worker captured a snapshot; if snapshots are frequent, only some are reported",

@@ -51,7 +51,7 @@ FORWARDS = Patch(
 )
 BACKWARDS = Patch(
     "torch.autograd._engine_run_backward",
-    purpose="record the phase; count the steps of a program without an optimizer",
+    purpose="record the phase for hang reports; count the steps of a program without an optimizer",
     reason="no hook runs before and after a backward pass",
 )
 OPTIMIZERS = Patch(
@@ -144,7 +144,7 @@ PINNED_MODULES = Patch(
 )
 PINNED_SCRIPT = Patch(
     "runpy._run_module_as_main",
-    when=f"{PINNED}, until a main script starts that differs on the disk",
+    when=f"{PINNED}, at startup, if the main script has changed on the disk",
     purpose="run the job's copy of the script",
     reason="the interpreter opens the script in C",
 )
@@ -158,13 +158,14 @@ STORED_WRAPPERS = Patch(
     "bz2._builtin_open tarfile.bltn_open tokenize._builtin_open numpy.lib._datasource._open"
     " pathlib._NormalAccessor.open .rename .replace .unlink",
     when=f"{PINNED}, if the setup imports the module",
-    purpose="none of its own: the module stores a patched function (`pathlib` only in Python 3.10)",
+    purpose="a side effect: the module keeps a reference to a patched function (`pathlib` only in Python 3.10)",
     reason="a program may read its configuration before it imports these modules",
 )
 DELETED_FILES = Patch(
     "os.stat .lstat .listdir",
     when=DURING_SETUP,
-    purpose="let a restarted setup find the job's deleted files, and hide new modules from it",
+    purpose="with `workers.code: pinned`: let a restarted setup find pinned files that were deleted from the disk,"
+    " and hide modules that were added",
     reason="these functions have no hooks",
 )
 PINNED_LINES = Patch(
@@ -191,7 +192,8 @@ PINNED_CHILDREN = Patch(
 IMPORTS = Patch(
     "builtins.__import__",
     when=DURING_SETUP,
-    purpose="after a warm start, check that the program sets the variables under which its modules were pre-imported",
+    purpose="after a warm start, check that the program sets the environment variables with which its modules were"
+    " pre-imported",
     reason="no hook fires when an already loaded module is imported",
 )
 COMPILER = Patch(
@@ -202,7 +204,7 @@ COMPILER = Patch(
 )
 SKIPPED_STEPS = Patch(
     "torch.amp.grad_scaler.GradScaler.step",
-    when="once a scaler exists, and with `lmres.enable`",
+    when="once an enabled scaler exists, or with `lmres.enable`",
     purpose="count a step that the scaler skips",
     reason="optimizer hooks do not run for a skipped step",
 )
