@@ -11,6 +11,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
+from lmres.gemini.files.bucket.failures import StoreFailure
 from lmres.gemini.files.bucket.parallel import run_in_parallel
 from lmres.gemini.files.storage_path import StoragePath
 from lmres.gemini.files.write import mark_skipped, write_marker, write_snapshot
@@ -19,7 +20,6 @@ from lmres.gemini.protocol.retention import Retention
 
 _MAX_WRITER_THREADS = 8
 """The number of snapshots that are written concurrently: one for each rank of a typical host."""
-_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # EIO: some storage does not report the cause
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,8 +164,7 @@ class WriteJob:
 
     def _free_space(self, error: DurableError, history: int) -> bool:
         """Prune once per job if the error suggests a full disk. Return whether any checkpoint was deleted."""
-        may_be_full = not isinstance(error.__cause__, OSError) or error.__cause__.errno in _DISK_FULL_ERRNOS
-        if not self.mode.prunes_when_full or not may_be_full or self.is_cancelled:
+        if not self.mode.prunes_when_full or not _suggests_full_storage(error.__cause__) or self.is_cancelled:
             return False
 
         with self._prune_lock:
@@ -177,3 +176,10 @@ class WriteJob:
                 else:
                     self._has_pruned = False
             return self._has_pruned
+
+
+def _suggests_full_storage(cause: BaseException | None) -> bool:
+    """Return whether deleting checkpoints could help. A failing disk or a damaged snapshot must not cost any."""
+    if isinstance(cause, StoreFailure) and cause.errno == errno.EIO:
+        return True  # some S3 servers report only an internal error when they are full
+    return isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT)

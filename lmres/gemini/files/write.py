@@ -82,7 +82,7 @@ def write_snapshot(
             raise DurableError(
                 f"the checkpoint of {copy.key}, rank {copy.rank} needs {data.total_bytes} bytes in {folder}, "
                 f"but only {free_bytes} are free: remove files or use another directory"
-            )
+            ) from OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         writer.write(manifest)
     except _Cancelled:
         return None

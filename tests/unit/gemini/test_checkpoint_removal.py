@@ -10,6 +10,7 @@ import pytest
 
 from lmres.errors import DurableError
 from lmres.gemini.files import job, layout
+from lmres.gemini.files.bucket.failures import StoreFailure
 from lmres.gemini.files.write import write_marker
 from lmres.gemini.protocol.inventory import SnapshotKey, encode_topology
 from lmres.gemini.protocol.messages import Assignment
@@ -79,12 +80,21 @@ def test_an_abandoned_step_is_no_anchor_when_the_run_has_passed_it(tmp_path: Pat
     assert files.persisted == files.persisted & files.certified == {SnapshotKey(10, 1)}
 
 
-@pytest.mark.parametrize(("number", "left"), [(errno.ENOSPC, [20, 30, 40]), (errno.EAGAIN, [10, 20, 30, 40])])
+@pytest.mark.parametrize(
+    ("cause", "left"),
+    [
+        pytest.param(OSError(errno.ENOSPC, "no"), [20, 30, 40], id="full"),
+        pytest.param(StoreFailure(errno.EIO, "no"), [20, 30, 40], id="internal error of a bucket"),
+        pytest.param(StoreFailure(errno.EAGAIN, "no"), [10, 20, 30, 40], id="throttled"),
+        pytest.param(OSError(errno.EIO, "no"), [10, 20, 30, 40], id="failing disk"),
+        pytest.param(None, [10, 20, 30, 40], id="damaged snapshot"),
+    ],
+)
 def test_a_save_makes_room_only_in_a_full_store_and_keeps_what_a_new_job_would_take(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, left: list[int]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: OSError | None, left: list[int]
 ) -> None:
     def fail(*_: object, **__: object) -> None:
-        raise DurableError("not written") from OSError(number, "no")
+        raise DurableError("not written") from cause
 
     for step in (10, 20, 30):
         write(tmp_path, step, 0, 1)
