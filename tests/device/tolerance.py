@@ -20,6 +20,8 @@ NUMBER_FLOOR = 1e-3
 """The least relative tolerances. A single number needs more, because the two clean runs may agree in it by chance."""
 ZERO_FLOOR = 1e-6
 """The least absolute tolerance of a number. A sum that should be zero consists only of noise."""
+SQUARED_ZERO_FLOOR = ZERO_FLOOR**2
+"""The least absolute tolerance of a tensor. Adam keeps the squares of such sums, which vary by large factors."""
 _SKETCH = r"<\w+:[-+.,\w]+>"
 _NUMBER = r"-?\d+\.\d+(?:e[-+]\d+)?"
 _VALUES = re.compile(rf"({_SKETCH}|{_NUMBER}|\b[0-9a-f]{{8,}}\b)")
@@ -69,7 +71,8 @@ def _is_near(found: str, clean: str, control: str) -> bool:
 
 
 def _tolerance(clean: str, control: str) -> float:
-    return max(FACTOR * math.dist(_numbers(clean), _numbers(control)), TENSOR_FLOOR * _numbers(clean)[0])
+    measured = FACTOR * math.dist(_numbers(clean), _numbers(control))
+    return max(measured, TENSOR_FLOOR * _numbers(clean)[0], SQUARED_ZERO_FLOOR)
 
 
 def _numbers(sketch: str) -> list[float]:
