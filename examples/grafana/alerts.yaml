@@ -56,6 +56,14 @@ groups:
           summary: 'run {{ $labels.run_id }} trains, but its newest steps can not be restored'
           description: 'A failure now costs all steps since then. The agents log the reason (protection_off).'
 
+      - alert: LmresCheckpointsFail
+        expr: max by (run_id) (lmres_checkpoint_failing and on (run_id, node_id) lmres_role{role="active"} == 1) == 1
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'run {{ $labels.run_id }} cannot write checkpoints'
+          description: 'If the whole job ends now, it loses all steps since its last checkpoint. lmres status shows the error.'
+
       - alert: LmresTrainsOnBadNumbers
         # A shift of the loss, as after a change of the data, wakes no one. If your program recovers from NaN by
         # itself, exclude trouble="nonfinite" too.

@@ -81,7 +81,7 @@ METRICS = (
     ),
     Metric(
         "lmres_recovery_seconds_total",
-        "Time that this node spent in recoveries.",
+        "Time that this node spent in successful recovery attempts; lmres_goodput_ratio also reflects failed ones.",
         {"failure_class": FAILURE_CLASSES, "phase": PHASES},
     ),
     Metric(
@@ -108,6 +108,7 @@ METRICS = (
         "Steps completed since the newest restorable, verified or durable step.",
         {"state": KEPT_STEP_KINDS},
     ),
+    Metric("lmres_checkpoint_failing", "1 from a failed checkpoint write on this node until a write succeeds."),
     Metric("lmres_worst_lag_seconds", "Maximum training time that a fault would have cost in the last minute."),
     Metric("lmres_worst_lag_steps", "Maximum number of steps that a fault would have cost in the last minute."),
     Metric("lmres_safe_after_seconds", "Maximum time until a snapshot could survive a node loss, in the last minute."),
@@ -386,6 +387,7 @@ def _snapshot_gauges(vault: VaultSummary, step: int | None) -> MetricValues:
         "lmres_kept_step": kept_steps,
         "lmres_lag_steps": lag_steps,
         **_unlabeled(
+            lmres_checkpoint_failing=vault.is_write_failing,
             lmres_worst_lag_seconds=vault.lag_s,
             lmres_worst_lag_steps=vault.lag_steps,
             lmres_safe_after_seconds=vault.safe_after_s,

@@ -585,6 +585,7 @@ class VaultController:
             least_copy_s=status["least_copy_s"],
             detour=self._supervisor.copy_network_warning,
             write_s=durable.get("write_s"),
+            is_write_failing=bool(durable.get("problem")),
             state_bytes=budget.get("state_bytes", 0),
             copies_bytes=budget.get("copies_bytes", 0),
             buffers=budget.get("buffers"),

@@ -594,6 +594,7 @@ class VaultSummary:
         least_copy_s: The minimum time to replicate a snapshot under the rate limit for peer copies.
         detour: Why peer copies do not use ``checkpoint.copy_network``, or an empty string.
         write_s: How long this node takes to write a checkpoint, or None before the first checkpoint.
+        is_write_failing: Whether this node's last attempt to write a checkpoint has failed.
         state_bytes: The size of one buffer for the node's deduplicated training state.
         copies_bytes: The size of one buffer for the peer copies that the vault holds.
         buffers: How many such buffers fit in the memory budget, or None if not known yet.
@@ -622,6 +623,7 @@ class VaultSummary:
     least_copy_s: float = 0.0
     detour: str = ""
     write_s: float | None = None
+    is_write_failing: bool = False
     problem: str = ""
     state_bytes: int = 0
     copies_bytes: int = 0

@@ -14,6 +14,8 @@ tests:
       - {series: 'lmres_kept_step{run_id="well", node_id="a", state="restorable"}', values: '0+60x150'}
       - {series: 'lmres_heartbeat_age_seconds{run_id="well", node_id="a"}', values: '0.4x150'}
       - {series: 'lmres_waiting_for_node{run_id="well", node_id="a"}', values: '0x150'}
+      - {series: 'lmres_checkpoint_failing{run_id="well", node_id="a"}', values: '0x140 1x10'}
+      - {series: 'lmres_checkpoint_failing{run_id="well", node_id="s"}', values: '1x150'}
       - {series: 'lmres_restarts_left{run_id="well", node_id="a"}', values: '3x150'}
       - {series: 'lmres_recoveries_total{run_id="well", node_id="a", failure_class="hang"}', values: '0x100 1x50'}
       - {series: 'lmres_faults_total{run_id="well", node_id="a", failure_class="hang"}', values: '0x100 1x50'}
@@ -35,6 +37,7 @@ tests:
       - {series: 'lmres_role{run_id="fails", node_id="b", role="quarantined"}', values: '0x60 1x90'}
       - {series: 'lmres_steps_total{run_id="fails", node_id="a", steps="new"}', values: '0+60x150'}
       - {series: 'lmres_kept_step{run_id="fails", node_id="a", state="restorable"}', values: '0+60x60 _x90'}
+      - {series: 'lmres_checkpoint_failing{run_id="fails", node_id="a"}', values: '0x60 1x90'}
       - {series: 'lmres_restarts_left{run_id="fails", node_id="a"}', values: '3x60 0x90'}
       - {series: 'lmres_recoveries_total{run_id="fails", node_id="a", failure_class="hang"}', values: '0+0.1x150'}
       - {series: 'lmres_recoveries_total{run_id="fails", node_id="a", failure_class="drain"}', values: '0+0.1x150'}
@@ -53,6 +56,7 @@ tests:
           - {labels: '{run_id="waits", alertname="LmresLowGoodput", severity="ticket"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresFailsAgain", severity="page"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresStateNotKept", severity="page"}', value: 1}
+          - {labels: '{run_id="fails", alertname="LmresCheckpointsFail", severity="ticket"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresNodeQuarantined", severity="ticket"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresSilentCorruption", severity="ticket"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresTrainsOnBadNumbers", severity="page"}', value: 1}

@@ -1,5 +1,6 @@
 """What an agent orders of its vault, with real vaults: which are killed, and standbys that come late."""
 
+import itertools
 import os
 import signal
 import threading
@@ -165,6 +166,29 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
         saved = until(lambda: agent.safe.save_result, "it is said what became of it")
         assert (saved.step, saved.origin, saved.problem) == (1, 1, "")
         assert [found.key.step for found in layout.scan(tmp_path / "kept", RUN).copies] == [1]
+        worker.close()
+    finally:
+        agent.safe.close()
+
+
+def test_the_summary_shows_failing_writes_until_one_succeeds(tmp_path: Path) -> None:
+    blocked = tmp_path / "files"
+    blocked.write_text("not a folder")
+    text = f"schema_version: 1\ncheckpoint: {{durable: {{directory: {blocked}, interval_steps: 1}}}}\n"
+    agent = Agent(tmp_path / "n0", parse_policy(text, source="test"))
+    try:
+        worker = agent.begin(vault_plan(FIRST))
+        worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
+        steps = itertools.count(1)
+
+        def is_failing_after_a_step() -> bool | None:
+            capture_again(worker, next(steps))
+            return agent.safe.summary and agent.safe.summary.is_write_failing
+
+        until(is_failing_after_a_step, "the summary shows the failure")
+        blocked.unlink()
+        until(lambda: is_failing_after_a_step() is False, "the summary shows that writes work again")
+        assert layout.scan(blocked, RUN).copies
         worker.close()
     finally:
         agent.safe.close()

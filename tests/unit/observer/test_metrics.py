@@ -20,7 +20,13 @@ PLAN = plan_of(
     cause=Cause(failure_class="node_lost", node_id="a", incarnation="y", host="h", detail="lost", step=7),
 )
 KEEPING = VaultSummary(
-    memory_bytes=10, memory_limit_bytes=100, safe_step=5, copies=2, copies_wanted=2, overhead={"steps": 0.01, "?": 1.0}
+    memory_bytes=10,
+    memory_limit_bytes=100,
+    safe_step=5,
+    copies=2,
+    copies_wanted=2,
+    overhead={"steps": 0.01, "?": 1.0},
+    is_write_failing=True,
 )
 
 
@@ -56,6 +62,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node() -> None:
     assert values["lmres_goodput_ratio"] == {(): 0.6}
     assert values["lmres_heartbeat_age_seconds"] == {(): 0.25}
     assert values["lmres_role"]["active",] == 1 and sum(values["lmres_role"].values()) == 1
+    assert values["lmres_checkpoint_failing"] == {(): 1}
     assert values["lmres_kept_step"] == {("restorable",): 5}
     assert values["lmres_lag_steps"] == {("restorable",): 0}, "at the time at which the vault was asked"
     assert values["lmres_protection_cost_ratio"] == {("steps",): 0.01}, "a worker can not add labels"
