@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from tests.contract.resume_kit import Life
@@ -28,18 +28,21 @@ class Outcome:
 @dataclass(frozen=True)
 class Reference:
     """What a run with a failure is compared with. ``control`` is a second clean run with other noise, or None on the
-    CPU. The methods replace each value that is within the noise by that of the clean run."""
+    CPU. ``more_controls`` make further clean runs, in case those two are close by chance. The methods replace each
+    value that is within the noise by that of the clean run."""
 
     clean: Outcome
     control: Outcome | None = None
+    more_controls: Sequence[Callable[[], Outcome]] = ()
 
     def denoised(self, attempt: Attempt) -> Attempt:
         if self.control is None:
             return attempt
         controls = self.control.life.last_words
         words = []
-        for found, clean, control in zip(attempt.words, attempt.clean_words, controls, strict=True):
-            wrong = deviations(found, clean, control)
+        for rank, (found, clean) in enumerate(zip(attempt.words, attempt.clean_words, strict=True)):
+            more_controls = (run().life.last_words[rank] for run in self.more_controls)
+            wrong = deviations(found, clean, controls[rank], more_controls)
             words.append(f"{len(wrong)} deviations: {wrong[0]}" if wrong else abridged(clean))
         return replace(
             attempt,

@@ -15,7 +15,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -35,6 +35,7 @@ from tests.e2e.frameworks import BEFORE_IMPORTS, TORCHRUN
 
 LEVELS = ("exact", "state", "own_checkpoint", "start")
 STDERR_CHARS = 6000
+MORE_CONTROL_SEEDS = ("second-control", "third-control")
 MOST_LOST_ON_DEVICE = 16
 """While the copy of a snapshot waits on the device, the host runs ahead and takes no further snapshots."""
 
@@ -92,18 +93,20 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
     """Run the program without lmres and without a failure. Raises Missing if the simulated GPU cannot run it."""
     if not row.device_seed:
         return Reference(_clean_run(bench, row, folder))
+
+    @cache
+    def clean_run(seed: str) -> Outcome:
+        return _clean_run(bench, replace(row, device_seed=seed), folder / f"seed-{seed}")
+
     cached = (bench.cache or folder) / f"{quote(row.name.removeprefix('agents/'), safe=' ')}.pickle"
-    if cached.exists():
-        return pickle.loads(cached.read_bytes())
-    outcomes = []
-    for seed in CLEAN_SEEDS:
-        outcomes.append(_clean_run(bench, replace(row, device_seed=seed), folder / seed))
-        device.check_placement(outcomes[-1].life)
-    reference = Reference(*outcomes)
-    unfinished = cached.with_name(folder.name)
-    unfinished.write_bytes(pickle.dumps(reference))
-    unfinished.replace(cached)
-    return reference
+    if not cached.exists():
+        for seed in CLEAN_SEEDS:
+            device.check_placement(clean_run(seed).life)
+        unfinished = cached.with_name(folder.name)
+        unfinished.write_bytes(pickle.dumps(Reference(*map(clean_run, CLEAN_SEEDS))))
+        unfinished.replace(cached)
+    more_controls = [partial(clean_run, seed) for seed in (row.device_seed, *MORE_CONTROL_SEEDS)]
+    return replace(pickle.loads(cached.read_bytes()), more_controls=more_controls)
 
 
 def _with_alarms(row: Row, attempt: Attempt, *lives: Life) -> Attempt:

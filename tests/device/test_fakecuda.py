@@ -130,3 +130,11 @@ def test_a_cpu_program_is_ported_but_the_calls_of_lmres_are_not() -> None:
 def test_only_noise_is_tolerated(found: str, is_near: bool) -> None:
     clean, control = "<cuda:1.0,0.5> 20 0.25 aaaaaaaa", "<cuda:1.0,0.5001> 20 0.25 bbbbbbbb"
     assert bool(deviations(found, clean, control)) != is_near
+
+
+def test_more_clean_runs_excuse_only_the_values_that_they_differ_in() -> None:
+    more = iter(["0.26 0.5", "not needed"])
+    assert not deviations("0.27 0.5", "0.25 0.5", "0.25 0.5", more)
+    assert list(more) == ["not needed"]
+    (wrong,) = deviations("0.27 0.6", "0.25 0.5", "0.25 0.5", ["0.26 0.5"])
+    assert wrong.startswith("value 1 is 0.6")

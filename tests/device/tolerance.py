@@ -10,6 +10,7 @@ import math
 import os
 import re
 import statistics
+from collections.abc import Iterable
 
 CLEAN_SEEDS = ("clean", "control")
 """The seeds of the two clean runs. They serve as the reference for all other seeds."""
@@ -20,32 +21,44 @@ NUMBER_FLOOR = 1e-3
 """The least relative tolerances. A single number needs more, because the two clean runs may agree in it by chance."""
 ZERO_FLOOR = 1e-6
 """The least absolute tolerance of a number. A sum that should be zero consists only of noise."""
-SQUARED_ZERO_FLOOR = ZERO_FLOOR**2
-"""The least absolute tolerance of a tensor. Adam keeps the squares of such sums, which vary by large factors."""
 _SKETCH = r"<\w+:[-+.,\w]+>"
 _NUMBER = r"-?\d+\.\d+(?:e[-+]\d+)?"
 _VALUES = re.compile(rf"({_SKETCH}|{_NUMBER}|\b[0-9a-f]{{8,}}\b)")
 """A tensor as ``fakecuda.sketch`` prints it, a float, or a hash."""
 
 
-def deviations(found: str, clean: str, control: str) -> list[str]:
+def deviations(found: str, clean: str, control: str, more_controls: Iterable[str] = ()) -> list[str]:
     """Return a sentence for each part of the text ``found`` that differs from ``clean`` by more than the noise.
 
-    ``control`` is the same text from another clean run. A hash is compared only if the two agree in it. With
-    ``FAKECUDA_NOISE=0``, a text that they agree in must be equal.
+    Args:
+        found: The text to check.
+        clean: The same text from a clean run.
+        control: The same text from another clean run. A hash is compared only if the two agree in it. With
+            ``FAKECUDA_NOISE=0``, a text that they agree in must be equal.
+        more_controls: The texts of further clean runs, which are read only while a value deviates. Two runs can be
+            close by chance, for example in an accuracy, or in the momentum of a gradient that is only noise.
     """
-    parts, clean_parts, control_parts = (_VALUES.split(text) for text in (found, clean, control))
-    if parts[::2] != clean_parts[::2]:
+    if _VALUES.split(found)[::2] != _VALUES.split(clean)[::2]:
         return [f"{abridged(found)!r} instead of {abridged(clean)!r}"]
-    if len(control_parts) != len(clean_parts):
-        control_parts = clean_parts
+    wrong = _deviating_values(found, clean, control)
+    others = iter(more_controls)
+    while wrong and (other := next(others, None)) is not None:
+        still_wrong = _deviating_values(found, clean, other)
+        wrong = {index: sentence for index, sentence in wrong.items() if index in still_wrong}
+    return list(wrong.values())
+
+
+def _deviating_values(found: str, clean: str, control: str) -> dict[int, str]:
+    found_values, clean_values, control_values = (_VALUES.findall(text) for text in (found, clean, control))
+    if len(control_values) != len(clean_values):
+        control_values = clean_values
     is_exact = clean == control and os.environ.get("FAKECUDA_NOISE") == "0"
-    values = zip(parts[1::2], clean_parts[1::2], control_parts[1::2], strict=True)
-    return [
-        f"value {index} is {value:.60}, and {wanted:.60} or {other:.60} in the clean runs"
+    values = zip(found_values, clean_values, control_values, strict=True)
+    return {
+        index: f"value {index} is {value:.60}, and {wanted:.60} or {other:.60} in the clean runs"
         for index, (value, wanted, other) in enumerate(values)
         if value != wanted and (is_exact or not _is_near(value, wanted, other))
-    ]
+    }
 
 
 def typical_tolerance(clean: str, control: str) -> float:
@@ -71,8 +84,7 @@ def _is_near(found: str, clean: str, control: str) -> bool:
 
 
 def _tolerance(clean: str, control: str) -> float:
-    measured = FACTOR * math.dist(_numbers(clean), _numbers(control))
-    return max(measured, TENSOR_FLOOR * _numbers(clean)[0], SQUARED_ZERO_FLOOR)
+    return max(FACTOR * math.dist(_numbers(clean), _numbers(control)), TENSOR_FLOOR * _numbers(clean)[0])
 
 
 def _numbers(sketch: str) -> list[float]:
