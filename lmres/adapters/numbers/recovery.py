@@ -77,7 +77,7 @@ class SelfRecovery:
             nonfinite_count: The number of non-finite elements in the damaged tensor.
         """
         if self._has_recurred(damage.trouble):
-            diagnosis = "It recurred when the steps were repeated, so the data or the program is the cause"
+            diagnosis = "It recurred when the steps were repeated, so the data or the program is the likely cause"
         else:
             diagnosis = "The data or the program caused non-finite values before"
         self._program_causes_nan = True

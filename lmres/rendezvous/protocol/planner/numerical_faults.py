@@ -153,7 +153,8 @@ def _respond_auto(plan: Plan, policy: Recovery, is_recurrence: bool) -> Numerica
     """Apply ``on_nonfinite: auto``, which stops the run only after the program has had time to recover."""
     if is_recurrence:
         diagnosis = (
-            "the non-finite values recurred when the steps were repeated, so the data or the program is the cause"
+            "the non-finite values recurred when the steps were repeated, "
+            "so the data or the program is the likely cause"
         )
     elif len(plan.troubles) > policy.bad_numbers_limit:
         diagnosis = _limit_message(plan)
@@ -203,7 +204,7 @@ def _respond_by_policy(plan: Plan, policy: Recovery, restore_step: int, is_recur
         diagnosis = "the non-finite values recurred at the same step"
     else:
         diagnosis = "the non-finite values occurred right after a skipped update"
-    diagnosis += ", so the data or the program is the cause"
+    diagnosis += ", so the data or the program is the likely cause"
     if not may_skip:
         return NumericalFaultResponse(plan, f"{diagnosis}. {_advice('auto', 'skip', 'report')}", stops_run=True)
     return _skip_updates(plan, step, step, f"{diagnosis}: ")
