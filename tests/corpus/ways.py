@@ -197,7 +197,8 @@ def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Atte
     for step in sample(row, sorted(steps - {last} or steps), count):
         later = max(captured.intersection(range(step, step + LOST + 1)))
         if row.device_seed:
-            later = min(captured.intersection(keep, range(step + LOST, step + most_lost + 1)), default=later)
+            failure = max(step, min(row.steps)) + LOST  # an earlier snapshot does not move the row's failure
+            later = min(captured.intersection(keep, range(failure, step + most_lost + 1)), default=later)
         folders: dict[int | None, str] = {later: f"files of step {later}"}
         if wanted and not row.device_seed:  # without files all folders are alike
             folders |= {step: f"files of step {step}"} | ({} if row.needs_files else {None: "empty folder"})
