@@ -29,7 +29,7 @@ class Row:
     folder. ``varies``: patterns of files that differ between two clean runs. ``is_seeded``: two clean runs end alike.
     ``imports``: the modules that its nursery imports. ``server``: the other side of its requests.
     ``settings``: those of the worker that differ from the usual ones. ``device_seed``: run on the simulated GPU, with
-    this seed for its timing and noise.
+    this seed for its timing and noise. ``true_alarms``: parts of the messages that the program really deserves.
     """
 
     group: str
@@ -51,6 +51,7 @@ class Row:
     imports: tuple[str, ...] = ()
     server: Literal["", "http", "s3"] = ""
     device_seed: str = ""
+    true_alarms: Sequence[str] = ()
 
     @property
     def name(self) -> str:

@@ -48,7 +48,7 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
 
 
 PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_environment odd_file odd_library
-    odd_once odd_pending odd_rows odd_setting"""
+    odd_pending odd_rows odd_setting"""
 
 # fmt: off
 SMALL = [
@@ -133,6 +133,7 @@ SMALL = [
     *hops("stream.py", ", --workers"),
     *hops("odd_rank.py", ranks=2),
     *hops("odd_edited.py", old="state"),  # other code, and no later step to compare it by
+    *hops("odd_once.py", true_alarms=["suggests a change in the data"]),
     *hops("odd_hole.py", old="continues"),
     *hops("odd_shown.py", old="continues"),
     *hops("odd_thread.py", old="state", expected="state"),

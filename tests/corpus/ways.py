@@ -35,6 +35,7 @@ from tests.e2e.frameworks import BEFORE_IMPORTS, TORCHRUN
 
 LEVELS = ("exact", "state", "own_checkpoint", "start")
 STDERR_CHARS = 6000
+DEVICE_SLOWDOWN = 3
 MORE_CONTROL_SEEDS = ("second-control", "third-control")
 MOST_LOST_ON_DEVICE = 16
 """While the copy of a snapshot waits on the device, the host runs ahead and takes no further snapshots."""
@@ -76,7 +77,8 @@ def _environment(row: Row) -> dict[str, str]:
 
 
 def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
-    env = {"LIFE_S": "180" if row.python else "60", **(TORCHRUN if row.python else {}), **_environment(row)}
+    timeout_s = (180 if row.python else 60) * (DEVICE_SLOWDOWN if row.device_seed else 1)
+    env = {"LIFE_S": str(timeout_s), **(TORCHRUN if row.python else {}), **_environment(row)}
     return Trial(bench.nursery(row), folder, *_command(row), ranks=row.ranks, env=env)
 
 
@@ -110,8 +112,10 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
 
 
 def _with_alarms(row: Row, attempt: Attempt, *lives: Life) -> Attempt:
-    has_real_alarms = "on_nonfinite" in row.settings
-    return replace(attempt, alarms=device.alarms(*lives)) if row.device_seed and not has_real_alarms else attempt
+    if not row.device_seed or "on_nonfinite" in row.settings:
+        return attempt
+    alarms = [alarm for alarm in device.alarms(*lives) if not any(text in alarm for text in row.true_alarms)]
+    return replace(attempt, alarms=alarms)
 
 
 def _settings(row: Row) -> dict[str, Any]:
