@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+import signal
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tests.contract.resume_kit import Life
@@ -59,21 +61,29 @@ class Reference:
         for name, found in left.items():
             clean, control = self.clean.left.get(name), self.control.left.get(name)
             if all(isinstance(each, list) for each in (found, clean, control)):
-                denoised[name] = [_matching_record(record, clean, control) for record in found]
+                denoised[name] = list(_matching_records(found, clean, control))
             elif all(isinstance(each, str) for each in (found, clean, control)) and clean != control:
                 denoised[name] = clean
         return denoised
 
 
-def _matching_record(record: str, clean: Sequence[str], control: Sequence[str]) -> str:
-    if record in clean:
-        return record
-    pairs = zip(clean, control, strict=False)
-    return next((wanted for wanted, other in pairs if not deviations(record, wanted, other)), record)
+def _matching_records(found: Sequence[str], clean: Sequence[str], control: Sequence[str]) -> Iterator[str]:
+    """Yield the clean run's counterpart of each record. Two losses can be within the noise of each other, so a
+    counterpart is used twice only if no other one fits."""
+    unmatched = Counter(clean)
+    for record in found:
+        match = record
+        if unmatched[record] <= 0:
+            pairs = zip(clean, control, strict=False)
+            near = [wanted for wanted, other in pairs if not deviations(record, wanted, other)]
+            match = max(near, key=lambda wanted: unmatched[wanted] > 0, default=record)
+        unmatched[match] -= 1
+        yield match
 
 
 def check_placement(clean: Life) -> None:
     """Raise Missing unless this run without lmres has succeeded, with all its models on the device."""
+    assert -signal.SIGALRM not in clean.codes, f"the clean run has timed out: {clean.err}"
     if any(clean.codes):
         errors = [found[-1] for text in clean.err if (found := _ERROR.findall(text))]
         raise Missing(f"fails on the device without lmres: {errors[0] if errors else str(clean.codes):.200}")
