@@ -7,6 +7,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from tests.contract.resume_kit import Life
 from tests.corpus.bench import Missing
@@ -61,10 +62,18 @@ class Reference:
         for name, found in left.items():
             clean, control = self.clean.left.get(name), self.control.left.get(name)
             if all(isinstance(each, list) for each in (found, clean, control)):
-                denoised[name] = list(_matching_records(found, clean, control))
+                denoised[name] = self._denoised_records(name, found)
             elif all(isinstance(each, str) for each in (found, clean, control)) and clean != control:
                 denoised[name] = clean
         return denoised
+
+    def _denoised_records(self, name: str, records: list[str]) -> list[str]:
+        clean = self.clean.left[name]
+        for control in chain([self.control], (run() for run in self.more_controls)):
+            records = list(_matching_records(records, clean, control.left.get(name, ())))
+            if set(records) <= set(clean):
+                break
+        return records
 
 
 def _matching_records(found: Sequence[str], clean: Sequence[str], control: Sequence[str]) -> Iterator[str]:

@@ -30,6 +30,7 @@ class Row:
     ``imports``: the modules that its nursery imports. ``server``: the other side of its requests.
     ``settings``: those of the worker that differ from the usual ones. ``device_seed``: run on the simulated GPU, with
     this seed for its timing and noise. ``true_alarms``: parts of the messages that the program really deserves.
+    ``hangs_on_device``: why the program never ends on the simulated GPU, even without lmres.
     """
 
     group: str
@@ -52,6 +53,7 @@ class Row:
     server: Literal["", "http", "s3"] = ""
     device_seed: str = ""
     true_alarms: Sequence[str] = ()
+    hangs_on_device: str = ""
 
     @property
     def name(self) -> str:

@@ -239,8 +239,9 @@ FRAMEWORKS = [
     *framework("with_deepspeed.py", ". --precision=fp16 --load, . --stage=3 --load", ranks=1),
     *own("frameworks", "deepspeed_loop.py", "--stage 0, --stage 1 --save 9, --stage 2, --stage 3, --pipe 2",
         **program_of("with_deepspeed.py", edge=12, save=9)),
-    *framework("with_megatron.py", """, --tensor=2, --pipeline=2, --distributed-optimizer --overlap,
+    *framework("with_megatron.py", """, --tensor=2, --distributed-optimizer --overlap,
         --half=bf16 --distributed-optimizer --experts=4, --half=fp16 --pipeline=2 --chunks=2"""),
+    *framework("with_megatron.py", "--pipeline=2", hangs_on_device="it receives device tensors in host buffers"),
     *framework("with_torchtitan.py", """, --tensor=2 --steps=8, --steps=11 --count,
         --steps=11 --data=whole --workers=1, --steps=11 --data=forgetful"""),
     *framework("with_torchtitan.py", "--folder=../r0/outputs", varies=["*/.metadata"]),  # all ranks need one folder

@@ -95,6 +95,8 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
     """Run the program without lmres and without a failure. Raises Missing if the simulated GPU cannot run it."""
     if not row.device_seed:
         return Reference(_clean_run(bench, row, folder))
+    if row.hangs_on_device:
+        raise Missing(f"hangs on the device without lmres: {row.hangs_on_device}")
 
     @cache
     def clean_run(seed: str) -> Outcome:

@@ -199,6 +199,7 @@ def install() -> None:
     _wrap(torch, "compile", _compile)
     _wrap(nn.parallel.DistributedDataParallel, "__init__", _init_ddp)
     _wrap(nn.Module, "to", _for_cuda)
+    _wrap(nn.Module, "to_empty", _for_cuda)
     _wrap(dist, "init_process_group", _init_process_group)
     for kind in (device_mesh.DeviceMesh, torch.autocast, torch.amp.GradScaler):
         _wrap(kind, "__init__", _for_cuda)
