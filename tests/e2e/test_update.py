@@ -19,8 +19,9 @@ EDITS = {
     "# log": "os.write(1, f'new line {step}\\n'.encode())",
 }
 HOLD_AT = 35
-LAST_SAVE_AT = 32
-"""A recovery prefers the program's checkpoint of this step to an older snapshot, and is then not bit for bit."""
+FORCED_SNAPSHOT_AT = 33
+"""A recovery prefers the program's checkpoint of step 32 to an older snapshot, and is then not bit for bit. A busy host
+may skip all ordinary snapshots until ``HOLD_AT``, but it never skips a multiple of ``keep_every``."""
 
 
 def safe_step(run):
@@ -35,7 +36,9 @@ def assert_update_equals_change(nursery, folder, name, **settings):
     for helper in ("common.py", "torchtitan_0_3.py", "torchtitan_on_cpu.py"):
         shutil.copy(COMMON / helper, source)
     env = {"STEP_S": "0", "SLOW_FROM": str(UPDATE_AFTER), "HOLD_AGAIN_AT": str(HOLD_AT)}
-    with running(folder, str(source / name), "FOLDER", nnodes="2:2", env=env, **settings) as run:
+    durable = f"{{directory: {folder / 'files'}, keep_every: {FORCED_SNAPSHOT_AT}}}"
+    policy = f"checkpoint: {{interval_steps: 1, durable: {durable}}}\n"
+    with running(folder, str(source / name), "FOLDER", nnodes="2:2", env=env, policy=policy, **settings) as run:
         first, _ = run.cluster.form("a", "b")
         run.wait_step(UPDATE_AFTER)
         edited = original
@@ -54,8 +57,7 @@ def assert_update_equals_change(nursery, folder, name, **settings):
         assert run.printed()[: HOLD_AT - 1] == list(range(1, HOLD_AT))
         assert f"new line {step + 1}\n" in first.log and f"new line {step}\n" not in first.log
         (source / "settings.py").write_text(original)
-        if name != "plain_loop.py":
-            wait_until("a snapshot as new as the program's checkpoint", lambda: safe_step(run) >= LAST_SAVE_AT)
+        wait_until("a snapshot after the program's checkpoint", lambda: safe_step(run) >= FORCED_SNAPSHOT_AT)
         run.kill_worker(random.Random(1))
 
         env = {**TORCHRUN, "CHANGE_AT": str(step)}
