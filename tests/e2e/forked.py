@@ -55,7 +55,7 @@ HELPERS: set[int] = set()
 """The pids of the helpers. They outlive the test that starts them."""
 _CLONE_NEWNET = 0x4000_0000
 _MAX_BYTES = 1 << 20
-_START_S = 60.0
+_START_S = 300.0  # the first start waits for the imports of a framework, which take minutes on a busy host
 
 
 class ForkedProcess:
