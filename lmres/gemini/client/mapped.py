@@ -236,15 +236,17 @@ def _map_readonly(fd: int, length: int) -> memoryview:
 
 def has_exited(pid: int) -> bool:
     """Return whether a process is gone or a zombie. Return False if its state cannot be determined."""
-    try:
-        os.kill(pid, 0)
+    with contextlib.suppress(OSError, IndexError):
         _, _, after_command = Path(f"/proc/{pid}/stat").read_text().rpartition(")")
         process_state = after_command.split()[0]
         return process_state in "ZX"
-    except ProcessLookupError:
-        return True
-    except (OSError, IndexError):
-        return False
+
+    # Either the process has been reaped, or /proc does not show it.
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False
 
 
 def _file_id(fd: int) -> tuple[int, int]:

@@ -4,15 +4,17 @@ import contextlib
 import os
 import signal
 import socket
+import subprocess
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from lmres.errors import VaultAway
 from lmres.gemini import vault_events
-from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.gemini.client.mapped import RestoredSnapshot, has_exited
 from lmres.gemini.protocol.inventory import PART_NAMES
 from lmres.gemini.protocol.messages import BufferMemory, GrantBuffer, RestoreRequest, WorkerWelcome
 from lmres.gemini.wire import unix
@@ -74,6 +76,18 @@ def test_a_worker_continues_with_the_next_vault_and_keeps_its_step_hashes(node: 
     with contextlib.closing(node.connect(0, 2)) as again:
         restored_whole(again)
         assert again.step_hashes[:4] == b"kept"
+
+
+def test_a_process_that_is_being_reaped_has_exited() -> None:
+    """The agent reaps a dead vault while the worker decides whether it may free that vault's memory."""
+    assert not has_exited(os.getpid())
+    for _ in range(50):
+        process = subprocess.Popen(["true"])
+        until(partial(has_exited, process.pid), "the process is a zombie")
+        reaper = threading.Timer(0.001, process.wait)
+        reaper.start()
+        while reaper.is_alive():
+            assert has_exited(process.pid)
 
 
 @pytest.fixture
