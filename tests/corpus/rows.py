@@ -227,8 +227,10 @@ FRAMEWORKS = [
     *framework("with_transformers.py", ". --bf16 --deepspeed", ranks=1),
     *own("frameworks", "trainer_loop.py", **program_of("with_transformers.py", edge=10)),
     *framework("padded_trainer.py", "--trainer, --zero3", imports=LLAMA),
-    *framework("with_lightning.py", """., . --bf16 --no-checkpoints, . --long --metric, . --no-validation,
+    *framework("with_lightning.py", """., . --long --metric, . --no-validation,
         . --no-validation --drop, . --no-validation --hidden, . --wide""", varies=["*tfevents*"]),
+    # Noise changes a logged bfloat16 loss rarely but then by a whole unit, so clean runs cannot measure a tolerance.
+    *framework("with_lightning.py", ". --bf16 --no-checkpoints", varies=["*tfevents*"], env={"FAKECUDA_NOISE": "0"}),
     *framework("with_fabric.py", "."),
     *framework("lightning_table.py", "--flush=4, --flush=8, --flush=8 --save=3, --no-steps, --no-steps --save=9",
         ranks=1, imports=IMPORTED["with_lightning.py"]),

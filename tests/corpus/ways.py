@@ -102,6 +102,11 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
     def clean_run(seed: str) -> Outcome:
         return _clean_run(bench, replace(row, device_seed=seed), folder / f"seed-{seed}")
 
+    def further_control(seed: str) -> Outcome:
+        outcome = clean_run(seed)
+        assert not any(outcome.life.codes), f"the clean run with seed {seed} has failed: {outcome.life.err}"
+        return outcome
+
     cached = (bench.cache or folder) / f"{quote(row.name.removeprefix('agents/'), safe=' ')}.pickle"
     if not cached.exists():
         for seed in CLEAN_SEEDS:
@@ -109,7 +114,7 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
         unfinished = cached.with_name(folder.name)
         unfinished.write_bytes(pickle.dumps(Reference(*map(clean_run, CLEAN_SEEDS))))
         unfinished.replace(cached)
-    more_controls = [partial(clean_run, seed) for seed in (row.device_seed, *MORE_CONTROL_SEEDS)]
+    more_controls = [partial(further_control, seed) for seed in (row.device_seed, *MORE_CONTROL_SEEDS)]
     return replace(pickle.loads(cached.read_bytes()), more_controls=more_controls)
 
 
