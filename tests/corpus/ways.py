@@ -76,8 +76,12 @@ def _environment(row: Row) -> dict[str, str]:
     return {**ON_DEVICE, "FAKECUDA_SEED": row.device_seed, **(WITH_HOST_BACKEND if row.python else {}), **row.env}
 
 
+def _timeout_s(row: Row, on_cpu_s: int) -> int:
+    return on_cpu_s * (DEVICE_SLOWDOWN if row.device_seed else 1)
+
+
 def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
-    timeout_s = (180 if row.python else 60) * (DEVICE_SLOWDOWN if row.device_seed else 1)
+    timeout_s = _timeout_s(row, 180 if row.python else 60)
     env = {"LIFE_S": str(timeout_s), **(TORCHRUN if row.python else {}), **_environment(row)}
     return Trial(bench.nursery(row), folder, *_command(row), ranks=row.ranks, env=env)
 
@@ -345,7 +349,7 @@ def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
         ) as agents:
             node = agents.start("a")
             try:
-                code: int | str = node.wait_exit(300 if row.python else 120)
+                code: int | str = node.wait_exit(_timeout_s(row, 300 if row.python else 120))
             except ClusterError:
                 code = "no end in time"
         log, reports = node.log, node.events("recovery_completed")
