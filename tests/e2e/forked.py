@@ -124,7 +124,7 @@ def start_python(
     ``python``: another interpreter. ``imported``: more modules for the helper; ``NAME=value`` sets a variable for the
     later ones."""
     channel, settings = _helper(python, imported)
-    if _import_settings(env) != settings:
+    if _import_settings(env, imported) != settings:
         command = [*([*IN_NETWORK, network] if network else []), python, *arguments]
         return subprocess.Popen(command, stdout=out, stderr=err, env=env, cwd=folder, start_new_session=True)
     request = json.dumps([list(arguments), dict(env), str(folder or ""), network])
@@ -133,8 +133,9 @@ def start_python(
         return ForkedProcess(int(channel.recv(100)))
 
 
-def _import_settings(env: Mapping[str, str]) -> dict[str, Any]:
-    """Return what a program must have in common with the helper."""
+def _import_settings(env: Mapping[str, str], imported: Sequence[str]) -> dict[str, Any]:
+    """Return what a program must have in common with the helper. It may repeat the variables that ``imported`` sets."""
+    env = {**dict(name.split("=") for name in imported if "=" in name), **env}
     read = {k: v for k, v in env.items() if k.startswith(READ_BY_IMPORTS) and k not in NOT_READ}
     folders = read.pop("PYTHONPATH", "").split(os.pathsep)
     path = [folder for folder in folders if folder not in ("", BOOTSTRAP_DIR, DEVICE_PACKAGES)]
@@ -152,7 +153,7 @@ def _helper(python: str, imported: tuple[str, ...]) -> tuple[socket.socket, dict
         command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports, *imported]
         helper = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env, start_new_session=True)
     HELPERS.add(helper.pid)
-    return ours, _import_settings(env)
+    return ours, _import_settings(env, imported)
 
 
 def enter_network(network: str) -> None:
@@ -166,8 +167,9 @@ def enter_network(network: str) -> None:
 def serve(number: int) -> CodeType | str:
     """Fork a process for each request, as long as the socket with this number is open. Returns only in these processes
     and in the workers of agents, with the program to run."""
-    settings = _import_settings(os.environ)
-    for name in sys.argv[1:]:
+    imported = sys.argv[1:]
+    settings = _import_settings(os.environ, imported)
+    for name in imported:
         if "=" in name:
             os.environ.update([name.split("=")])
         elif name != LAZY or importlib.util.find_spec(name):
@@ -209,7 +211,7 @@ def serve(number: int) -> CodeType | str:
     with channel:
         channel.send(str(os.getpid()).encode())
     if arguments[: len(AGENT)] == AGENT:
-        worker = split_off(lambda env: _import_settings(env) == settings)
+        worker = split_off(lambda env: _import_settings(env, imported) == settings)
         if worker is not None:
             return worker
     return begin(arguments)
