@@ -70,6 +70,7 @@ os.makedirs("out", exist_ok=True)
 saver = utils.CheckpointSaver(model, optimizer, model_ema=average, checkpoint_dir="out", decreasing=True, max_history=2)
 for epoch in range(epochs):
     mean = train_one_epoch(epoch)
-    utils.update_summary(epoch, {"loss": mean}, {}, "out/summary.csv", write_header=epoch == 0)
+    metrics = {"loss": mean, "after": f"step {(epoch + 1) * len(loader)}"}
+    utils.update_summary(epoch, metrics, {}, "out/summary.csv", write_header=epoch == 0)
     best = saver.save_checkpoint(epoch, metric=mean)
 result(model, digest(average.module.parameters()), best)
