@@ -5,7 +5,7 @@
 
 import torch._dynamo  # noqa: F401 (its import must see the CPU wheel as it is)
 
-from . import api, guard, kernels, nccl, pinned, tables
+from . import api, guard, nccl, operators, pinned, tables
 from .copies import hold_copies
 from .counters import host_syncs, registrations, stats, syncs
 from .faults import busy, device_assert, hang, limit_memory, slow_down
@@ -19,7 +19,7 @@ __all__ = [
 
 tables.install()
 guard.install()
-kernels.install()
+operators.install()
 pinned.install()
 api.install()
 nccl.install()

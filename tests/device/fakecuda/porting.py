@@ -28,7 +28,7 @@ from torch._ops import OpOverload
 from torch.distributed import device_mesh
 from torch.utils._pytree import tree_leaves, tree_map
 
-from . import context, kernels
+from . import context, operators
 from .nccl.dispatch import _nccl_of
 
 # lmres treats the frames of libraries as a part of the program. These wrappers must count as torch's own.
@@ -88,8 +88,8 @@ def _bypass_device_checks() -> None:
         name, _, overload = full_name.removeprefix("aten::").partition(".")
         op = getattr(getattr(torch.ops.aten, name), overload or "default")
         operands = sum("Tensor" in str(each.type) for each in op._schema.arguments)
-        if operands > 1 and op.overloadpacket not in kernels.INDEXING:
-            _library.impl(op, functools.partial(kernels.run, op), "CUDA")
+        if operands > 1 and op.overloadpacket not in operators.INDEXING:
+            _library.impl(op, functools.partial(operators.run, op), "CUDA")
 
 
 def _new_parameter(original: Function, kind: type, data: Any = None, requires_grad: bool = True) -> Any:
@@ -188,7 +188,7 @@ def _report() -> None:
 def install() -> None:
     """Call this after lmres has attached, so that lmres sees the ported arguments."""
     os.environ["FAKECUDA_PORTED"] = "1"
-    kernels.run_mixed = _run_mixed
+    operators.run_mixed = _run_mixed
     _bypass_device_checks()
     _wrap(nn.Parameter, "__new__", _new_parameter)
     for kind in (nn.UninitializedParameter, nn.UninitializedBuffer):
