@@ -175,8 +175,8 @@ def _continued_at(life: Life, step: int) -> int:
 
 
 def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
-    trial = _trial(bench, row, folder)
     reference = _reference(bench, row, folder)
+    trial = _trial(bench, row, folder)
     clean = reference.clean.life
     assert not any(clean.codes) and (all(clean.last_words) or any(clean.files)), clean.err
     most_lost = MOST_LOST_ON_DEVICE if row.device_seed else LOST
