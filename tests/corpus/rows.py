@@ -219,8 +219,12 @@ def program_of(tested: str, **columns: Any) -> dict[str, Any]:
     return {"python": "frameworks", "imports": IMPORTED[tested], "ranks": 2, **columns}
 
 
+WITHOUT_NOISE = {"FAKECUDA_NOISE": "0"}
+"""For programs that print a bfloat16 loss or a count of predictions. The simulated GPU's noise changes such a value
+rarely, but then by a whole unit, so a few clean runs cannot measure its tolerance."""
 FRAMEWORKS = [
-    *framework("with_accelerate.py", "., . --bf16 --no-workers, . --bare --no-workers"),
+    *framework("with_accelerate.py", "., . --bare --no-workers"),
+    *framework("with_accelerate.py", ". --bf16 --no-workers", env=WITHOUT_NOISE),
     *own("frameworks", "accelerate_loop.py", **program_of("with_accelerate.py", edge=10)),
     *framework("with_transformers.py", """., . --stock, . --bare --no-workers, . --bf16 --no-workers --subclass,
         . --bare --no-workers --count, . --wide --no-workers"""),
@@ -229,8 +233,7 @@ FRAMEWORKS = [
     *framework("padded_trainer.py", "--trainer, --zero3", imports=LLAMA),
     *framework("with_lightning.py", """., . --long --metric, . --no-validation,
         . --no-validation --drop, . --no-validation --hidden, . --wide""", varies=["*tfevents*"]),
-    # Noise changes a logged bfloat16 loss rarely but then by a whole unit, so clean runs cannot measure a tolerance.
-    *framework("with_lightning.py", ". --bf16 --no-checkpoints", varies=["*tfevents*"], env={"FAKECUDA_NOISE": "0"}),
+    *framework("with_lightning.py", ". --bf16 --no-checkpoints", varies=["*tfevents*"], env=WITHOUT_NOISE),
     *framework("with_fabric.py", "."),
     *framework("lightning_table.py", "--flush=4, --flush=8, --flush=8 --save=3, --no-steps, --no-steps --save=9",
         ranks=1, imports=IMPORTED["with_lightning.py"]),
