@@ -109,6 +109,12 @@ def test_a_node_that_reports_itself_unfit_and_leaves_is_quarantined() -> None:
     assert [q.node_id for q in plan.quarantined] == ["b"]
 
 
+def test_the_quarantine_of_a_preempted_node_names_its_strikes() -> None:
+    story = started(standbys="c", node_strikes=1).told_to_end("a").exits("a", -9, step=4)
+    (quarantined,) = story.commits(leaving="pause").quarantined
+    assert mentions(quarantined.reason, "SIGTERM", "recovery.node_strikes")
+
+
 def test_hard_vacancies_are_filled_before_soft_ones() -> None:
     story = started(nodes="abc", standbys="d").operator("drain", "a").goes("c")
     plan = story.commits()

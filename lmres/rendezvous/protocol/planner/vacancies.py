@@ -116,8 +116,12 @@ def merge_by_slot(vacancies: Iterable[Vacancy]) -> list[Vacancy]:
         if second.hard and not first.hard:
             first, second = second, first
         quarantines = [v for v in (first, second) if v.quarantine]
+        reason = first.reason
+        if second.quarantine and not first.quarantine:  # this text is also recorded as the reason for the quarantine
+            reason += f", and {second.reason}"
         slots[vacancy.node.slot] = replace(
             first,
+            reason=reason,
             is_reserve=bool(quarantines) and all(v.is_reserve for v in quarantines),
             is_leaving=first.is_leaving or second.is_leaving,
             quarantine=first.quarantine or second.quarantine,
