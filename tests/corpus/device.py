@@ -37,6 +37,7 @@ class Reference:
     clean: Outcome
     control: Outcome | None = None
     more_controls: Sequence[Callable[[], Outcome]] = ()
+    is_noisy: bool = True
 
     def denoised(self, attempt: Attempt) -> Attempt:
         if self.control is None:
@@ -45,7 +46,7 @@ class Reference:
         words = []
         for rank, (found, clean) in enumerate(zip(attempt.words, attempt.clean_words, strict=True)):
             more_controls = (run().life.last_words[rank] for run in self.more_controls)
-            wrong = deviations(found, clean, controls[rank], more_controls)
+            wrong = deviations(found, clean, controls[rank], more_controls, is_noisy=self.is_noisy)
             words.append(f"{len(wrong)} deviations: {wrong[0]}" if wrong else abridged(clean))
         return replace(
             attempt,
@@ -70,13 +71,15 @@ class Reference:
     def _denoised_records(self, name: str, records: list[str]) -> list[str]:
         clean = self.clean.left[name]
         for control in chain([self.control], (run() for run in self.more_controls)):
-            records = list(_matching_records(records, clean, control.left.get(name, ())))
+            records = list(_matching_records(records, clean, control.left.get(name, ()), is_noisy=self.is_noisy))
             if set(records) <= set(clean):
                 break
         return records
 
 
-def _matching_records(found: Sequence[str], clean: Sequence[str], control: Sequence[str]) -> Iterator[str]:
+def _matching_records(
+    found: Sequence[str], clean: Sequence[str], control: Sequence[str], *, is_noisy: bool
+) -> Iterator[str]:
     """Yield the clean run's counterpart of each record. Two losses can be within the noise of each other, so a
     counterpart is used twice only if no other one fits."""
     unmatched = Counter(clean)
@@ -84,7 +87,7 @@ def _matching_records(found: Sequence[str], clean: Sequence[str], control: Seque
         match = record
         if unmatched[record] <= 0:
             pairs = zip(clean, control, strict=False)
-            near = [wanted for wanted, other in pairs if not deviations(record, wanted, other)]
+            near = [wanted for wanted, other in pairs if not deviations(record, wanted, other, is_noisy=is_noisy)]
             match = max(near, key=lambda wanted: unmatched[wanted] > 0, default=record)
         unmatched[match] -= 1
         yield match

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import re
 import shutil
@@ -29,7 +30,7 @@ from tests.corpus.device import Outcome, Reference
 from tests.corpus.effects import Left, differences, left_below, left_in
 from tests.corpus.row import LOST, PROGRAMS, WITH_HOST_BACKEND, Attempt, Result, Row, sample
 from tests.device.kit import ON_DEVICE, PORTING
-from tests.device.tolerance import CLEAN_SEEDS
+from tests.device.tolerance import CLEAN_SEEDS, has_noise
 from tests.e2e.cluster import Node, cluster
 from tests.e2e.frameworks import BEFORE_IMPORTS, TORCHRUN
 
@@ -119,7 +120,8 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
         unfinished.write_bytes(pickle.dumps(Reference(*map(clean_run, CLEAN_SEEDS))))
         unfinished.replace(cached)
     more_controls = [partial(further_control, seed) for seed in (row.device_seed, *MORE_CONTROL_SEEDS)]
-    return replace(pickle.loads(cached.read_bytes()), more_controls=more_controls)
+    is_noisy = has_noise({**os.environ, **row.env})
+    return replace(pickle.loads(cached.read_bytes()), more_controls=more_controls, is_noisy=is_noisy)
 
 
 def _with_alarms(row: Row, attempt: Attempt, *lives: Life) -> Attempt:

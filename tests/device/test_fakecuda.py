@@ -138,3 +138,8 @@ def test_more_clean_runs_excuse_only_the_values_that_they_differ_in() -> None:
     assert list(more) == ["not needed"]
     (wrong,) = deviations("0.27 0.6", "0.25 0.5", "0.25 0.5", ["0.26 0.5"])
     assert wrong.startswith("value 1 is 0.6")
+
+
+def test_without_noise_a_value_must_be_equal_if_the_clean_runs_agree() -> None:
+    assert not deviations("0.25001", "0.25", "0.25")
+    assert deviations("0.25001", "0.25", "0.25", is_noisy=False)

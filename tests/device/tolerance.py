@@ -7,10 +7,9 @@ should be zero into a whole update. So the tolerance of each value is measured, 
 from __future__ import annotations
 
 import math
-import os
 import re
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 CLEAN_SEEDS = ("clean", "control")
 """The seeds of the two clean runs. They serve as the reference for all other seeds."""
@@ -27,38 +26,45 @@ _VALUES = re.compile(rf"({_SKETCH}|{_NUMBER}|\b[0-9a-f]{{8,}}\b)")
 """A tensor as ``fakecuda.sketch`` prints it, a float, or a hash."""
 
 
-def deviations(found: str, clean: str, control: str, more_controls: Iterable[str] = ()) -> list[str]:
+def deviations(
+    found: str, clean: str, control: str, more_controls: Iterable[str] = (), *, is_noisy: bool = True
+) -> list[str]:
     """Return a sentence for each part of the text ``found`` that differs from ``clean`` by more than the noise.
 
     Args:
         found: The text to check.
         clean: The same text from a clean run.
-        control: The same text from another clean run. A hash is compared only if the two agree in it. With
-            ``FAKECUDA_NOISE=0``, a text that they agree in must be equal.
+        control: The same text from another clean run. A hash is compared only if the two agree in it.
         more_controls: The texts of further clean runs, which are read only while a value deviates. Two runs can be
             close by chance, for example in an accuracy, or in the momentum of a gradient that is only noise.
+        is_noisy: Whether the runs had noise. Without it, a text that the clean runs agree in must be equal.
     """
     if _VALUES.split(found)[::2] != _VALUES.split(clean)[::2]:
         return [f"{abridged(found)!r} instead of {abridged(clean)!r}"]
-    wrong = _deviating_values(found, clean, control)
+    wrong = _deviating_values(found, clean, control, is_noisy=is_noisy)
     others = iter(more_controls)
     while wrong and (other := next(others, None)) is not None:
-        still_wrong = _deviating_values(found, clean, other)
+        still_wrong = _deviating_values(found, clean, other, is_noisy=is_noisy)
         wrong = {index: sentence for index, sentence in wrong.items() if index in still_wrong}
     return list(wrong.values())
 
 
-def _deviating_values(found: str, clean: str, control: str) -> dict[int, str]:
+def _deviating_values(found: str, clean: str, control: str, *, is_noisy: bool) -> dict[int, str]:
     found_values, clean_values, control_values = (_VALUES.findall(text) for text in (found, clean, control))
     if len(control_values) != len(clean_values):
         control_values = clean_values
-    is_exact = clean == control and os.environ.get("FAKECUDA_NOISE") == "0"
+    is_exact = clean == control and not is_noisy
     values = zip(found_values, clean_values, control_values, strict=True)
     return {
         index: f"value {index} is {value:.60}, and {wanted:.60} or {other:.60} in the clean runs"
         for index, (value, wanted, other) in enumerate(values)
         if value != wanted and (is_exact or not _is_near(value, wanted, other))
     }
+
+
+def has_noise(env: Mapping[str, str]) -> bool:
+    """Return whether the simulated GPU adds noise in a process with these environment variables."""
+    return env.get("FAKECUDA_NOISE") != "0"
 
 
 def typical_tolerance(clean: str, control: str) -> float:

@@ -20,7 +20,7 @@ from lmres.observer.client import Observer, RunAddress
 from lmres.observer.status import build_status
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.device.kit import PORTING
-from tests.device.tolerance import CLEAN_SEEDS, deviations
+from tests.device.tolerance import CLEAN_SEEDS, deviations, has_noise
 from tests.e2e.cluster import Node, wait_until
 from tests.e2e.running import Run, clean_end, ends, running
 
@@ -130,7 +130,7 @@ class Story(Run):
         found = ends(self.folder)
         for rank in range(self.ranks):
             assert found[rank].startswith(f"FINAL rank {rank} <cuda:"), "the model is on the device"
-            wrong = deviations(found[rank], clean[rank], control[rank])
+            wrong = deviations(found[rank], clean[rank], control[rank], is_noisy=has_noise(os.environ))
             assert not wrong, wrong
 
 
