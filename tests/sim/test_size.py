@@ -90,7 +90,7 @@ class Fleet(StoreEngine):
                 held = SnapshotInventory(
                     node_id=node.name, incarnation="i", generation=generation, address=node.name, port=1
                 )
-                node.see(holdings=replace(held, copies=self._copies(node.name)))
+                node.see(inventory=replace(held, copies=self._copies(node.name)))
 
     def form(self, generation: int) -> None:
         for _ in range(40):
@@ -109,7 +109,7 @@ class Fleet(StoreEngine):
                 self.ranks.setdefault(holder, []).append(int(node_id[1:]))
         for node in self.nodes:
             node.starts()
-            node.see(holdings=None, step=STEP)
+            node.see(inventory=None, step=STEP)
         self.beat()
 
     def lose(self, numbers: Iterable[int]) -> None:
