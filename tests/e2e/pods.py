@@ -95,7 +95,7 @@ class Pods:
         volumes = {volume["name"]: volume for volume in self._pod["volumes"]}
         for mount in container["volumeMounts"]:
             words += self._mount(volumes[mount["name"]], mount["mountPath"], index)
-        for path in (ROOT, Path(sys.prefix)):  # they may be in a folder that is replaced above
+        for path in (ROOT, sys.prefix, sys.base_prefix):  # they may be in a folder that is replaced above
             words += ["--ro-bind", str(path), str(path)]
         return [*words, "--chdir", "/image", "--remount-ro", "/"]
 
