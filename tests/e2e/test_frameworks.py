@@ -95,9 +95,8 @@ def test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery: Nur
 
 
 def test_torchtitan_does_not_read_what_the_restore_overwrites(nursery: Nursery, tmp_path: Path) -> None:
-    trial = Trial(
-        nursery, tmp_path, "with_torchtitan.py", f"--folder={tmp_path}/own", "--steps=8", ranks=2, env=TORCHRUN
-    )
+    arguments = (f"--folder={tmp_path}/own", "--steps=8", "--defer")
+    trial = Trial(nursery, tmp_path, "with_torchtitan.py", *arguments, ranks=2, env=TORCHRUN)
     recorded = trial.recorded(6)
     shutil.rmtree(tmp_path / "own/checkpoint/step-8")
     older = tmp_path / "own/checkpoint/step-4"

@@ -5,6 +5,7 @@ a ``whole`` state, or one that is ``forgetful``, and ``--workers`` read it."""
 
 import argparse
 import importlib
+import sys
 
 import torch
 import torch.distributed as dist
@@ -26,11 +27,15 @@ def parse(words=None):
     options.add_argument("--count", action="store_true")
     options.add_argument("--data", choices=["whole", "forgetful"])
     options.add_argument("--workers", type=int, default=0)
+    options.add_argument("--defer", action="store_true", help="let lmres defer checkpoint reads, as for a large model")
     return options.parse_args(words)
 
 
 def main():
-    trainer = version.build(parse())
+    options = parse()
+    if options.defer and (deferred_reads := sys.modules.get("lmres.adapters.resume.deferred_reads")):
+        deferred_reads.MIN_MEAN_BYTES = 0
+    trainer = version.build(options)
     trainer.train()
     owner, optimizers, step = version.results(trainer)
     held = [*owner.model_parts[0].parameters(), *tree_leaves([list(each.state.values()) for each in optimizers])]
