@@ -105,4 +105,5 @@ def main():
     finish(model, optimizer, step, loss.item())
 
 
-main()
+if __name__ == "__main__":  # from Python 3.14 on, loader workers import this file
+    main()
