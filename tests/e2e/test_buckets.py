@@ -195,7 +195,9 @@ def test_a_job_whose_login_is_refused_does_not_start(store: Store) -> None:
 
 
 def test_enable_continues_after_the_server_was_killed_in_an_upload(store: Store) -> None:
-    with store.job("first", 5, enable=True) as run:
+    with store.job("first", 4, enable=True) as run:
+        store.wait_complete(1)  # step 5 would be skipped while this write is slow
+        store.train(run, 5)
         store.wait_complete(5)
         store.train(run, 22, "killed")
         wait_until("the message", lambda: any(messages(run, WORDS["killed"])))
