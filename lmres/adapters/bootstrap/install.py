@@ -18,6 +18,7 @@ from lmres.adapters.runtime import (
     build_locks,
     compile_cache,
     file_store,
+    forkserver,
     gloo_threads,
     group_store,
     master_port,
@@ -87,6 +88,7 @@ def install(
     build_locks.install()
     if threading.current_thread() is threading.main_thread():  # only the main thread may set signal handlers
         session.set_signals(signals.SignalDeferrer(session))
+        forkserver.install()
 
     _capture_abort_message(session)
 

@@ -227,6 +227,12 @@ FETCHERS = Patch(
     purpose="send that worker's state back with a batch",
     reason="`worker_init_fn` runs only once",
 )
+FORK_SERVER = Patch(
+    "multiprocessing.forkserver.ForkServer.ensure_running",
+    when=IMPORTED,
+    purpose="let the fork server, and so a loader's workers, survive a signal to all processes of the job",
+    reason="the program may replace the list of modules that the server preloads",
+)
 CUDA_GRAPHS = Patch(
     "torch.cuda.graphs.CUDAGraph.capture_begin .capture_end .replay",
     when=ON_GPU,

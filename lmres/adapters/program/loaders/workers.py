@@ -373,7 +373,7 @@ def _defer_termination_signals() -> None:
         """
         received: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
         deadline_s = math.inf
-        while os.getppid() == first_parent:
+        while os.getppid() == first_parent and parent.is_alive():
             if received is not None and received.si_pid == parent.pid and received.si_signo in TERMINATION_SIGNALS:
                 break
             if received is not None and received.si_signo in fatal:

@@ -72,7 +72,10 @@ def main():
     data = Rows()
     data.x += args.data
     sampler = DistributedSampler(data, seed=3)
-    loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=args.workers)
+    context = os.environ.get("START_METHOD")
+    if context == "forkserver":
+        torch.multiprocessing.set_forkserver_preload(["torch.distributed.checkpoint"])
+    loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=args.workers, multiprocessing_context=context)
     model = net()
     if args.own != "none":
         load(model)
