@@ -22,16 +22,17 @@ STATE, REPLAY = "the state is", "replayed parts of the model are"
 
 
 @contextmanager
-def faulty(tmp_path: Path, steps: int, *fault: str, nnodes: str) -> Iterator[Run]:
-    with running(tmp_path, PROGRAM, "--steps", str(steps), *fault, nnodes=nnodes, policy=POLICY) as run:
+def faulty(tmp_path: Path, steps: int, *fault: str, **settings) -> Iterator[Run]:
+    with running(tmp_path, PROGRAM, "--steps", str(steps), *fault, policy=POLICY, **settings) as run:
         run.reference = (PROGRAM, "--steps", str(steps))
         yield run
 
 
 def test_a_bit_flipped_in_one_replica_is_attributed_and_undone(tmp_path: Path) -> None:
     """The flipped bit makes the parameter non-finite, which must not be taken for a numerical fault."""
+    env = {"STEP_S": "1"}  # only the snapshot of step 12 shows it, and a busy vault would skip that one
     with faulty(
-        tmp_path, 30, "--flip", "exponent", "--at", "12", "--rank", "1", "--marks", "FOLDER", nnodes="3:4"
+        tmp_path, 20, "--flip", "exponent", "--at", "12", "--rank", "1", "--marks", "FOLDER", nnodes="3:4", env=env
     ) as run:
         run.cluster.form("a", "b", "c", "s")
         run.assert_bitwise()
