@@ -125,6 +125,7 @@ SMALL = [
     *small("persistent.py", "generated, listed, table", first=(5,)),
     *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
     *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
+    *small("forkserver_loader.py", "map, stream persistent", steps=(100, 180), first=(180,)),
     *streams("""map 2 999, map 1 16, map 2 30 persistent, stream 0 999, stream 0 11, stream 0 60,
         stream 2 35, stream 2 30 persistent, stream 0 999 named, padded 1 999, sticky 0 130,
         buffered 0 999, buffered 0 50, aging 1 999, stateless 0 100"""),
