@@ -122,6 +122,15 @@ def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: 
         )
 
 
+def test_a_handler_may_run_while_lmres_reads_the_flags(tmp_path: Path) -> None:
+    with running(tmp_path, "late_stop.py", "tensor", env={"STEP_S": "0.25", "SLOW_WALK": "1"}) as run:
+        run.cluster.form("a", "b")
+        run.wait_step(1)
+        os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
+        run.assert_bitwise()
+        assert "'on_device' changed after a signal" in run.logs()
+
+
 def test_a_signal_in_the_first_step_is_no_success(tmp_path: Path) -> None:
     """The program's own handler runs, a moment before ours takes its place."""
     with running(tmp_path, "late_stop.py", "property", env={"STEP_S": "0.05", "AT_ONCE": "1"}) as run:

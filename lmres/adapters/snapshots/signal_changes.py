@@ -62,10 +62,13 @@ class SignalChangeTracker:
         if self._flags is not None or not self.is_training:
             return
 
+        # An overdue signal may be delivered at any point below. That nested call records the flags before the handler
+        # runs, so its result must be kept.
         walked = self._walk(frame)
-        if walked is not None:
+        if walked is not None and self._flags is None:
             self.revert_in_graph(walked)
-            self._flags = self._engine.run_or_give_up(_READ_FAILED, ExitFlags, frame, walked)
+            flags = self._engine.run_or_give_up(_READ_FAILED, ExitFlags, frame, walked)
+            self._flags = self._flags or flags
 
     def changed_flag(self, frame: FrameType) -> str:
         """Return the name of an exit flag that has changed since a signal, or an empty string."""

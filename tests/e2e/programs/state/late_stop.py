@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import threading
+import time
 
 import torch
 import torch.distributed as dist
@@ -39,7 +40,23 @@ def on_any_rank(flag):
     return count.item()
 
 
+def slow_down_lmres():
+    """Let lmres read the variables as slowly as in a large program, so that the handler runs meanwhile."""
+    tracker = sys.modules["lmres.adapters.snapshots.signal_changes"].SignalChangeTracker
+    walk = tracker._walk
+
+    def slow_walk(*args):
+        tracker._walk = walk
+        walked = walk(*args)
+        time.sleep(2)
+        return walked
+
+    tracker._walk = slow_walk
+
+
 def main():
+    if os.environ.get("SLOW_WALK"):
+        slow_down_lmres()
     signal.signal(signal.SIGTERM, on_signal)
     dist.init_process_group("gloo")
     torch.manual_seed(1)
