@@ -42,6 +42,8 @@ MAX_MESSAGE_CHARS = 4096
 MAX_CAUSES = 8
 MAX_TRACEBACK_LINES = 20
 MAX_LINE_CHARS = 512
+LOADER_EXIT_S = 2.0
+"""How long to wait for the exit of a DataLoader worker whose connection has broken."""
 _installed_hook: ExceptHook | None = None
 
 
@@ -56,11 +58,39 @@ def install(session: WorkerSession) -> None:
         if session.crashing or not session.owns_page or issubclass(exc_type, (KeyboardInterrupt, SystemExit)):
             previous_hook(exc_type, value, trace)
         else:
-            _handle_crash(session, previous_hook, value, trace)
+            _handle_crash(session, previous_hook, _with_loader_failure(value, trace), trace)
 
     _installed_hook = excepthook
     patches.remove(table.CRASHES)  # only drops the record of the hook that the program replaced
     patches.set_attribute(table.CRASHES, sys, "excepthook", excepthook)
+
+
+def _with_loader_failure(error: BaseException, trace: TracebackType | None) -> BaseException:
+    """Return torch's error about a dead DataLoader worker if that explains ``error``, and otherwise ``error`` itself.
+
+    A killed worker closes its connections before its parent gets SIGCHLD. Torch's handler for that signal raises an
+    exception, which would abort the crash report. So the handler is removed.
+    """
+    signal_handling = sys.modules.get("torch.utils.data._utils.signal_handling")
+    if signal_handling is None or not getattr(signal_handling, "_SIGCHLD_handler_set", False):
+        return error
+
+    is_connection_error = isinstance(error, (ConnectionError, EOFError))
+    try:
+        import signal
+        import threading
+        import traceback
+
+        callers = (frame.f_code.co_name for frame, _ in traceback.walk_tb(trace))
+        if is_connection_error and "_try_get_data" in callers:
+            time.sleep(LOADER_EXIT_S)  # the handler interrupts this
+        if threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    except RuntimeError as loader_error:
+        if is_connection_error:
+            loader_error.__cause__ = error
+            return loader_error.with_traceback(trace)
+    return error
 
 
 def _handle_crash(

@@ -227,6 +227,28 @@ def test_a_crash_is_reported_held_and_released(workers: Attached) -> None:
     assert workers.kinds() == ["attached", "crashed", "holding"]
 
 
+DYING_LOADER = """
+import multiprocessing.reduction, os, time, torch
+
+def die_slowly(connection, *_):
+    connection.close()
+    time.sleep(0.2)
+    os.kill(os.getpid(), 9)
+
+def start(_):
+    multiprocessing.reduction.send_handle = die_slowly
+
+list(torch.utils.data.DataLoader([1], num_workers=1, worker_init_fn=start, multiprocessing_context="fork"))
+"""
+
+
+def test_a_loader_worker_that_is_killed_while_it_hands_over_a_batch_is_the_cause(workers: Attached) -> None:
+    workers.script(DYING_LOADER, env={"LMRES_HOLD_S": "600"})
+    assert "is killed by signal: Killed" in workers.report("crashed")["message"]
+    workers.report("holding")
+    assert "EOFError" in (workers.path / "err").read_text()
+
+
 def test_a_hold_ends_by_itself(workers: Attached) -> None:
     worker = workers.script(CRASH, env={"LMRES_HOLD_S": "0.2"})
     workers.output(worker, 1)
