@@ -33,7 +33,7 @@ TESTS = (
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
     "stories/test_groups.py::test_a_manager_loses_one_replica_and_then_all",
 )
-RUN_S = 1500
+RUN_S = 3000
 
 
 @pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
