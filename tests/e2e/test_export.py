@@ -93,9 +93,9 @@ def test_a_bucket_is_listed_verified_and_exported(tmp_path: Path) -> None:
         for at, place in enumerate((url, folder.parent, folder)):
             assert lmres("export", place, "--to", tmp_path / str(at), "--format", "dcp")["step"] == 2
             assert kit.of_dcp(tmp_path / str(at)) == kit.by_torch(state.roots[0], state.optimizers)
-        log = str(folder / "rank-000001.log")
-        server.client.put_object(Bucket="bucket", Key=log.removeprefix("s3://bucket/"), Body=b"other")
-        assert [each["file"] for step in lmres("verify", url, code=1)["steps"] for each in step["damaged"]] == [log]
+        part = str(folder / "rank-000001.own")
+        server.client.put_object(Bucket="bucket", Key=part.removeprefix("s3://bucket/"), Body=b"other")
+        assert [each["file"] for step in lmres("verify", url, code=1)["steps"] for each in step["damaged"]] == [part]
         lmres("export", url, "--to", f"{url}/out", code=64)
 
 
