@@ -101,7 +101,7 @@ def test_a_node_can_be_dismissed_and_quarantined() -> None:
     plan = story.commits()
     assert plan.active_map() == {"0": "a", "1": "c"} and plan.standby == ("d",)
     assert list(plan.dismissed) == ["b"] and [q.node_id for q in plan.quarantined] == ["b"]
-    assert "no restarts left" in plan.reason and "unhealthy" not in plan.reason
+    assert "no restarts left" in plan.reason and "gpu: lost" in plan.quarantined[0].reason
 
 
 def test_a_dismissed_unhealthy_node_without_a_standby_ends_the_run() -> None:
