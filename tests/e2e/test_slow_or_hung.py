@@ -30,14 +30,14 @@ def test_a_first_batch_that_never_comes_is_a_hang(tmp_path: Path, timeout: str |
 
 
 def test_a_long_resume_of_one_rank_is_no_hang(tmp_path: Path) -> None:
-    with quick(tmp_path, "back:slow", slow_s=0.5) as run:
+    """Rereading up to step 12 takes twice the limit for a hang. Two repeated steps then verify the reread data."""
+    with quick(tmp_path, "back:slow", slow_s=0.5, policy="checkpoint: {interval_steps: 12}") as run:
         run.cluster.form("a", "b")
         wait_held(tmp_path)
         kill_rank(run, 1)
         assert_restored_once(run)
-        step = run.plan(2)["recovery_step"]  # a busy host skips snapshots
-        if step % 10 >= 3:  # three batches of an epoch take long enough for the message
-            assert "rereading it to restore its position" in run.cluster.nodes["b"].log
+        assert run.plan(2)["recovery_step"] == 12
+        assert "rereading it to restore its position" in run.cluster.nodes["b"].log
 
 
 @pytest.mark.parametrize(
