@@ -87,8 +87,8 @@ def test_a_handler_that_ends_the_loop_is_no_success(tmp_path: Path, target: str)
     check(tmp_path, "restart", signal.SIGTERM, target, "flag")
 
 
-@pytest.mark.parametrize("method", ["forkserver", "spawn"])
-def test_loader_workers_that_are_not_forked_survive_a_signal_to_all(tmp_path: Path, monkeypatch, method: str) -> None:
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_loader_workers_with_threads_survive_a_signal_to_all(tmp_path: Path, monkeypatch, method: str) -> None:
     monkeypatch.setenv("START_METHOD", method)
     check(tmp_path, "restart", signal.SIGTERM, "all", "none")
 

@@ -227,6 +227,12 @@ FETCHERS = Patch(
     purpose="send that worker's state back with a batch",
     reason="`worker_init_fn` runs only once",
 )
+LOADER_PROCESSES = Patch(
+    "multiprocessing.process.BaseProcess.start multiprocessing.spawn.get_preparation_data",
+    when=DURING_SETUP,
+    purpose="let a loader's workers survive a signal to all processes of the job",
+    reason="a worker may start threads before `worker_init_fn` runs",
+)
 FORK_SERVER = Patch(
     "multiprocessing.forkserver.ForkServer.ensure_running",
     when=IMPORTED,

@@ -25,6 +25,7 @@ from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.loaders.sampler_draws import SamplerDraws
 from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
+from lmres.adapters.runtime import loader_signals
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import views
@@ -324,6 +325,7 @@ class LoaderTracker:
         patches.wrap(table.LOADERS, LoaderIterator, "__init__", self._wrap_init)
         patches.wrap(table.LOADERS, LoaderIterator, "_next_index", self._wrap_next_index)
         patches.wrap(table.LOADERS, LoaderIterator, "__next__", self._wrap_next)
+        loader_signals.install(lambda: engine.is_protected)
 
     def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))

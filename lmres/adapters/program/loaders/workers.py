@@ -3,23 +3,13 @@
 A worker receives a ``Task`` instead of a batch's indices, and sends its state back together with the batch. Each state
 therefore belongs to a known batch, however far the workers have prefetched, and the program never waits for it.
 Persistent workers also report the state in which they start each later pass.
-
-A worker survives a signal that is sent to all processes of a job, because its death would end the program in the middle
-of a step. It still exits immediately when its parent terminates it, as torch does. Only ``sigwaitinfo`` identifies the
-sender of a signal, and it requires the signal to be blocked. A subprocess would inherit the signal mask, so a thread
-that starts a subprocess unblocks the signals first.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import math
-import multiprocessing
 import os
-import signal
-import sys
-import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping
@@ -37,23 +27,18 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.outputs import clearing
-from lmres.adapters.runtime.signals import MAX_DEFER_S, inherited_handlers
+from lmres.adapters.runtime import loader_signals
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.opaque import has_opaque_source
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.walk import walk
-from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
 from lmres.system.torch_support import explain_error
 
 STATE_TIME_BUDGET = 0.01
 """The fraction of its time that a worker may spend on saving its state."""
 MAX_STATE_BYTES = 16 << 20
-SIGNAL_GRACE_S = MAX_DEFER_S + 30
-_DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
-_POLL_S = 0.02
-_SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
 
 
 class WorkerNote(NamedTuple):
@@ -332,7 +317,7 @@ def _received(*fields: Any) -> Task:
 def _patch_worker() -> _TaskRunner:
     """Patch this worker's fetchers to accept tasks, once per process, and return the task runner."""
     reader = _TaskRunner()
-    _defer_termination_signals()
+    loader_signals.protect_worker()  # again, because ``worker_init_fn`` may have set handlers or started a subprocess
 
     def wrap_fetch(original: Callable[..., object]) -> Callable[..., object]:
         def fetch_batch(fetcher: Fetcher, indices: object) -> object:
@@ -345,44 +330,3 @@ def _patch_worker() -> _TaskRunner:
     for fetcher_class in (_MapDatasetFetcher, _IterableDatasetFetcher):
         patches.wrap(table.FETCHERS, fetcher_class, "fetch", wrap_fetch)
     return reader
-
-
-def _defer_termination_signals() -> None:
-    """Make a DataLoader worker survive termination signals for a grace period, unless its parent sends them.
-
-    Call this before the worker starts other threads. Signal handlers that the worker has set itself stay in effect.
-    """
-    parent = multiprocessing.parent_process()
-    if parent is None:
-        return
-    handlers = {signum: signal.getsignal(signum) for signum in (*TERMINATION_SIGNALS, *USER_SIGNALS)}
-    blocked = {
-        signum for signum, action in handlers.items() if action in (*_DEFAULT_HANDLERS, inherited_handlers.get(signum))
-    }
-    fatal = {signum for signum in TERMINATION_SIGNALS if handlers[signum] in _DEFAULT_HANDLERS}
-
-    def on_audit_event(event: str, arguments: object) -> None:
-        if event in _SPAWN_EVENTS:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
-
-    def wait(first_parent: int) -> None:
-        """Receive the blocked signals, and exit the worker when necessary.
-
-        Args:
-            first_parent: The pid of the original parent process, which may be a fork server instead of the program.
-        """
-        received: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
-        deadline_s = math.inf
-        while os.getppid() == first_parent and parent.is_alive():
-            if received is not None and received.si_pid == parent.pid and received.si_signo in TERMINATION_SIGNALS:
-                break
-            if received is not None and received.si_signo in fatal:
-                deadline_s = min(deadline_s, time.monotonic() + SIGNAL_GRACE_S)
-            if time.monotonic() > deadline_s:
-                os._exit(1)
-            received = signal.sigtimedwait(blocked, _POLL_S)
-        os._exit(0)
-
-    signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
-    sys.addaudithook(on_audit_event)
-    threading.Thread(target=wait, args=(os.getppid(),), name="lmres-signals", daemon=True).start()

@@ -4,6 +4,7 @@ import argparse
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -25,6 +26,15 @@ options.add_argument("--own", choices=["none", "dcp", "file", "folder"], default
 options.add_argument("--folder", type=Path)
 args = options.parse_args()
 should_stop, received = False, []
+
+
+def start_thread(worker=None):
+    """NumPy and pyarrow start threads when they are imported, and storage clients when they connect."""
+    if "START_METHOD" in os.environ:
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+
+
+start_thread()
 
 
 def on_signal(number, frame):
@@ -75,7 +85,14 @@ def main():
     context = os.environ.get("START_METHOD")
     if context == "forkserver":
         torch.multiprocessing.set_forkserver_preload(["torch.distributed.checkpoint"])
-    loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=args.workers, multiprocessing_context=context)
+    loader = DataLoader(
+        data,
+        batch_size=4,
+        sampler=sampler,
+        num_workers=args.workers,
+        multiprocessing_context=context,
+        worker_init_fn=start_thread,
+    )
     model = net()
     if args.own != "none":
         load(model)
