@@ -35,7 +35,7 @@ _POLL_S = 0.02
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 _SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
 _WORKER_MODULES = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
-_blocked: set[signal.Signals] = set()
+_JOB_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS)
 
 
 class _CallWhenUnpickled:
@@ -89,7 +89,7 @@ def protect_worker() -> None:
     if parent is None or parent.pid is None:
         return
     _start_receiver(parent.pid)
-    for number in _blocked:
+    for number in _JOB_SIGNALS:
         signal.pthread_sigmask(signal.SIG_UNBLOCK if _has_own_handler(number) else signal.SIG_BLOCK, {number})
 
 
@@ -110,10 +110,9 @@ def _start_receiver(program_pid: int) -> None:
 
     def on_audit_event(event: str, arguments: object) -> None:
         if event in _SPAWN_EVENTS:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _blocked)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _JOB_SIGNALS)
 
-    _blocked.update(number for number in (*TERMINATION_SIGNALS, *USER_SIGNALS) if not _has_own_handler(number))
-    signal.pthread_sigmask(signal.SIG_BLOCK, _blocked)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _JOB_SIGNALS)
     sys.addaudithook(on_audit_event)
     threading.Thread(target=_receive, args=(program_pid, os.getppid()), name="lmres-signals", daemon=True).start()
 
@@ -125,12 +124,12 @@ def _receive(program_pid: int, parent_pid: int) -> None:
         program_pid: The process that owns the DataLoader.
         parent_pid: The original parent process, which is the program or a fork server.
     """
-    received: signal.struct_siginfo | None = signal.sigwaitinfo(_blocked)
+    received: signal.struct_siginfo | None = signal.sigwaitinfo(_JOB_SIGNALS)
     deadline_s = math.inf
     while _is_program_alive(parent_pid):
         if received is not None:
             number = signal.Signals(received.si_signo)
-            if _has_own_handler(number):  # it was set after the signal was blocked
+            if _has_own_handler(number):  # the main thread has not unblocked this signal yet
                 _thread.interrupt_main(number)
             elif number in TERMINATION_SIGNALS and received.si_pid == program_pid:
                 break
@@ -138,7 +137,7 @@ def _receive(program_pid: int, parent_pid: int) -> None:
                 deadline_s = min(deadline_s, time.monotonic() + GRACE_S)
         if time.monotonic() > deadline_s:
             os._exit(1)
-        received = signal.sigtimedwait(_blocked, _POLL_S)
+        received = signal.sigtimedwait(_JOB_SIGNALS, _POLL_S)
     os._exit(0)
 
 
