@@ -29,6 +29,7 @@ TESTS = (
     ),
     "e2e/test_signals.py::test_a_handler_that_ends_the_loop_is_no_success[all]",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
+    "e2e/test_state.py::test_a_recovery_with_interpreters_that_really_start",
     "e2e/test_pinned_code.py::test_recoveries_ignore_edits[warm]",
     "e2e/test_update.py::test_a_plain_loop",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",

@@ -3,6 +3,7 @@
 import os
 import random
 import signal
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,17 @@ def test_a_worker_then_a_node_killed_at_random(tmp_path: Path, seed: int) -> Non
         assert {e["generation"] for e in restored} == {2, 3}
         assert {e["source"] for e in restored if e["generation"] == 2} == {"local"}
         run.cluster.assert_nothing_left()
+
+
+def test_a_recovery_with_interpreters_that_really_start(tmp_path: Path) -> None:
+    """Other tests fork their agents and fork servers, which hides what a Python version does during its startup."""
+    with running(tmp_path, "epochs.py", nnodes="1:1", nproc=2, env={"HOLD_AT": "7"}) as run:
+        node = run.cluster.start("a", prefix=["env"])
+        run.wait_held()
+        run.kill_worker(random.Random(0))
+        run.assert_bitwise()
+        assert run.generation() == 2 and run.plan(2)["recovery_step"] > 0, node.log
+        assert ("no warm workers" in node.log) == (sys.version_info >= (3, 15)), node.log
 
 
 def test_hsdp_resumes_after_a_worker_and_a_node_are_killed(tmp_path: Path) -> None:

@@ -85,6 +85,10 @@ def serve() -> Callable[[], None]:
     del vars(sys.modules["lmres.system"])["linux"]
 
     try:
+        # Python 3.15 counts as initialized only after ``site``. Until then, torch does not count its references to
+        # Python objects, so tensors would be freed while in use.
+        if not ctypes.pythonapi.Py_IsInitialized():
+            raise CannotStartWarm("torch cannot be used during the startup of this Python version")
         preimporter = Preimporter(InstallLocations())
         env_block = _EnvironmentBlock(token_placeholder)
         while True:
