@@ -119,6 +119,7 @@ class Tracing:
     def pause_for(self, token: PauseToken) -> None:
         """Pause tracing until ``token`` is garbage collected or ``end_pause`` is called."""
         token.tracing = self
+        del token  # see ``PauseToken``
         self._is_paused_for_token = True
         self.reinstall(is_paused=True)
 
@@ -261,6 +262,9 @@ class PauseToken:
     """Base class for the tokens of ``Tracing.pause_for``. The pause ends when the token is garbage collected.
 
     The finalizer is defined in this module because its frames are hidden from debuggers.
+
+    A function that handles a token must delete its variable before it returns. A thread that samples stacks may keep
+    the function's frame alive, and the program would then enter its training loop untraced.
     """
 
     tracing: Tracing

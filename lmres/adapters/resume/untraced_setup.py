@@ -103,6 +103,7 @@ class UntracedSetup:
 
         frames.write_stack(frame, slot, replacement)
         self._tracing.pause_for(replacement)
+        del replacement  # see ``PauseToken``
 
     def _is_before_path(self, frame: FrameType, statement: Statement) -> bool:
         """Return whether a statement certainly precedes all statements of the call path in its function."""

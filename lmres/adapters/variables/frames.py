@@ -152,6 +152,7 @@ def read_stack(frame: FrameType, slot: int) -> Any:
 def write_stack(frame: FrameType, slot: int, value: object) -> None:
     """Replace the value in a stack slot. The slot must be in use, but not by an instruction that is executing."""
     write_pointer(_slot_address(frame, slot), value)
+    del value  # a thread that samples stacks may keep this frame alive, which would delay the value's finalizer
 
 
 def replace_operand(frame: FrameType, value: object) -> None:
@@ -228,6 +229,7 @@ def write_pointer(address: int, value: object) -> None:
         if value is None or type(value) is bool:
             pointer |= _BORROWED_TAG
     ctypes.c_size_t.from_address(address).value = pointer
+    del value  # as in ``write_stack``
     if old is not MISSING and owns_reference:
         ctypes.pythonapi.Py_DecRef(ctypes.py_object(old))
 
