@@ -229,7 +229,6 @@ FETCHERS = Patch(
 )
 LOADER_PROCESSES = Patch(
     "multiprocessing.process.BaseProcess.start multiprocessing.spawn.get_preparation_data",
-    when=DURING_SETUP,
     purpose="let a loader's workers survive a signal to all processes of the job",
     reason="a worker may start threads before `worker_init_fn` runs",
 )
