@@ -26,8 +26,8 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.runtime.signals import MAX_DEFER_S, inherited_handlers
-from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
+from lmres.adapters.runtime.signals import MAX_DEFER_S, WATCHED_SIGNALS, inherited_handlers
+from lmres.system.linux import TERMINATION_SIGNALS
 
 GRACE_S = MAX_DEFER_S + 30
 """How long a worker survives a signal that would have ended it."""
@@ -35,7 +35,6 @@ _POLL_S = 0.02
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 _SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
 _WORKER_MODULES = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
-_JOB_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS)
 
 
 class _CallWhenUnpickled:
@@ -89,7 +88,7 @@ def protect_worker() -> None:
     if parent is None or parent.pid is None:
         return
     _start_receiver(parent.pid)
-    for number in _JOB_SIGNALS:
+    for number in WATCHED_SIGNALS:
         signal.pthread_sigmask(signal.SIG_UNBLOCK if _has_own_handler(number) else signal.SIG_BLOCK, {number})
 
 
@@ -110,9 +109,9 @@ def _start_receiver(program_pid: int) -> None:
 
     def on_audit_event(event: str, arguments: object) -> None:
         if event in _SPAWN_EVENTS:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _JOB_SIGNALS)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, WATCHED_SIGNALS)
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, _JOB_SIGNALS)
+    signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED_SIGNALS)
     sys.addaudithook(on_audit_event)
     threading.Thread(target=_receive, args=(program_pid, os.getppid()), name="lmres-signals", daemon=True).start()
 
@@ -124,7 +123,7 @@ def _receive(program_pid: int, parent_pid: int) -> None:
         program_pid: The process that owns the DataLoader.
         parent_pid: The original parent process, which is the program or a fork server.
     """
-    received: signal.struct_siginfo | None = signal.sigwaitinfo(_JOB_SIGNALS)
+    received: signal.struct_siginfo | None = signal.sigwaitinfo(WATCHED_SIGNALS)
     deadline_s = math.inf
     while _is_program_alive(parent_pid):
         if received is not None:
@@ -137,7 +136,7 @@ def _receive(program_pid: int, parent_pid: int) -> None:
                 deadline_s = min(deadline_s, time.monotonic() + GRACE_S)
         if time.monotonic() > deadline_s:
             os._exit(1)
-        received = signal.sigtimedwait(_JOB_SIGNALS, _POLL_S)
+        received = signal.sigtimedwait(WATCHED_SIGNALS, _POLL_S)
     os._exit(0)
 
 

@@ -40,7 +40,8 @@ the training loop cannot be observed.
 """
 _DELIVERY_SIGNAL = int(signal.SIGRTMAX) - 5
 _POLL_S = 0.005
-_WATCHED_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS)
+WATCHED_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS)
+"""The signals that a worker reports and defers."""
 SignalAction: TypeAlias = Callable[[int, FrameType | None], object] | int | None
 """The return type of ``signal.getsignal``."""
 inherited_handlers: dict[int, SignalAction] = {}
@@ -201,7 +202,7 @@ class SignalDeferrer:
         if self._program is None or not self._program.is_protected:
             if self.has_expired:
                 self.clear_received()
-        elif list(map(_getsignal, _WATCHED_SIGNALS)) != self._settled_actions:
+        elif list(map(_getsignal, WATCHED_SIGNALS)) != self._settled_actions:
             self._intercept_new_actions()
 
     def _intercept_new_actions(self) -> None:
@@ -209,7 +210,7 @@ class SignalDeferrer:
         if threading.current_thread() is not threading.main_thread() or not self._session.attached:
             return
         settled_actions: list[SignalAction] = []
-        for number in _WATCHED_SIGNALS:
+        for number in WATCHED_SIGNALS:
             action = _getsignal(number)
             is_default = (
                 action == signal.SIG_DFL and number in TERMINATION_SIGNALS and number not in self._natively_handled
@@ -297,7 +298,7 @@ class SignalDeferrer:
         if wakeup_fd != self._wakeup_write_fd:
             signal.set_wakeup_fd(wakeup_fd)
 
-        for number in _WATCHED_SIGNALS:
+        for number in WATCHED_SIGNALS:
             handler = signal.getsignal(number)
             if type(handler) is _Holder:
                 signal.signal(number, handler.action)
@@ -319,7 +320,7 @@ class SignalDeferrer:
         with self._wakeup_lock:
             with contextlib.suppress(OSError):
                 numbers = os.read(self._wakeup_read_fd, 4096)
-            for number in set(numbers).intersection(_WATCHED_SIGNALS):
+            for number in set(numbers).intersection(WATCHED_SIGNALS):
                 if type(signal.getsignal(number)) is not _Holder:
                     self._report(number, is_unintercepted=True)
         return numbers
