@@ -40,9 +40,9 @@ def job(folder: Path, name: str, mode: str, handler: str, **more):
     return running(folder / name, *PROGRAM, "--handler", handler, nnodes="2:3", policy=policy, run_id="again", **more)
 
 
-def send(run: Run, number: signal.Signals, target: str) -> None:
+def send(run: Run, number: signal.Signals, target: str, step: int) -> None:
     run.cluster.form("a", "b", *"s" * (target == "agent"))
-    run.wait_step(3)
+    run.wait_step(step)
     node = run.cluster.active(1)[1]
     if target == "all":
         signal_all(run.cluster.living(), number)
@@ -54,9 +54,9 @@ def is_told_to_end(number: signal.Signals, target: str) -> bool:
     return target != "worker" and number != signal.SIGUSR2
 
 
-def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handler: str) -> None:
+def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handler: str, step: int = 3) -> None:
     with job(tmp_path, "first", mode, handler, env={"STEP_S": "0.25"}) as run:
-        send(run, number, target)
+        send(run, number, target, step)
         codes = sorted(node.wait_exit() for node in run.cluster.nodes.values())
         made, logs = sorted(run.printed()), run.logs()
         assert not run.cluster.all_events("protection_off"), logs
@@ -91,6 +91,13 @@ def test_a_handler_that_ends_the_loop_is_no_success(tmp_path: Path, target: str)
 def test_loader_workers_with_threads_survive_a_signal_to_all(tmp_path: Path, monkeypatch, method: str) -> None:
     monkeypatch.setenv("START_METHOD", method)
     check(tmp_path, "restart", signal.SIGTERM, "all", "none")
+
+
+def test_loader_workers_of_a_later_epoch_survive_a_signal_to_all(tmp_path: Path, monkeypatch) -> None:
+    """An epoch has 8 steps, and the loader starts new workers for each epoch. Each has run a subprocess."""
+    monkeypatch.setenv("DOWNLOADS", "1")
+    monkeypatch.setenv("START_METHOD", "fork")
+    check(tmp_path, "restart", signal.SIGTERM, "all", "none", step=10)
 
 
 def test_a_signal_that_is_only_for_the_program_changes_nothing(tmp_path: Path) -> None:

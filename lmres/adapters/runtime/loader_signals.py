@@ -4,7 +4,7 @@ A worker's death would end the program before the snapshot for the signal is tak
 immediately when its parent terminates it, as it does in torch. Only ``sigwaitinfo`` identifies the sender of a signal,
 and it requires every thread to block the signal. Threads inherit the signal mask, so the signals are blocked before any
 of the program's code runs in the worker. A subprocess would inherit the mask too, so a thread that starts a subprocess
-unblocks them first.
+unblocks them first. The main thread blocks them again after it has fetched the batch.
 
 This module must not import torch or NumPy, because they start threads.
 """

@@ -323,7 +323,10 @@ def _patch_worker() -> _TaskRunner:
         def fetch_batch(fetcher: Fetcher, indices: object) -> object:
             if type(indices) is not Task:
                 return original(fetcher, indices)
-            return reader.run(indices, fetcher, lambda: original(fetcher, indices.indices))
+            try:
+                return reader.run(indices, fetcher, lambda: original(fetcher, indices.indices))
+            finally:
+                loader_signals.protect_worker()  # the dataset may have started a subprocess, which unblocks the signals
 
         return fetch_batch
 

@@ -1,8 +1,10 @@
 """A program with the handlers, checkpoints and last acts that real ones have."""
 
 import argparse
+import functools
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -35,6 +37,16 @@ def start_thread(worker=None):
 
 
 start_thread()
+
+
+@functools.cache
+def download_once():
+    subprocess.run(["true"], check=True)
+
+
+def collate_after_download(rows):
+    download_once()
+    return torch.utils.data.default_collate(rows)
 
 
 def on_signal(number, frame):
@@ -92,6 +104,7 @@ def main():
         num_workers=args.workers,
         multiprocessing_context=context,
         worker_init_fn=start_thread,
+        collate_fn=collate_after_download if "DOWNLOADS" in os.environ else None,
     )
     model = net()
     if args.own != "none":
