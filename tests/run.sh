@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Runs a check, and changes no source. The exit status is 0 only if all has passed. Needs Python 3.10 or newer and pip.
 #
-#   bash tests/run.sh                          10 minutes on two cores: ruff, mypy, the rules of imports, the site, the
+#   bash tests/run.sh                          15 to 20 minutes on two cores: ruff, mypy, import rules, the site, the
 #                                              quick tests, and stories of several faults under real agents
 #   bash tests/run.sh --quick                  of these, only what starts no worker
-#   bash tests/run.sh --full                   2 to 3 hours: also each feature and framework under agents, the corpus,
+#   bash tests/run.sh --full                   about 5 hours: also each feature and framework under agents, the corpus,
 #                                              network namespaces, Slurm, the browser and the wheel
 #   bash tests/run.sh --all [PART...]          hours: every test, or every test of the parts that --parts lists
 #   bash tests/run.sh --failed                 the tests that have failed and not passed since, also after an edit
