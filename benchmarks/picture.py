@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks.products import START_S
 from benchmarks.trial import Trial
 from lmres.drill.cluster import wait_until
-from tests.e2e.browser import browser
+from tests.e2e.kit.browser import browser
 
 TRAIN_S = 10.0
 """Before, between and after the failures."""

@@ -13,7 +13,9 @@ from tests.contract.resume_kit import Nursery
 from tests.device.needs import why_skipped
 from tests.support import leaks
 
-pytest.register_assert_rewrite("tests.e2e.prefixed", "tests.e2e.running", "tests.stored.kit", "tests.stories.story")
+pytest.register_assert_rewrite(
+    "tests.e2e.kit.prefixed", "tests.e2e.kit.running", "tests.stored.kit", "tests.stories.story"
+)
 
 
 def pytest_configure(config: pytest.Config) -> None:

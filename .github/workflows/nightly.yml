@@ -48,4 +48,4 @@ jobs:
         environment: [oldest, pinned, conda, recent, python314, python315, newest]
     uses: ./.github/workflows/run.yml
     with:
-      arguments: tests/e2e/test_matrix.py -k ${{ matrix.environment }}
+      arguments: tests/e2e/packaging/test_matrix.py -k ${{ matrix.environment }}

@@ -20,7 +20,7 @@ from tests.check import journal, line_coverage, parts, seconds, shards
 
 STATE = Path(os.environ.get("LMRES_TESTS_STATE") or Path(sys.prefix, "check"))
 JOURNAL = STATE / "journal"
-PYTEST = (sys.executable, "-m", "pytest", "-o", "python_files=test_*.py every_mode.py")
+PYTEST = (sys.executable, "-m", "pytest")
 PLUGIN = ("-p", "tests.check.plugin", f"--journal={JOURNAL}")
 ALL_SEEDS = {"LMRES_SIM_SEEDS": os.environ.get("LMRES_SIM_SEEDS", "2000")}
 """So many are collected. ``tests/seconds.txt`` says how many of them each check plays."""

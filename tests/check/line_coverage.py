@@ -26,7 +26,7 @@ DISTURBED = {
     "tests/contract/store/test_tcp_server.py::test_the_server_does_not_import_torch": "sees the open file of the marks",
     "tests/contract/adapters/test_worker_watch.py::test_nothing_is_computed_differently": "marks cause graph breaks",
     "tests/device/test_device_timing.py::test_a_compiled_function_stays_one_graph": "the same",
-    "tests/e2e/test_large_start.py::test_a_standby_neither_reads_the_checkpoint_nor_compiles": "the same",
+    "tests/e2e/warm_start/test_large_start.py::test_a_standby_neither_reads_the_checkpoint_nor_compiles": "the same",
 }
 """The tests that cannot run while the coverage is measured."""
 

@@ -39,13 +39,13 @@ def check(tmp_path):
         "pytest.ini": "[pytest]\naddopts = -q\n",
         "tests/__init__.py": "",
         "tests/conftest.py": "def pytest_itemcollected(item):\n    item.add_marker('quick')\n",
-        "tests/e2e/every_mode.py": "",
+        "tests/e2e/frameworks/test_every_mode.py": "",
         "tests/environments.py": "def add_layers(parts):\n    print('layers of', *sorted(parts))\n",
         "tests/seconds.txt": "tests/test_a.py\n  full 9 1 test_slow\n  default 1 1 test_gone\n",
         "tests/test_a.py": TESTS,
     }
     for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     own = {"LMRES_TESTS_STATE": str(tmp_path / "state"), "JOBS": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     env = {**{k: v for k, v in os.environ.items() if k != "REPORTS"}, **own, "PYTEST_PLUGINS": "xdist.plugin"}
@@ -83,7 +83,7 @@ def test_seconds_are_renewed_and_a_killed_process_counts_for_the_coverage(check,
 
 
 def test_shards_run_each_test_once_and_install_only_their_own_layers(check, tmp_path):
-    (tmp_path / "tests/e2e/every_mode.py").write_text("def test_framework():\n    pass\n")
+    (tmp_path / "tests/e2e/frameworks/test_every_mode.py").write_text("def test_framework():\n    pass\n")
     outputs = [check("--all", "--shard", f"{number}/2")[2] for number in (1, 2)]
     counts = [sum(map(int, re.findall(r"\d+", output.splitlines()[-1]))) for output in outputs]
     assert min(counts) > 0 and sum(counts) == len(journal.read(tmp_path / "state/journal")) == 4

@@ -21,9 +21,9 @@ def test_an_entry_names_what_exists(entry):
         ("tests/new_folder/test_new.py::test_new", "quick", "default"),
         ("tests/contract/test_new.py::test_new[e2e/a::b]", "contracts", "default"),
         ("tests/e2e/test_new.py::test_new", "agents", "full"),
-        ("tests/e2e/test_recipes.py::test_new", "namespaces", "full"),
-        ("tests/e2e/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one[x]", "slurm", "full"),
-        ("tests/e2e/test_matrix.py::test_new", "matrix", "all"),
+        ("tests/e2e/recipes/test_recipes.py::test_new", "namespaces", "full"),
+        ("tests/e2e/recipes/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one[x]", "slurm", "full"),
+        ("tests/e2e/packaging/test_matrix.py::test_new", "matrix", "all"),
         ("tests/corpus/test_all.py::test_a_trainer_is_as_good_as_expected[x]", "trainers", "all"),
     ],
 )
@@ -41,7 +41,7 @@ def test_only_tests_of_the_simulated_device_are_skipped_without_it(monkeypatch: 
     reason = needs.BUILDS["why_unknown"](needs.BUILDS["KNOWN_TORCH"][0], is_for_gpus=True)
     monkeypatch.setattr(needs, "why_no_device", lambda: reason)
     monkeypatch.delenv("REAL_GPUS", raising=False)
-    tests = ("device/test_new.py::test_new", "e2e/test_device_new.py::test_new", "e2e/test_new.py::test_new")
+    tests = ("device/test_new.py::test_new", "e2e/gpu/test_device_new.py::test_new", "e2e/test_new.py::test_new")
     assert reason and [needs.why_skipped(test) for test in tests] == [reason, reason, ""]
     monkeypatch.setenv("REAL_GPUS", "2")
     assert not needs.why_skipped(tests[1])

@@ -54,5 +54,5 @@ def test_a_workflow_runs_each_shard_of_each_part_once(workflow, check):
 
 
 def test_each_environment_of_the_matrix_has_a_nightly_job():
-    names = [words[-1] for words in calls("nightly") if words[0] == "tests/e2e/test_matrix.py"]
+    names = [words[-1] for words in calls("nightly") if words[0] == "tests/e2e/packaging/test_matrix.py"]
     assert sorted(names) == sorted(environments.ENVIRONMENTS)

@@ -17,8 +17,8 @@ from pathlib import Path
 from tests.contract.resume_kit import Nursery
 from tests.corpus.effects import Left, left_in
 from tests.corpus.row import Row
-from tests.e2e.forked import LAZY
-from tests.e2e.frameworks import nursery_with
+from tests.e2e.kit.forked import LAZY
+from tests.e2e.kit.frameworks import nursery_with
 from tests.support.s3_server import S3Server, running_s3
 
 IMPORTS = ("lmres.adapters.bootstrap.assemble", *[LAZY] * bool(importlib.util.find_spec(LAZY)))

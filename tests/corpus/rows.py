@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from tests.corpus.row import WITH_HOST_BACKEND, Row
-from tests.e2e.frameworks import IMPORTED
+from tests.e2e.kit.frameworks import IMPORTED
 
 
 def each(group: str, program: str, variants: str = "", **columns: Any) -> list[Row]:

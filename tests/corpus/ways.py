@@ -31,8 +31,8 @@ from tests.corpus.effects import Left, differences, left_below, left_in
 from tests.corpus.row import LOST, PROGRAMS, WITH_HOST_BACKEND, Attempt, Result, Row, sample
 from tests.device.kit import ON_DEVICE, PORTING
 from tests.device.tolerance import CLEAN_SEEDS, has_noise
-from tests.e2e.cluster import Node, cluster
-from tests.e2e.frameworks import BEFORE_IMPORTS, TORCHRUN
+from tests.e2e.kit.cluster import Node, cluster
+from tests.e2e.kit.frameworks import BEFORE_IMPORTS, TORCHRUN
 
 LEVELS = ("exact", "state", "own_checkpoint", "start")
 STDERR_CHARS = 6000

@@ -1,7 +1,7 @@
 """Run programs on the simulated device: as one process, as several ranks, and under real agents.
 
 A program does ``import fakecuda`` before it uses CUDA. Never import it into pytest's own process: it changes torch for
-good. All processes are forked from the helper of ``tests.e2e.forked``, so none imports torch again.
+good. All processes are forked from the helper of ``tests.e2e.kit.forked``, so none imports torch again.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from tests.e2e import running as e2e
-from tests.e2e.cluster import Cluster, wait_until
-from tests.e2e.forked import run_python, start_python
-from tests.e2e.forked_workers import DEVICE_PACKAGES
+from tests.e2e.kit import running as e2e
+from tests.e2e.kit.cluster import Cluster, wait_until
+from tests.e2e.kit.forked import run_python, start_python
+from tests.e2e.kit.forked_workers import DEVICE_PACKAGES
 
 PROGRAMS = Path(__file__).parent / "programs"
 ON_DEVICE = {"PYTHONPATH": DEVICE_PACKAGES}
@@ -90,7 +90,7 @@ def cluster(folder: Path, program: Program, *arguments: str, **settings: Any) ->
 
 @contextmanager
 def running(folder: Path, program: Path, *arguments: str, **settings: Any) -> Iterator[e2e.Run]:
-    """``tests.e2e.running.running`` on the device. The clean run of ``assert_bitwise`` gets none of ``env``."""
+    """``tests.e2e.kit.running.running`` on the device. The clean run of ``assert_bitwise`` gets none of ``env``."""
     env = {**ON_DEVICE, **settings.pop("env", {})}
     with e2e.running(folder, str(program), *arguments, env=env, **settings) as made:
         yield made

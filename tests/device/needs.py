@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
 import runpy
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
 BUILDS = runpy.run_path(str(Path(__file__).parent / "fakecuda" / "builds.py"))
-_TESTS = (
-    "device/",
-    "corpus/test_device.py",
-    "e2e/test_device_",
-    "e2e/test_stuck.py",
-    "e2e/test_gpu_script.py::test_parts_for_cuda",
+_TESTS = re.compile(
+    r"device/|corpus/test_device\.py|e2e/\w+/test_device_|e2e/hangs/test_stuck\.py"
+    r"|e2e/gpu/test_gpu_script\.py::test_parts_for_cuda"
 )
 
 
 def why_skipped(test: str) -> str:
     """Return why ``FILE::FUNCTION`` cannot run here; "" if it can."""
-    return why_no_device() if test.startswith(_TESTS) and "REAL_GPUS" not in os.environ else ""
+    return why_no_device() if _TESTS.match(test) and "REAL_GPUS" not in os.environ else ""
 
 
 @cache

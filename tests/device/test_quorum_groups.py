@@ -1,7 +1,7 @@
 """The parts of ``lmres.quorum`` that need no agents, with tensors of the device."""
 
 from tests.device import kit
-from tests.e2e.cluster import free_port
+from tests.e2e.kit.cluster import free_port
 
 PROGRAM = """
 import os, sys

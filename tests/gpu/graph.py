@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from lmres.drill.cluster import exit_on_signals
-from tests.e2e.cluster import DEBUG, Cluster
+from tests.e2e.kit.cluster import DEBUG, Cluster
 from tests.gpu.part import options, row
 
 PROGRAM = Path(__file__).with_name("graph_program.py")

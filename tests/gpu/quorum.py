@@ -7,9 +7,9 @@ import os
 import signal
 import statistics
 
-from tests.e2e.cluster import Cluster, wait_until
-from tests.e2e.replicas import MORE_STEPS, Run
-from tests.e2e.running import PROGRAMS
+from tests.e2e.kit.cluster import Cluster, wait_until
+from tests.e2e.kit.replicas import MORE_STEPS, Run
+from tests.e2e.kit.running import PROGRAMS
 from tests.gpu.part import Options, options, row
 
 

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 from lmres.drill.cluster import Cluster, ends_of_logs, wait_until
 from lmres.gemini.files import layout
-from tests.e2e.replicas import Run, training
+from tests.e2e.kit.replicas import Run, training
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = HERE / "programs"

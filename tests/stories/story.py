@@ -21,8 +21,8 @@ from lmres.observer.status import build_status
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.device.kit import PORTING
 from tests.device.tolerance import CLEAN_SEEDS, deviations, has_noise
-from tests.e2e.cluster import Node, wait_until
-from tests.e2e.running import Run, clean_end, ends, running
+from tests.e2e.kit.cluster import Node, wait_until
+from tests.e2e.kit.running import Run, clean_end, ends, running
 
 PROGRAM = str(Path(__file__).with_name("program.py"))
 PROMPT_STATUS = "tests.stories.prompt_status"

@@ -6,9 +6,9 @@ import psutil
 import pytest
 
 from lmres.observer.client import Observer, RunAddress
-from tests.e2e.cluster import wait_until
-from tests.e2e.commands import incidents_in_files, lmres
-from tests.e2e.corruption import corruptions
+from tests.e2e.kit.cluster import wait_until
+from tests.e2e.kit.commands import incidents_in_files, lmres
+from tests.e2e.kit.corruption import corruptions
 from tests.stories.story import launcher, story
 from tests.support.messages import mentions
 from tests.support.processes import gone

@@ -9,9 +9,9 @@ import pytest
 
 from lmres.store.api import Range, Txn
 from tests.contract.store.etcd_members import client_of, running_etcd
-from tests.e2e.cluster import DEBUG, wait_until
-from tests.e2e.commands import lmres, value_of
-from tests.e2e.replicas import training
+from tests.e2e.kit.cluster import DEBUG, wait_until
+from tests.e2e.kit.commands import lmres, value_of
+from tests.e2e.kit.replicas import training
 from tests.stories.story import PROMPT_STATUS, launcher, story
 
 

@@ -5,9 +5,9 @@ import signal
 
 import pytest
 
-from tests.e2e.cluster import signal_all, wait_until
-from tests.e2e.commands import lmres, value_of
-from tests.e2e.running import ends
+from tests.e2e.kit.cluster import signal_all, wait_until
+from tests.e2e.kit.commands import lmres, value_of
+from tests.e2e.kit.running import ends
 from tests.stored import kit
 from tests.stories.story import story
 from tests.support.messages import mentions

@@ -38,4 +38,4 @@ POD_ENDS = (
     PodEnd(143, True, "replaced"),
     PodEnd(1, True, "replaced"),
 )
-"""Unit tests check this table against the manifests, and ``e2e/test_job_controller.py`` with the real controller."""
+"""Unit tests check this table against the manifests, and ``test_job_controller.py`` with the real controller."""

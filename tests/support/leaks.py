@@ -100,7 +100,7 @@ def _thread(number: int) -> str | None:
 
 def _process(number: int) -> str | None:
     process, me = psutil.Process(number), os.getpid()
-    helpers = getattr(sys.modules.get("tests.e2e.forked"), "HELPERS", ())
+    helpers = getattr(sys.modules.get("tests.e2e.kit.forked"), "HELPERS", ())
     if number in helpers or number in SHARED_PROCESSES or process.status() == psutil.STATUS_ZOMBIE:
         return None
     if process.environ().get(MARK) != str(me) and all(parent.pid != me for parent in process.parents()):

@@ -1,6 +1,6 @@
 """A program continues from the files that each release has written (``tests/stored``). All are forks of one process.
 
-``tests/stories`` and ``tests/e2e/test_formats.py`` do the same under real agents, for some of them.
+``tests/stories`` and ``tests/e2e/checkpoints/test_formats.py`` do the same under real agents, for some of them.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""An unchanged program continues on another number of ranks. ``tests/e2e/test_resizing.py`` has more cases."""
+"""An unchanged program continues on another number of ranks. ``tests/e2e/resizing/test_resizing.py`` has more cases."""
 
 from pathlib import Path
 

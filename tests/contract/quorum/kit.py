@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
-from tests.e2e.forked import run_python
+from tests.e2e.kit.forked import run_python
 from tests.support.memory_store import MemoryStore
 
 T = TypeVar("T")

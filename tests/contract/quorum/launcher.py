@@ -44,7 +44,7 @@ from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system import linux
 from tests.contract.quorum import managed, sampled
 from tests.contract.quorum.communicator import CpuCommunicator
-from tests.e2e.forked_workers import end_with_parent
+from tests.e2e.kit.forked_workers import end_with_parent
 
 PAUSE_S = 0.01
 PROGRAMS = Path(__file__).parents[2] / "e2e" / "programs"

@@ -22,7 +22,7 @@ from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
-from tests.e2e.forked import enter_network
+from tests.e2e.kit.forked import enter_network
 
 STORE = 1
 PORT = 29_400

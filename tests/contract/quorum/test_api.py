@@ -25,7 +25,7 @@ from lmres.quorum.manager import WorldSizeMode
 from lmres.quorum.manager_state import ManagerState
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.process_group import ManagedProcessGroup
-from tests.e2e.cluster import free_port
+from tests.e2e.kit.cluster import free_port
 from tests.support import leaks
 
 NAMES = {

@@ -17,7 +17,7 @@ from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives.buffers import ReceiveBuffers
 from lmres.quorum.collectives.gloo import GroupBroken
 from lmres.quorum.coordination import LighthouseClient, LighthouseServer
-from tests.e2e.cluster import free_port, wait_until
+from tests.e2e.kit.cluster import free_port, wait_until
 
 SHORT, LONG = timedelta(seconds=0.2), timedelta(seconds=60)
 

@@ -9,7 +9,7 @@ import psutil
 
 from lmres.drill.cluster import wait_until
 from tests.contract.quorum.within_replica import LINK_S
-from tests.e2e.hosts import hosts
+from tests.e2e.kit.hosts import hosts
 from tests.support.suspend import suspended
 
 MORE_STEPS = 20

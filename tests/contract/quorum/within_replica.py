@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from lmres.quorum.collectives import gloo
-from tests.e2e.forked import enter_network
+from tests.e2e.kit.forked import enter_network
 
 LINK_S = 1.0
 

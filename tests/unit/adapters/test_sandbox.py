@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.forked import run_python
+from tests.e2e.kit.forked import run_python
 
 SCRIPT = """
 import builtins, io, logging, os, pathlib, shutil, socket, sqlite3, subprocess, sys, tempfile, threading

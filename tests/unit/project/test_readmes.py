@@ -19,7 +19,7 @@ FILE = re.compile(r"[\w./-]+\.(py|pth|md|sh|yaml|yml|toml|json|jsonl|txt|csv|pt|
 DOTTED = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
 PATCHED = {target.rpartition(".")[0] for row in TABLE for target in row.targets}
 """Frameworks among these need not be installed."""
-TEST_FILES = ("e2e/*.py", "stories/*.py", "contract/*.py", "contract/*/test_*.py")
+TEST_FILES = ("e2e/*/test_*.py", "e2e/kit/*.py", "stories/*.py", "contract/*.py", "contract/*/test_*.py")
 NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",

@@ -1,0 +1,97 @@
+"""Run programs of other training frameworks, in the environment that has them."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.contract.resume_kit import Life, Nursery, Trial
+from tests.e2e.kit.running import Run, running
+
+PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
+COLD = "workers: {warm: false}\n"
+"""These runs end before a fork server could import the framework."""
+IMPORTED = {
+    "with_lightning.py": ("lightning.pytorch",),
+    "with_fabric.py": ("lightning.pytorch",),
+    "with_transformers.py": ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2"),
+    "with_accelerate.py": ("accelerate",),
+    "with_deepspeed.py": ("deepspeed.runtime.zero.muon.muon_optimizer",),  # needs torch's compiler
+    "with_megatron.py": ("megatron.core.models.gpt.gpt_layer_specs", "megatron.core.optimizer"),
+    "with_torchtitan.py": ("tests.e2e.programs.state.torchtitan_on_cpu",),
+}
+BEFORE_IMPORTS = (
+    "DS_ACCELERATOR=cpu",
+    "HF_HUB_OFFLINE=1",
+    "WANDB_MODE=disabled",
+    "TORCHDYNAMO_DISABLE=1",  # Megatron would compile its functions
+    "JE_ARROW_MALLOC_CONF=background_thread:false",  # a process with PyArrow's thread could not be forked
+)
+TORCHRUN = {"TORCHELASTIC_RUN_ID": "run", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}
+
+
+@contextlib.contextmanager
+def nursery_with(modules: Sequence[str], python: Path = PYTHON) -> Iterator[Nursery]:
+    """Yield a nursery of this Python that has imported these modules."""
+    assert python.exists(), f"{python} is missing; run tests/run.sh --all frameworks"
+    with pytest.MonkeyPatch.context() as patch:
+        for each in BEFORE_IMPORTS:
+            patch.setenv(*each.split("="))
+        found = Nursery(str(python), modules)
+    with contextlib.closing(found):
+        yield found
+
+
+@contextlib.contextmanager
+def with_agents(
+    nursery: Nursery, folder: Path, program: tuple[str, ...], *, is_forked: bool = False, **settings: Any
+) -> Iterator[Run]:
+    """Run a program whose workers import the framework themselves, as one test of each framework must. ``is_forked``:
+    they get it from their fork servers instead, which takes less time. The clean run is always forked."""
+    arguments = [each.replace("FOLDER", str(folder / "clean")) for each in program]
+    ranks = int(settings.get("nnodes", "2").partition(":")[0]) * settings.get("nproc", 1)
+    clean = Trial(nursery, folder, *arguments, ranks=ranks, env=TORCHRUN).clean()
+    imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[program[0]]) if is_forked else ()
+    with running(folder, *program, python=nursery.python, preload=is_forked, imported=imported, **settings) as run:
+        run.expected = dict(enumerate(clean.last_words))
+        yield run
+
+
+def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:
+    """Check that a life which resumes at this step ends like a clean one. Return the recorded life."""
+    clean, recorded = trial.clean(), trial.recorded(5, 6)
+    resumed = trial.resumed(step, files=files)
+    assert resumed.codes == [0] * trial.ranks, (resumed.noted("failure"), resumed.err)
+    assert len(resumed.noted("restored")) == trial.ranks
+    assert not any(
+        "is incompatible" in note[3] or "does not fit" in note[3]
+        for note in (*recorded.noted("armed"), *resumed.noted("returned"))
+    )
+    assert recorded.last_words == clean.last_words
+    assert resumed.last_words == clean.last_words
+    return recorded
+
+
+def assert_comes_back_exactly(nursery: Nursery, folder: Path, words: str) -> None:
+    """Kill a worker of this program under real agents, and check that it ends as without the failure."""
+    program = tuple(words.split())
+    chance = random.Random(str(program))
+    with with_agents(nursery, folder, program, policy=COLD) as run:
+        run.cluster.form("a", "b")
+        run.wait_steps(chance.randint(4, 8))
+        run.kill_worker(chance)
+        run.assert_bitwise()
+        run.assert_lost_at_most(2)
+        assert run.cluster.all_events("resume_degraded") == []
+
+
+def assert_megatron_is_replayed(nursery: Nursery, folder: Path) -> None:
+    """Check that Megatron Core repeats a step, and that its linear layers are replayed."""
+    recorded = repeat_a_step(Trial(nursery, folder, "with_megatron.py", ranks=2, env=TORCHRUN), files=6)
+    assert recorded.noted("replays") == [["replays", 16, 17, "GPTModel: GPTModel is not a plain module"]] * 2

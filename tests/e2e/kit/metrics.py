@@ -1,0 +1,26 @@
+"""Read the metrics that an agent serves."""
+
+from __future__ import annotations
+
+import re
+import urllib.parse
+import urllib.request
+
+from tests.e2e.kit.cluster import Node, wait_until
+
+
+def target_of(node: Node) -> str:
+    """Return the address that the agent has logged."""
+    line = wait_until(
+        f"the metrics of {node.name}", lambda: re.search(r"metrics for Prometheus: http://(\S+)/metrics", node.log)
+    )
+    return line.group(1)
+
+
+def shown_role(node: Node) -> str:
+    """Return the role and the slot that the metrics of an agent show."""
+    with urllib.request.urlopen(f"http://{target_of(node)}/metrics", timeout=10) as answer:
+        text = answer.read().decode()
+    role = re.search(r'^lmres_role{.*role="(\w+)".*} 1.0$', text, re.MULTILINE)
+    slot = re.search(r"^lmres_slot{.*} (\d+).0$", text, re.MULTILINE)
+    return " ".join(found.group(1) for found in (role, slot) if found is not None)

@@ -1,0 +1,152 @@
+"""An operator watches a real run: in a terminal with ``lmres top``, and in Chromium with the keyboard alone."""
+
+import os
+import pty
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from lmres.observer.client import Observer, RunAddress
+from lmres.observer.requests import stop_run
+from tests.e2e.kit.browser import browser
+from tests.e2e.kit.cluster import Cluster, cluster, wait_until
+
+MAX_TABS = 60
+
+
+@contextmanager
+def command(c: Cluster, log: Path, *argv: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run an ``lmres`` command in a terminal of its own. Its output goes to the log."""
+    ours, theirs = pty.openpty()
+    where = ["--rdzv-endpoint", c.endpoint, "--rdzv-id", c.run_id]
+    env = {**os.environ, "TERM": "xterm", "COLUMNS": "70", "LINES": "30"}
+    process = subprocess.Popen(
+        [sys.executable, "-m", "lmres.cli.main", *argv, *where], stdin=theirs, stdout=theirs, stderr=theirs, env=env
+    )
+    os.close(theirs)
+    copier = subprocess.Popen(["cat"], stdin=ours, stdout=log.open("wb"), stderr=subprocess.DEVNULL)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait(10)
+        os.close(ours)
+        copier.wait(10)
+
+
+def tab_to(page: Any, name: str) -> None:
+    """Press Tab until the element with this text or label has the focus."""
+    for _ in range(MAX_TABS):
+        page.switch_to.active_element.send_keys("\ue004")
+        focused = page.switch_to.active_element
+        if name in f"{focused.text} {focused.get_attribute('aria-label')}":
+            return
+    raise AssertionError(f"{name!r} can not be reached with Tab:\n{page.find_element('tag name', 'body').text}")
+
+
+def press(page: Any, keys: str) -> None:
+    page.switch_to.active_element.send_keys(keys)
+
+
+def colour(page: Any) -> str:
+    """Return whether the state at the top of the page looks green, amber or red. Empty if there is none yet."""
+    script = "const state = document.querySelector('.state'); return state && getComputedStyle(state).color"
+    if not (found := page.execute_script(script)):
+        return ""
+    red, green, _ = map(int, re.findall(r"\d+", found))
+    return "green" if green > red else "amber" if green > red / 2 else "red"
+
+
+def look_late(page: Any, url: str, lost: int) -> None:
+    """Open the page after a recovery. The chart has what happened before, and the run lacks nothing."""
+    page.get(url.partition("#")[0])
+    wait_until("a green run", lambda: colour(page) == "green")
+    costs = rf"\d\d:\d\d:\d\d process crash: [\d.]+ s, {lost} steps? lost"
+    wait_until("the cost of the failure", lambda: re.search(costs, page.find_element("class name", "chart").text))
+    boxes = "return [...arguments].map(each => document.querySelector(each).getBoundingClientRect().toJSON())"
+    line, band = page.execute_script(boxes, ".plot polyline", ".plot .band")  # at once: the page draws itself anew
+    assert line["x"] < band["x"] < line["x"] + line["width"] and line["height"] > band["height"] / 2
+
+
+def drain_with_the_keyboard(page: Any, url: str) -> None:
+    """Find the incident and its cause, then drain a node. The page is opened without the token, so it asks for it."""
+    address, token = url.split("#token=")
+    page.get(address)
+
+    def text() -> str:
+        return str(page.find_element("tag name", "body").text)
+
+    wait_until("the incident", lambda: "process crash" in text())
+    assert "killed by SIGKILL" in text()
+    tab_to(page, "process crash")
+    press(page, "\ue007")
+    wait_until("the evidence", lambda: "first cause" in text() and "rendezvous" in text())
+    assert "The largest part is" in text()
+    page.refresh()
+    wait_until("the nodes", lambda: "Heartbeat" in text())
+    tab_to(page, "Drain b")
+    press(page, "\ue007")
+    press(page, "new memory\ue004")
+    press(page, f"{token}\ue007")
+    wait_until("the answer", lambda: "standby c takes slot 1 of b" in text())
+    wait_until("the drained node", lambda: "drained by the operator: new memory" in text())
+    wait_until("the warning", lambda: "there is no standby" in page.find_element("tag name", "header").text)
+    assert colour(page) == "amber"
+    phone = {"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": False}
+    page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
+    assert page.execute_script("return document.documentElement.scrollWidth") <= phone["width"]
+
+
+def see_a_nan(page: Any, trigger: Path) -> None:
+    """Cause one NaN. The chart of the loss has it as abandoned, within the steps that were repeated."""
+    wait_until("a safe step of the new workers", lambda: "no step" not in page.find_element("tag name", "header").text)
+    trigger.touch()
+    parts = (".plot .mark.repeated", ".plot .dot.gap.abandoned")
+    boxes = "return [...arguments].map(each => document.querySelector(each)?.getBoundingClientRect().toJSON())"
+    wait_until("the NaN and the repeat in the chart", lambda: all(page.execute_script(boxes, *parts)))
+    mark, dot = page.execute_script(boxes, *parts)
+    assert mark["left"] < dot["right"] and dot["left"] < mark["right"]
+    assert page.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_an_operator_watches_a_run(tmp_path: Path) -> None:
+    env = {"STEPS": "100000", "NAN_FILE": str(tmp_path / "nan")}
+    with cluster(tmp_path, env=env) as c, browser(tmp_path / "browser") as page:
+        nodes = c.form("a", "b", "c")
+        nodes[0].wait_step(3)
+        os.kill(nodes[1].worker_pids(1)[0], signal.SIGKILL)
+        lost = max(node.wait_event("recovery_completed", generation=2)["steps_lost"] for node in nodes[:2])
+        shown, log = tmp_path / "top", tmp_path / "dashboard"
+        with command(c, shown, "top") as top, command(c, log, "dashboard", "--port", "0"):
+            wait_until("the address", lambda: "Ctrl-C" in log.read_text())
+            url = next(line for line in log.read_text().split() if line.startswith("http"))
+            look_late(page, url, lost)
+            drain_with_the_keyboard(page, url)
+            nodes[2].wait_event("training_resumed", generation=3, rank=1)
+            with command(c, tmp_path / "second", "top") as second:
+                wait_until("the second view", lambda: "no standby" in (tmp_path / "second").read_text())
+                second.send_signal(signal.SIGINT)  # as Ctrl-C does
+                assert second.wait(30) == 0
+            see_a_nan(page, tmp_path / "nan")
+            wait_until("the repeated steps in top", lambda: b"r repeated: step" in shown.read_bytes())
+            with Observer(RunAddress(c.endpoint, c.run_id)) as observer:
+                history = observer.status().history
+                assert [each.kind for each in history.interruptions] == ["process_crash", "drain", "bad_numbers"]
+                (started, none), (_, first), *_ = history.points
+                assert none == 0 < first and started < history.interruptions[0].time
+                assert observer.read_leases()["a"].lease.trail
+                stop_run(observer, "seen enough")
+            assert top.wait(60) == 0
+            wait_until("the last line of top in its log", lambda: b"the run has ended; lmres" in shown.read_bytes())
+            text = shown.read_text()
+            assert "process_crash" in text and "drained" in text and "seen enough" in text
+            wait_until("the end on the page", lambda: "The run is over" in page.find_element("tag name", "main").text)
+            state = page.find_element("class name", "state")
+            body, shown_as = page.find_element("tag name", "body"), state.value_of_css_property("color")
+            assert state.text.endswith("stopped") and shown_as == body.value_of_css_property("color")
+            assert "2 of 2" not in body.text

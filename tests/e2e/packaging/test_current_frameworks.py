@@ -1,0 +1,51 @@
+"""Tests of ``test_frameworks.py`` with the versions of Megatron Core and TorchTitan that need a newer Python or torch.
+
+The first test installs them (``tests/requirements/frameworks_current.txt``, ``tests/environments.py``)."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests import environments
+from tests.contract.resume_kit import Nursery, Trial
+from tests.e2e.kit import frameworks
+
+pytestmark = pytest.mark.timeout(2 * environments.INSTALL_S)
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    try:
+        python = environments.build("current_frameworks")
+    except environments.Missing as error:
+        pytest.skip(str(error))
+    modules = [*frameworks.IMPORTED["with_megatron.py"], *frameworks.IMPORTED["with_torchtitan.py"]]
+    with frameworks.nursery_with(modules, python) as found:
+        yield found
+
+
+@pytest.mark.parametrize(
+    "words", ["with_megatron.py --distributed-optimizer --overlap", "with_torchtitan.py --folder=FOLDER/outputs"]
+)
+def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    frameworks.assert_comes_back_exactly(nursery, tmp_path, words)
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks"),
+    [
+        ("with_megatron.py --tensor=2", 2),
+        ("with_megatron.py --half=bf16 --distributed-optimizer --experts=4", 2),
+        ("with_megatron.py --half=fp16 --pipeline=2 --chunks=2", 2),
+        ("with_torchtitan.py --ema --folder=outputs --steps=8", 1),
+        ("with_torchtitan.py --count --steps=8", 1),
+        ("with_torchtitan.py --tensor=2 --steps=8", 2),
+    ],
+)
+def test_repeats_a_step(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
+    frameworks.repeat_a_step(Trial(nursery, tmp_path, *words.split(), ranks=ranks, env=frameworks.TORCHRUN), files=6)
+
+
+def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
+    frameworks.assert_megatron_is_replayed(nursery, tmp_path)

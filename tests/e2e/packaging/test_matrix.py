@@ -1,0 +1,52 @@
+"""Other versions of torch and Python (``tests.environments``) pass the tests that kill, reshard and export."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests import environments
+
+TESTS = (
+    "unit/quorum/test_torch_versions.py",
+    "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
+    "contract/adapters/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
+    "contract/export/test_export_groups.py",
+    "unit/adapters/test_variables.py",
+    "unit/adapters/test_frames.py",
+    "unit/adapters/test_untraced_setup.py",
+    "contract/adapters/test_loader_signals.py",
+    "contract/adapters/test_loop_exits.py",
+    "contract/adapters/test_seek_python_versions.py",
+    *(
+        f"corpus/test_all.py::test_a_row_is_as_good_as_expected[{row}]"
+        for row in (
+            "small/cycle x2",
+            "small/averages x2",
+            "effects/bucket buffer",
+            "forms/entry_points thread x2",
+            "forms/late_objects hooks epochs",
+        )
+    ),
+    "e2e/shutdown/test_signals.py::test_a_handler_that_ends_the_loop_is_no_success[all]",
+    "e2e/snapshots/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
+    "e2e/snapshots/test_state.py::test_a_recovery_with_interpreters_that_really_start",
+    "e2e/code/test_pinned_code.py::test_recoveries_ignore_edits[warm]",
+    "e2e/code/test_update.py::test_a_plain_loop",
+    "e2e/quorum/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
+    "stories/test_groups.py::test_a_manager_loses_one_replica_and_then_all",
+)
+RUN_S = 3000
+
+
+@pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
+@pytest.mark.parametrize("name", environments.ENVIRONMENTS)
+def test_both_modes_and_torchfts_api_recover(tmp_path: Path, name: str) -> None:
+    try:
+        python = environments.build(name)
+    except environments.Missing as error:
+        pytest.skip(str(error))
+    options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={tmp_path}/t")
+    command = [python, "-m", "pytest", *options, *(f"tests/{test}" for test in TESTS)]
+    done = subprocess.run(command, cwd=environments.ROOT, capture_output=True, text=True, timeout=RUN_S, check=False)
+    assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
