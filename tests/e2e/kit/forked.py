@@ -31,7 +31,7 @@ from tempfile import TemporaryFile
 from types import CodeType
 from typing import Any
 
-from lmres.link.environment import BOOTSTRAP_DIR, TOKEN_PLACEHOLDER_VARIABLE
+from lmres.link.environment import BOOTSTRAP_DIR, RUN_VARIABLE, TOKEN_PLACEHOLDER_VARIABLE
 from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES
 from lmres.rendezvous.workers.warm_start import as_subreaper
 from tests.e2e.kit.forked_workers import DEVICE_PACKAGES, TOKEN_LENGTH, begin, end_with_parent, split_off
@@ -42,6 +42,8 @@ LAZY = "torch.profiler._cupti_monitor"
 """The first optimizer step imports it, in those versions of torch that have it."""
 IMPORTS = ("numpy", "torch", "torch.distributed.run", "torch.nn.parallel", "torch.optim", LAZY, "lmres.assembly",
            "lmres.adapters.bootstrap.attach")  # fmt: skip
+ADAPTERS = ("lmres.adapters.bootstrap.assemble", "lmres.adapters.watch.install")
+"""A real fork server learns these from the first worker. They are left out if a test changes modules before a start."""
 COMPILER = "torch._dynamo"
 """Optimizers import it. Programs with other frameworks set variables before that, so they import it themselves."""
 AGENT = ["-m", "torch.distributed.run"]
@@ -150,7 +152,8 @@ def _helper(python: str, imported: tuple[str, ...]) -> tuple[socket.socket, dict
     env = {**os.environ, "OMP_NUM_THREADS": "1", TOKEN_PLACEHOLDER_VARIABLE: "-" * TOKEN_LENGTH}
     with theirs:
         imports = (*IMPORTS, COMPILER) if python == sys.executable else IMPORTS
-        command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports, *imported]
+        adapters = () if any(name.startswith("tests.e2e.kit.") for name in imported) else ADAPTERS
+        command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports, *imported, *adapters]
         helper = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env, start_new_session=True)
     HELPERS.add(helper.pid)
     return ours, _import_settings(env, imported)
@@ -168,7 +171,6 @@ def serve(number: int) -> CodeType | str:
     """Fork a process for each request, as long as the socket with this number is open. Returns only in these processes
     and in the workers of agents, with the program to run."""
     imported = sys.argv[1:]
-    settings = _import_settings(os.environ, imported)
     for name in imported:
         if "=" in name:
             os.environ.update([name.split("=")])
@@ -211,7 +213,10 @@ def serve(number: int) -> CodeType | str:
     with channel:
         channel.send(str(os.getpid()).encode())
     if arguments[: len(AGENT)] == AGENT:
-        worker = split_off(lambda env: _import_settings(env, imported) == settings)
+        own_settings = _import_settings(env, imported)  # the helper's, in the agent's working directory
+        worker = split_off(lambda env: _import_settings(env, imported) == own_settings)
         if worker is not None:
             return worker
+        if RUN_VARIABLE in env:  # under ``lmres run``, a new interpreter does this at its start
+            importlib.import_module("lmres.prefix.hook").install()
     return begin(arguments)

@@ -11,7 +11,9 @@ import sys
 from pathlib import Path
 
 from tests.e2e.kit.cluster import wait_until
+from tests.e2e.kit.forked import start_python
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS
+from tests.e2e.kit.relay import Relay
 from tests.e2e.kit.running import PROGRAMS
 
 WAIT_S = 180
@@ -27,18 +29,24 @@ MODULES = {
 
 
 class Shell:
-    """Starts commands in ``folder``, with the environment of ``python`` active. Leaving it ends all of them."""
+    """Starts commands in ``folder``, with the environment of ``python`` active. Leaving it ends all of them.
 
-    def __init__(self, folder, python=sys.executable, **env):
+    With ``is_forked``, the command ``torchrun`` forks its agent (``relay``), which saves most of the processor time.
+    """
+
+    def __init__(self, folder, python=sys.executable, *, is_forked=False, **env):
         assert Path(python).exists(), f"{python} is missing; run tests/run.sh --all frameworks"
         self.folder, self.processes = folder, []
         (folder / "bin").mkdir(parents=True)
-        for name, module in MODULES.items():
+        self._relay = Relay(start_python) if is_forked else None
+        for name, module in (MODULES | ({"torchrun": self._relay.command} if is_forked else {})).items():
             (folder / "bin" / name).write_text(f'#!/bin/sh\nexec {python} {module} "$@"\n')
             (folder / "bin" / name).chmod(0o755)
         own = {"PATH": f"{folder}/bin:{os.environ['PATH']}", "OMP_NUM_THREADS": "1", "P": str(STATE)}
-        own |= dict.fromkeys(("XDG_RUNTIME_DIR", "TMPDIR", "FINAL_DIR"), str(folder))
-        self.env = os.environ | dict(each.split("=") for each in BEFORE_IMPORTS) | own | env
+        own |= dict.fromkeys(("XDG_RUNTIME_DIR", "FINAL_DIR"), str(folder))
+        if not is_forked:  # imports read these variables, so an agent that has them cannot be forked
+            own |= {"TMPDIR": str(folder)} | dict(each.split("=") for each in BEFORE_IMPORTS)
+        self.env = os.environ | own | env
 
     def __enter__(self):
         return self
@@ -48,6 +56,8 @@ class Shell:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait(20)
+        if self._relay:
+            self._relay.close()
         print(self.log[-8000:])
 
     def start(self, line, prefix=(), **env):
@@ -128,7 +138,7 @@ def experiment_results(folder):
 
 def plain_experiments(folder, *lines):
     """Return the ``experiment_results`` of these commands, side by side and without lmres."""
-    with Shell(folder / "clean") as shell:
+    with Shell(folder / "clean", is_forked=True) as shell:
         assert shell.run(*lines) == [0] * len(lines)
     results = experiment_results(shell.folder)
     assert results

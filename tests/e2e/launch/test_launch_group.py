@@ -20,7 +20,7 @@ def test_a_role_per_host_and_a_store_on_the_master_port(tmp_path):
     )
     lines = [f"torchrun --node_rank={rank} --role host{rank}: {common}" for rank in (0, 1)]
     expected = plain_experiments(tmp_path, *lines)
-    with Shell(tmp_path / "run") as shell:
+    with Shell(tmp_path / "run", is_forked=True) as shell:
         (shell.folder / "kill-out").touch()
         assert shell.run(*(f"lmres run -- {line}" for line in lines)) == [0, 0]
         assert experiment_results(shell.folder) == expected
@@ -32,7 +32,7 @@ def test_a_role_per_host_and_a_store_on_the_master_port(tmp_path):
     "option", ["--master-port={port} $P/experiment.py", "$P/experiment.py --store=127.0.0.1:{port}"]
 )
 def test_an_address_in_use_is_a_configuration_error(tmp_path, option):
-    with socket.create_server(("127.0.0.1", 0)) as other, Shell(tmp_path) as shell:
+    with socket.create_server(("127.0.0.1", 0)) as other, Shell(tmp_path, is_forked=True) as shell:
         assert shell.run(f"lmres run -- torchrun {option.format(port=other.getsockname()[1])}") == [64]
         assert "already in use" in shell.log
 
@@ -44,7 +44,7 @@ def test_an_address_in_use_is_a_configuration_error(tmp_path, option):
 )
 def test_tasks_of_srun_are_joined_only_if_their_commands_are_identical(tmp_path, variables, arguments, world_size):
     line = f"env SLURM_NODEID={{task}} {variables} lmres run -- torchrun $P/experiment.py {arguments}"
-    with Shell(tmp_path, SLURM_JOB_ID=str(free_port()), SLURM_STEP_NODELIST="127.0.0.[1-2]") as shell:
+    with Shell(tmp_path, is_forked=True, SLURM_JOB_ID=str(free_port()), SLURM_STEP_NODELIST="127.0.0.[1-2]") as shell:
         assert shell.run(*(line.format(task=task) for task in (0, 1))) == [0, 0]
         assert [event["world_size"] for event in shell.events("generation_started")] == [world_size] * 2
         assert ("this host trains alone" in shell.log) == (world_size == 1)
@@ -61,7 +61,7 @@ def test_an_elastic_job_trains_on_the_hosts_that_come_and_grows_and_shrinks(tmp_
     (tmp_path / "policy.yaml").write_text("schema_version: 1\nrecovery: {grow_after_s: 1}")
     job = {"PET_NNODES": "1:8", "PET_RDZV_BACKEND": "c10d", "PET_RDZV_ENDPOINT": f"127.0.0.1:{free_port()}"}
     line = "lmres run --policy policy.yaml -- torchrun --rdzv-conf=last_call_timeout=10 $P/epochs.py --epochs 10000"
-    with Shell(tmp_path, STEP_S="0.1", **job) as shell:
+    with Shell(tmp_path, is_forked=True, STEP_S="0.1", **job) as shell:
 
         def trains_with(nodes):
             starts = shell.events("generation_started")

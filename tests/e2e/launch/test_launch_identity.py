@@ -1,5 +1,6 @@
 """Under ``lmres run`` a training never gets another one's state, a retry continues, and no restart loses work."""
 
+import shutil
 import signal
 
 import pytest
@@ -13,6 +14,7 @@ from tests.e2e.programs.state.common import net
 pytestmark = pytest.mark.timeout(600)
 TRAIN = "torchrun --standalone $P/experiment.py"
 PREFIX = "lmres run --checkpoints ck --"
+PRELOADING = "lmres run --policy $P/preload.yaml --checkpoints ck --"
 TWO_SEEDS = f"bash -ec 'for seed in 1 2; do SEED=$seed OUT=out$seed {TRAIN}; done'"
 
 
@@ -23,12 +25,18 @@ def two_seeds(tmp_path_factory):
     return results
 
 
+def shell_with_helpers(folder):
+    """Return a shell in which an edited copy of ``experiment.py`` finds its helper module."""
+    shutil.copy(STATE / "common.py", folder)
+    return Shell(folder, is_forked=True)
+
+
 def files_in(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def test_a_script_trains_two_seeds_and_its_retry_continues_the_second(tmp_path, two_seeds):
-    with Shell(tmp_path) as shell:
+    with Shell(tmp_path, is_forked=True) as shell:
         (tmp_path / "stop-out2").touch()
         assert shell.run(f"{PREFIX} {TWO_SEEDS}") == [1]
         assert shell.run(f"{PREFIX} {TWO_SEEDS}") == [0]
@@ -38,8 +46,8 @@ def test_a_script_trains_two_seeds_and_its_retry_continues_the_second(tmp_path, 
 
 
 def test_separate_jobs_beside_and_after_each_other_are_new_trainings(tmp_path, two_seeds):
-    jobs = [f"env SEED={seed} OUT=out{seed} {PREFIX} {TRAIN}" for seed in (1, 2)]
-    with Shell(tmp_path) as shell:
+    jobs = [f"env SEED={seed} OUT=out{seed} {PRELOADING} {TRAIN}" for seed in (1, 2)]
+    with Shell(tmp_path, is_forked=True) as shell:
         (tmp_path / "kill-out1").touch()
         (tmp_path / "kill-out2").touch()
         assert shell.run(*jobs) == [0, 0]
@@ -51,13 +59,13 @@ def test_separate_jobs_beside_and_after_each_other_are_new_trainings(tmp_path, t
 
 
 def test_only_the_same_training_continues_an_unfinished_one(tmp_path):
-    line = f"{PREFIX} torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 --rdzv-id=constant $P/experiment.py"
+    line = f"{PRELOADING} torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 --rdzv-id=constant $P/experiment.py"
     settings = tmp_path / "settings.json"
     settings.write_text('{"dropout": 0.2}')
     pretrained = net().state_dict()
     torch.save(pretrained, tmp_path / "pretrained.pt")
     torch.save(pretrained, tmp_path / "pretrained-20260101.pt")
-    with Shell(tmp_path) as shell:
+    with Shell(tmp_path, is_forked=True) as shell:
         (tmp_path / "stop-out").touch()
         assert shell.run(line) == [1]
         checkpoints = files_in(tmp_path / "ck")
@@ -88,7 +96,7 @@ def test_a_retry_of_two_hosts_that_loads_its_own_checkpoint_continues(tmp_path, 
     common = f"--nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()} $P/experiment.py --own-checkpoint"
     prefix = "lmres run --policy policy.yaml --checkpoints ck --"
     lines = [f"{prefix} torchrun --node-rank={rank} {common}" for rank in (0, 1)]
-    with Shell(tmp_path) as shell:
+    with Shell(tmp_path, is_forked=True) as shell:
         (tmp_path / "stop-out").touch()
         assert shell.run(*lines) == [1, 1]
         assert shell.run(*lines, SEED="2", OUT="other") == [64, 64]
@@ -113,8 +121,8 @@ def test_a_setup_inside_a_loop_continues_unless_its_wrapper_passes_other_argumen
 
 def test_edited_code_does_not_get_the_result_of_a_finished_training(tmp_path):
     source = (STATE / "experiment.py").read_text()
-    line = f"{PREFIX} bash -ec 'torchrun --standalone train.py; exit 3'"
-    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+    line = f"{PRELOADING} bash -ec 'torchrun --standalone train.py; exit 3'"
+    with shell_with_helpers(tmp_path) as shell:
         (tmp_path / "train.py").write_text(source)
         assert shell.run(line) == [3]
         (tmp_path / "train.py").write_text(source.replace("cross_entropy", "multi_margin_loss"))
@@ -147,7 +155,7 @@ def test_a_program_that_skips_a_finished_training_is_continued_and_keeps_its_bac
     ending = f'\nif not os.path.exists("out/last.pt"):\n    main()\n    os.system("{upload}")'
     (tmp_path / "train.py").write_text(source.replace("\nmain()", ending))
     (tmp_path / "kill-out").touch()
-    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+    with shell_with_helpers(tmp_path) as shell:
         assert shell.run("lmres run -- torchrun --standalone --nproc-per-node=2 train.py --own-checkpoint") == [0]
         (tmp_path / "ended").touch()
         wait_until("the upload in the background", (tmp_path / "uploaded").exists, WAIT_S)
@@ -160,8 +168,8 @@ def test_an_error_after_the_last_save_is_not_skipped_by_an_added_restart(tmp_pat
     source = (STATE / "experiment.py").read_text().replace("step % 5 == 0", "step == STEPS")
     failing = 'time.sleep(0.1)\n        assert step < STEPS, "the last evaluation fails"\n'
     (tmp_path / "train.py").write_text(source.replace("fail_if_planted(out, step)\n", failing))
-    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
-        assert shell.run(f"{PREFIX} torchrun --standalone train.py --own-checkpoint") == [76]
+    with shell_with_helpers(tmp_path) as shell:
+        assert shell.run(f"{PRELOADING} torchrun --standalone train.py --own-checkpoint") == [76]
         assert "the last evaluation fails" in shell.log.rpartition("exit code 76")[2]
 
 
@@ -171,7 +179,7 @@ def test_outputs_follow_a_program_that_changes_into_a_new_folder_at_each_start(t
     ending = '\nimport tempfile\nos.chdir(tempfile.mkdtemp(dir="."))\nmain()\ntorch.load("out/last.pt")'
     (tmp_path / "train.py").write_text(source.replace("\nmain()", ending))
     (tmp_path / "kill").touch()
-    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+    with shell_with_helpers(tmp_path) as shell:
         assert shell.run(f"{PREFIX} torchrun --standalone train.py --own-checkpoint") == [0]
         assert [each["level"] for each in shell.events("recovery_completed")] == ["exact"]
 
@@ -191,14 +199,14 @@ def test_ctrl_c_reaches_the_program_as_a_keyboard_interrupt(tmp_path):
 def test_workers_keep_the_rendezvous_id_of_their_command(tmp_path):
     (tmp_path / "train.py").write_text("import os; os.mkdir(os.environ['TORCHELASTIC_RUN_ID'])")
     options = "--rdzv-backend=c10d --rdzv-endpoint=localhost:0 --rdzv-id=1001"
-    with Shell(tmp_path) as shell:
+    with Shell(tmp_path, is_forked=True) as shell:
         assert shell.run(f"{PREFIX} torchrun {options} train.py") == [0]
         assert (tmp_path / "1001").is_dir()
 
 
 def test_a_finished_run_with_an_explicit_id_refuses_another_seed(tmp_path):
     line = f"lmres run --id mine --checkpoints ck -- {TRAIN}"
-    with Shell(tmp_path) as shell:
+    with Shell(tmp_path, is_forked=True) as shell:
         assert shell.run(line) == [0]
         assert shell.run(line, SEED="2") == [64]
         assert "the seed was 1, is 2" in shell.log
@@ -207,8 +215,8 @@ def test_a_finished_run_with_an_explicit_id_refuses_another_seed(tmp_path):
 def test_hosts_that_disagree_on_the_id_end_at_once(tmp_path):
     common = f"--nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()} $P/experiment.py"
     lines = [f"torchrun --node-rank={rank} {common} --name=run-12000{rank}" for rank in (0, 1)]
-    with Shell(tmp_path) as shell:
-        assert shell.run(*(f"{PREFIX} {line}" for line in lines)) == [64, 64]
+    with Shell(tmp_path, is_forked=True) as shell:
+        assert shell.run(*(f"{PRELOADING} {line}" for line in lines)) == [64, 64]
         assert shell.log.count("the same --id") == 2 and "'--name=run-120001' is not in the command" in shell.log
         assert shell.run(*(f"lmres run --id mine --checkpoints ck -- {line}" for line in lines)) == [0, 0]
 
@@ -217,7 +225,7 @@ def test_hosts_that_disagree_on_the_id_end_at_once(tmp_path):
 def test_an_unprotected_program_is_restarted_only_as_often_as_the_command_asks(tmp_path, restarts, starts):
     program = "import os\nprint('start', file=open('last.pt', 'a'), flush=True)\nos.kill(os.getpid(), 9)\n"
     (tmp_path / "train.py").write_text(program)
-    with Shell(tmp_path) as shell:
+    with Shell(tmp_path, is_forked=True) as shell:
         assert shell.run(f"lmres run -- torchrun --standalone --max_restarts {restarts} train.py") == [1]
         assert (tmp_path / "last.pt").read_text() == "start\n" * starts
         assert "--max-restarts" in shell.log

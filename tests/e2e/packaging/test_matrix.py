@@ -1,6 +1,7 @@
 """Other versions of torch and Python (``tests.environments``) pass the tests that kill, reshard and export."""
 
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -42,11 +43,22 @@ RUN_S = 3000
 @pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
 @pytest.mark.parametrize("name", environments.ENVIRONMENTS)
 def test_both_modes_and_torchfts_api_recover(tmp_path: Path, name: str) -> None:
+    assert_pass_in(name, tmp_path, TESTS)
+
+
+@pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
+@pytest.mark.parametrize("name", ["oldest"])
+def test_a_killed_worker_is_recovered(tmp_path: Path, name: str) -> None:
+    """A short form of the other test, for the release gate."""
+    assert_pass_in(name, tmp_path, [test for test in TESTS if test.startswith("unit/") or "really_start" in test])
+
+
+def assert_pass_in(name: str, folder: Path, tests: Sequence[str]) -> None:
     try:
         python = environments.build(name)
     except environments.Missing as error:
         pytest.skip(str(error))
-    options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={tmp_path}/t")
+    options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={folder}/t")
     command = [python, "-m", "pytest", *options, *(f"tests/{test}" for test in TESTS)]
     done = subprocess.run(command, cwd=environments.ROOT, capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]

@@ -5,6 +5,8 @@ import os
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.e2e.kit.cluster import cluster, free_port
 from tests.e2e.kit.forked import start_torchrun
 from tests.e2e.kit.running import PROGRAMS
@@ -45,9 +47,10 @@ def test_debuggers_and_profilers_see_the_program(tmp_path: Path) -> None:
         assert under_lmres(tmp_path, mode, "debugged.py") == plain
 
 
-def test_the_compiler_sees_only_the_program(tmp_path: Path) -> None:
-    plain = under_c10d(tmp_path, "compiling.py", "eager", *COMPILED, "fsdp2")
+@pytest.mark.parametrize("cases", [COMPILED[:2], (*COMPILED, "fsdp2")], ids=["whole step and ddp", "all"])
+def test_the_compiler_sees_only_the_program(tmp_path: Path, cases: tuple[str, ...]) -> None:
+    plain = under_c10d(tmp_path, "compiling.py", "eager", *cases)
     assert all(case["counters"]["stats"]["unique_graphs"] for case in plain.values())
-    assert under_lmres(tmp_path, "restart", "compiling.py", "eager", *COMPILED, "fsdp2") == plain
-    del plain["fsdp2"]  # its shards would be in different replicas
-    assert under_lmres(tmp_path, "quorum", "compiling.py", "eager", *COMPILED) == plain
+    assert under_lmres(tmp_path, "restart", "compiling.py", "eager", *cases) == plain
+    plain.pop("fsdp2", None)  # its shards would be in different replicas
+    assert under_lmres(tmp_path, "quorum", "compiling.py", "eager", *(each for each in cases if each in plain)) == plain

@@ -152,10 +152,10 @@ class Scene:
     def _poke(self) -> None:
         self.pokes += 1
 
-    def go(self, for_ms: int, *moving: int) -> None:
-        """Run turns of a quarter of a second, in which these ranks make progress."""
-        for _ in range(for_ms // 250):
-            self.now_ms += 250
+    def go(self, for_ms: int, *moving: int, tick_ms: int = 250) -> None:
+        """Run turns in which these ranks make progress."""
+        for _ in range(for_ms // tick_ms):
+            self.now_ms += tick_ms
             for w in self.workers:
                 if w.rank in moving and w.progress.view is not None:
                     seen = w.progress.view
@@ -625,7 +625,7 @@ class Stuck(Scene):
         for quiet_ms in range(0, 1000 * pause_s, 1000):
             seen = DeviceObservation(state=device, quiet_ms=quiet_ms, stall_ms=quiet_ms) if device else None
             page.view = replace(cast(PageView, page.view), phase=phase, device=seen)
-            self.go(1000, 0)
+            self.go(1000, 0, tick_ms=1000)  # the interval of a real monitor with ``auto``
         has_alarm = self.workers[1].is_overdue
         self.go(250, 0, 1)
         return has_alarm
