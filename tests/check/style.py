@@ -79,11 +79,15 @@ def dense_code(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def undocumented_arguments(scope: ast.Module | ast.ClassDef) -> Iterator[tuple[int, str]]:
-    """Yield the functions and methods with many arguments whose ``Args:`` section is missing or incomplete."""
+    """Yield the functions and methods with many arguments whose ``Args:`` section is missing or incomplete.
+
+    Private functions and the methods of private classes need none.
+    """
     for node in scope.body:
+        if not isinstance(node, Function | ast.ClassDef) or (node.name.startswith("_") and node.name != "__init__"):
+            continue
         if isinstance(node, ast.ClassDef):
             yield from undocumented_arguments(node)
-        if not isinstance(node, Function):
             continue
         arguments = [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
         names = [argument.arg for argument in arguments if argument.arg not in ("self", "cls")]

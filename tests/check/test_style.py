@@ -30,6 +30,19 @@ def test_missing_arguments_are_named():
     assert list(style.undocumented_arguments(ast.parse(code))) == [(1, "'Args:' of f lacks b, d")]
 
 
+@pytest.mark.parametrize(
+    ("code", "count"),
+    [
+        ("def _f(a, b, c, d): pass", 0),
+        ("class A:\n    def _f(self, a, b, c, d): pass", 0),
+        ("class _A:\n    def f(self, a, b, c, d): pass", 0),
+        ("class A:\n    def __init__(self, a, b, c, d): pass", 1),
+    ],
+)
+def test_private_helpers_need_no_description_of_their_arguments(code, count):
+    assert len(list(style.undocumented_arguments(ast.parse(code)))) == count
+
+
 def test_only_prose_is_ignored_in_a_comparison():
     original = prose_only.code_of('def f():\n    """Old."""\n    return "text"')
     assert prose_only.code_of('def f():\n    return "text"  # a comment') == original
