@@ -18,7 +18,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -74,6 +74,18 @@ LAYERS = {
 
 class Missing(Exception):
     """This machine lacks a program without which the environment cannot be built."""
+
+
+def prepare(parts_by_test: Mapping[str, str]) -> None:
+    """Install what these tests need, so that their durations do not include the installation."""
+    add_layers(set(parts_by_test.values()))
+    names = {test.rpartition("[")[2].rstrip("]") for test, part in parts_by_test.items() if part == "matrix"}
+    for name in sorted((names & ENVIRONMENTS.keys()) | (OTHERS.keys() & parts_by_test.values())):
+        print(f"updating the environment {name}", flush=True)
+        try:
+            build(name)
+        except Missing as error:
+            print(f"its tests will be skipped: it {error}", flush=True)
 
 
 def add_layers(parts: set[str]) -> None:

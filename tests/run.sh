@@ -1,18 +1,23 @@
 #!/usr/bin/env bash
 # Runs a check, and changes no source. The exit status is 0 only if all has passed. Needs Python 3.10 or newer and pip.
 #
-#   bash tests/run.sh                          15 to 20 minutes on two cores: ruff, mypy, import rules, the site, the
-#                                              quick tests, and stories of several faults under real agents
+#   bash tests/run.sh                          at most 6 minutes on two cores: ruff, mypy, import rules, the site, the
+#                                              quick tests, stored formats, and a few stories with real agents and kills
 #   bash tests/run.sh --quick                  of these, only what starts no worker
-#   bash tests/run.sh --full                   about 5 hours: also each feature and framework under agents, the corpus,
-#                                              network namespaces, Slurm, the browser and the wheel
-#   bash tests/run.sh --all [PART...]          hours: every test, or every test of the parts that --parts lists
+#   bash tests/run.sh --feature NAME...        all tests of these features; with --full, only those of that check
+#   bash tests/run.sh --full                   the release gate, at most 75 minutes: every guarantee, every test file,
+#                                              each framework with a kill, and the wheel
+#   bash tests/run.sh --all [PART...]          many hours: every test, or every test of these parts
 #   bash tests/run.sh --failed                 the tests that have failed and not passed since, also after an edit
 #   bash tests/run.sh tests/unit -k policy     pytest with these arguments
 #
+#   --features    lists the features, with their minutes
+#   --parts       lists the parts, which group the tests by what they need
+#   --shards      lists the arguments that divide --all into shards of less than an hour
 #   --shard I/N   with --full or --all: runs shard I of N. The shards 1/N to N/N together run each test once
 #   --continue    leaves out what has passed since the same check began last, also after an edit
-#   --renew       writes the seconds of the tests that have passed to tests/seconds.txt
+#   --renew       writes the seconds of the tests that have passed to tests/seconds.txt. With arguments of pytest,
+#                 three copies of each test run at once, which is the load of a check
 #   --coverage    says how much of each package the tests have run, in all processes
 #
 # tests/seconds.txt says which check runs a test. The tests are not shuffled. A test whose program is missing is

@@ -17,4 +17,4 @@ jobs:
   default:
     uses: ./.github/workflows/run.yml
     with:
-      timeout-minutes: 45
+      timeout-minutes: 30

@@ -1,4 +1,4 @@
-# Every test. tests/check/test_workflows.py fails if a part, a shard or an environment is missing here.
+# Every test, in shards of less than an hour. Each night runs a seventh of the shards; a manual start runs all of them.
 name: Nightly
 
 on:
@@ -10,42 +10,31 @@ permissions:
   contents: read
 
 jobs:
+  choose:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      shards: ${{ steps.choose.outputs.shards }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: choose
+        name: Choose the shards
+        run: |
+          night=()
+          if [[ $GITHUB_EVENT_NAME == schedule ]]; then
+              night=("$(($(date +%s) / 86400))")
+          fi
+          shards=$(python3 -m tests.check.shards "${night[@]}")
+          echo "shards=$shards" >>"$GITHUB_OUTPUT"
+
   tests:
+    needs: choose
     strategy:
       fail-fast: false
       matrix:
-        shard: [1, 2, 3, 4, 5, 6]
+        arguments: ${{ fromJSON(needs.choose.outputs.shards) }}
     uses: ./.github/workflows/run.yml
     with:
-      arguments: >-
-        --all source quick seeds contracts stories agents signals namespaces slurm browser frameworks modes
-        --shard ${{ matrix.shard }}/6
-
-  corpus:
-    strategy:
-      fail-fast: false
-      matrix:
-        shard: [1, 2, 3, 4]
-    uses: ./.github/workflows/run.yml
-    with:
-      arguments: --all corpus --shard ${{ matrix.shard }}/4
-
-  # Each of these parts needs a large installation or most of the memory, so it gets its own runner.
-  large:
-    strategy:
-      fail-fast: false
-      matrix:
-        part: [trainers, current_frameworks, install, kubernetes, size]
-    uses: ./.github/workflows/run.yml
-    with:
-      arguments: --all ${{ matrix.part }}
-
-  # The part "matrix". Its environments do not fit on the disk of one runner.
-  versions:
-    strategy:
-      fail-fast: false
-      matrix:
-        environment: [oldest, pinned, conda, recent, python314, python315, newest]
-    uses: ./.github/workflows/run.yml
-    with:
-      arguments: tests/e2e/packaging/test_matrix.py -k ${{ matrix.environment }}
+      arguments: ${{ matrix.arguments }}

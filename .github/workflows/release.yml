@@ -10,13 +10,9 @@ permissions:
 
 jobs:
   full:
-    strategy:
-      fail-fast: false
-      matrix:
-        shard: [1, 2, 3, 4]
     uses: ./.github/workflows/run.yml
     with:
-      arguments: --full --shard ${{ matrix.shard }}/4
+      arguments: --full
 
   build:
     needs: full

@@ -11,7 +11,7 @@ on:
       timeout-minutes:
         description: Time limit of the job. Hosted runners allow at most 360 minutes
         type: number
-        default: 300
+        default: 150
 
 permissions:
   contents: read

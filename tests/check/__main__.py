@@ -10,13 +10,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 from tests import environments
-from tests.check import journal, line_coverage, parts, seconds, shards
+from tests.check import features, journal, line_coverage, parts, seconds, shards
 
 STATE = Path(os.environ.get("LMRES_TESTS_STATE") or Path(sys.prefix, "check"))
 JOURNAL = STATE / "journal"
@@ -27,6 +26,8 @@ ALL_SEEDS = {"LMRES_SIM_SEEDS": os.environ.get("LMRES_SIM_SEEDS", "2000")}
 NO_TESTS = 5
 """An exit code of pytest."""
 
+_install_s = 0.0
+
 
 class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
@@ -36,20 +37,28 @@ class Parser(argparse.ArgumentParser):
 def parse(words: Sequence[str]) -> argparse.Namespace:
     parser = Parser(allow_abbrev=False, add_help=False)
     what = parser.add_mutually_exclusive_group()
-    for flag in ("--quick", "--full", "--failed", "--parts"):
+    for flag in ("--quick", "--full", "--failed", "--parts", "--features", "--shards"):
         what.add_argument(flag, action="store_true")
     what.add_argument("--all", nargs="*", choices=parts.PARTS)
+    parser.add_argument("--feature", nargs="+", choices=features.FEATURES, default=[])
     parser.add_argument("--shard", type=shards.parse)
     parser.add_argument("--continue", dest="goes_on", action="store_true")
     parser.add_argument("--renew", action="store_true")
     parser.add_argument("--coverage", action="store_true")
     given, rest = parser.parse_known_args(words)
-    if rest and (given.quick or given.full or given.failed or given.parts or given.goes_on or given.all is not None):
+    is_listing = given.parts or given.features or given.shards
+    is_check = given.quick or given.full or given.feature or given.goes_on or given.all is not None
+    if rest and (is_check or is_listing or given.failed):
         parser.error(f'found "{" ".join(rest)}" beside the name of a check; expected a check or arguments of pytest')
     if given.shard and not given.full and given.all is None:
         parser.error("found --shard without a check to divide; expected --full or --all with it")
     given.pytest = rest
-    given.check = "full" if given.full else "default" if given.all is None and not given.failed and not rest else "all"
+    if given.full:
+        given.check = "full"
+    elif given.all is not None or given.failed or rest or (given.feature and not given.quick):
+        given.check = "all"
+    else:
+        given.check = "default"
     given.chosen_parts = ["source", "quick", "seeds"] if given.quick else given.all or list(parts.PARTS)
     return given
 
@@ -63,12 +72,14 @@ def pytest(*arguments: str | Path) -> bool:
     return code in (0, NO_TESTS)
 
 
-def run_files(files: Collection[str], markers: str, *options: str) -> bool:
-    """Run the tests of these files that have these markers: first several at a time, then those that run alone."""
+def run_files(files: Collection[str], markers: str, *options: str, scheduler: str = "worksteal") -> bool:
+    """Run the tests of these files that have these markers: first several at a time, then those that run alone.
+
+    With pytest-xdist's scheduler ``worksteal``, an idle process takes over tests, so all end at about the same time.
+    """
     jobs, is_good = os.environ.get("JOBS", str(seconds.JOBS)), True
     for name, among, more in (
-        # An idle process takes over tests from the others, so all end at about the same time.
-        ("not alone", files, ("-n", jobs, "--dist", "worksteal")),
+        ("not alone", files, ("-n", jobs, "--dist", scheduler)),
         ("alone", [file for file in files if parts.has_alone(file)], ()),
     ):
         if "REPORTS" in os.environ:
@@ -78,34 +89,50 @@ def run_files(files: Collection[str], markers: str, *options: str) -> bool:
     return is_good
 
 
-def selected_parts(*arguments: str) -> set[str]:
-    """Return the parts of the tests that pytest selects. The run that follows reports any collection errors."""
+def collect(*arguments: str) -> list[str]:
+    """Return the ids of the tests that pytest selects. The run that follows reports any collection errors."""
     command = [*PYTEST, *PLUGIN, "--collect-only", *arguments]
     listed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
-    return {parts.part_of(line) for line in listed.splitlines() if line.startswith("tests/") and "::" in line}
+    return [line for line in listed.splitlines() if line.startswith("tests/") and "::" in line]
+
+
+def install_for(tests: Collection[str]) -> None:
+    """Install the additional environments of these tests. The time does not count for the budget."""
+    global _install_s
+    began = time.monotonic()
+    environments.prepare({test: parts.part_of(test) for test in tests})
+    _install_s += time.monotonic() - began
 
 
 def run_check(given: argparse.Namespace, passed: Collection[str], scratch: Path) -> bool:
     """Run a check without the tests that have ``passed``."""
-    lines = seconds.read()
-    own = [
-        line for line in lines if seconds.includes(given.check, line) and parts.part_of(line.test) in given.chosen_parts
-    ]
+    files = features.files_of(given.feature) if given.feature else parts.files()
+    lines = [line for line in seconds.read() if seconds.file_of(line.test) in files]
+    own = [line for line in seconds.select(given.check, lines) if parts.part_of(line.test) in given.chosen_parts]
     # To collect a file takes time too. One that is not listed yet is collected in any case.
     needless = {seconds.file_of(line.test) for line in lines} - {seconds.file_of(line.test) for line in own}
-    if given.check == "all":
+    files = [file for file in files if file not in needless or parts.part_of(file) == "quick"]
+    if given.all is not None:
         os.environ[journal.THOROUGH] = "1"
     (scratch / "without").write_text("\n".join([*passed, *(line_coverage.DISTURBED if given.coverage else ())]))
-    files = [file for file in parts.files() if file not in needless or parts.part_of(file) == "quick"]
     markers = " or ".join(given.chosen_parts)
     options = [f"--check={given.check}", f"--without={scratch}/without"]
     if given.shard:
         options.append(f"--shard={given.shard}")
         # tests/seconds.txt does not have the id of every case, so only pytest knows what the shard contains.
-        environments.add_layers(selected_parts(*files, "-m", markers, *options))
+        install_for(collect(*files, "-m", markers, *options))
     elif given.check != "default":
-        environments.add_layers({parts.part_of(line.test) for line in own})
+        install_for([line.test for line in own])
     return run_files(files, markers, *options)
+
+
+def run_under_load(arguments: Sequence[str], scratch: Path) -> bool:
+    """Run the tests that pytest selects with the load of a check: all processes run each test at the same time."""
+    tests = collect(*arguments)
+    install_for(tests)
+    (scratch / "only").write_text("\n".join(tests))
+    files = sorted(set(map(seconds.file_of, tests)))
+    return run_files(files, " or ".join(parts.PARTS), f"--only={scratch}/only", scheduler="each")
 
 
 def run_failed(scratch: Path) -> bool:
@@ -123,7 +150,7 @@ def run_failed(scratch: Path) -> bool:
 
 def beginning(given: argparse.Namespace) -> float:
     """Return when this check began: now, or with ``--continue`` when the same check began last."""
-    mark = STATE / f"began-{given.check}{'-quick' * given.quick}{''.join(f'-{part}' for part in given.all or ())}"
+    mark = STATE / "-".join(["began", given.check, *["quick"] * given.quick, *(given.all or ()), *given.feature])
     if given.shard:
         mark = mark.with_name(f"{mark.name}-{given.shard.number}-of-{given.shard.count}")
     if given.pytest or given.failed:
@@ -137,12 +164,29 @@ def renew(results: list[journal.Result]) -> None:
     """Write the seconds of the tests that have passed. New tests get a line, and those that are gone lose theirs."""
     listed = subprocess.check_output([*PYTEST, "--collect-only"], env={**os.environ, **ALL_SEEDS}, text=True)
     cases = seconds.of_cases((line for line in listed.splitlines() if line.startswith("tests/")), seconds.read())
-    for result in results:
-        if result.outcome == "passed" and result.test in cases:
-            cases[result.test] = replace(cases[result.test], seconds=max(result.seconds, 0.01))
+    cases = seconds.with_measurements(cases, {each.test: each.seconds for each in results if each.outcome == "passed"})
     seconds.write(cases)
-    for check, budget_s in seconds.BUDGETS_S.items():
-        print(f"The {check} check takes {seconds.cost_s(check, cases.values()):.0f} s of its budget of {budget_s} s.")
+    for check, budget in seconds.BUDGET_MINUTES.items():
+        minutes = seconds.minutes(seconds.select(check, cases.values()))
+        print(f"By tests/seconds.txt, the {check} check takes {minutes:.1f} of its {budget} minutes.")
+
+
+def listing(given: argparse.Namespace) -> list[str]:
+    """Return the lines that ``--parts``, ``--shards`` or ``--features`` prints, or none without these options."""
+    if given.parts:
+        return [f"{name:20}{holds}" for name, holds in parts.PARTS.items()]
+    if given.shards:
+        return [f"{minutes:3.0f} minutes  {words}" for words, minutes in shards.divide_all(seconds.read()).items()]
+    if not given.features:
+        return []
+    lines = seconds.read()
+    rows = [f"{'feature':14}{'minutes':>8}{'with --full':>13}"]
+    for name, feature in features.FEATURES.items():
+        files = set(features.files_of([name]))
+        own = [line for line in lines if seconds.file_of(line.test) in files]
+        in_full = seconds.select("full", own)
+        rows.append(f"{name:14}{seconds.minutes(own):8.1f}{seconds.minutes(in_full):13.1f}  {feature.description}")
+    return rows
 
 
 def report_coverage(covered: dict[line_coverage.Statement, bool], *, is_gate: bool) -> bool:
@@ -161,15 +205,15 @@ def report_coverage(covered: dict[line_coverage.Statement, bool], *, is_gate: bo
 
 def main(words: Sequence[str]) -> int:
     given = parse(words)
-    if given.parts:
-        print("\n".join(f"{name:20}{holds}" for name, holds in parts.PARTS.items()))
+    if rows := listing(given):
+        print("\n".join(rows))
         return 0
     STATE.mkdir(exist_ok=True)
     if not given.pytest:
         os.environ.update(ALL_SEEDS)
     journal.replace(JOURNAL, journal.read(JOURNAL).values())  # without the older results of each test
     began, started_s = beginning(given), time.monotonic()
-    if given.renew:  # a fresh clone has no cache either
+    if given.renew and not given.pytest:  # a fresh clone has no cache either
         shutil.rmtree(parts.ROOT / ".mypy_cache", ignore_errors=True)
 
     def results() -> list[journal.Result]:
@@ -177,22 +221,27 @@ def main(words: Sequence[str]) -> int:
 
     measuring = line_coverage.measuring(STATE / "marks") if given.coverage else contextlib.nullcontext()
     with TemporaryDirectory(prefix="lmres-tests-") as scratch, measuring as covered:
-        if given.pytest:
+        if given.pytest and given.renew:
+            is_good = run_under_load(given.pytest, Path(scratch)) and bool(results())
+        elif given.pytest:
             is_good = pytest(*given.pytest) and bool(results())
         elif given.failed:
             is_good = run_failed(Path(scratch))
         else:
             is_good = run_check(given, [each.test for each in results() if each.outcome == "passed"], Path(scratch))
+    minutes = (time.monotonic() - started_s - _install_s) / 60
     print()
     if given.coverage:
-        is_good &= report_coverage(covered, is_gate=given.full and not given.goes_on and not given.shard)
+        is_good &= report_coverage(
+            covered, is_gate=given.all == [] and not (given.goes_on or given.shard or given.feature)
+        )
     if given.renew:
         renew(results())
     if any(each.outcome == "failed" for each in results()):
         print("To run only what has failed, also after an edit: bash tests/run.sh --failed")
     if earlier := sum(each.time < time.time() - (time.monotonic() - started_s) for each in results()):
         print(f"{earlier} of these results are from an earlier run, perhaps of other code.")
-    print(f"This took {(time.monotonic() - started_s) / 60:.1f} minutes.\n{journal.table(results())}")
+    print(f"This took {minutes:.1f} minutes, not counting the installation.\n{journal.table(results())}")
     return 0 if is_good else 1
 
 

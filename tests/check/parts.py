@@ -119,7 +119,7 @@ planted, so no other test runs beside them. The stories have limits of several s
 
 
 def files() -> list[str]:
-    """Return the files with tests, in the order in which they run."""
+    """Return the files with tests."""
     return sorted(path.relative_to(ROOT).as_posix() for path in TESTS.rglob("test_*.py"))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import defaultdict
 from pathlib import Path
 
@@ -38,7 +39,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         and (only is None or item.nodeid in only or seconds.file_of(item.nodeid) in only)
         and (without is None or item.nodeid not in without)
     ]
+    # Files with long tests go first, so that no process is still in such a test when the others have finished.
+    longest_s: dict[str, float] = defaultdict(float)
+    for item in items:
+        file = seconds.file_of(item.nodeid)
+        longest_s[file] = max(longest_s[file], lines[item.nodeid].seconds)
+    items.sort(key=lambda item: -longest_s[seconds.file_of(item.nodeid)])
     return (yield)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # otherwise each full garbage collection would visit all collected tests
 
 
 class Recorder:
@@ -46,15 +57,18 @@ class Recorder:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._reports: dict[str, list[pytest.TestReport]] = defaultdict(list)
+        self._reports: dict[tuple[str, object], list[pytest.TestReport]] = defaultdict(list)
+        self._outcomes: dict[str, set[str]] = defaultdict(set)
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
             journal.append(self._path, report.nodeid, "failed", 0.0)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        reports = self._reports[report.nodeid]
+        reports = self._reports[report.nodeid, getattr(report, "node", None)]  # several processes may run one test
         reports.append(report)
         if report.when == "teardown" or report.failed:  # a process that has crashed makes no teardown
-            outcome = next(each for each in ("failed", "skipped", "passed") if each in {r.outcome for r in reports})
+            outcomes = self._outcomes[report.nodeid]
+            outcomes.update(each.outcome for each in reports)
+            outcome = next(each for each in ("failed", "skipped", "passed") if each in outcomes)
             journal.append(self._path, report.nodeid, outcome, sum(each.duration for each in reports))

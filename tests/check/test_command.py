@@ -40,7 +40,7 @@ def check(tmp_path):
         "tests/__init__.py": "",
         "tests/conftest.py": "def pytest_itemcollected(item):\n    item.add_marker('quick')\n",
         "tests/e2e/frameworks/test_every_mode.py": "",
-        "tests/environments.py": "def add_layers(parts):\n    print('layers of', *sorted(parts))\n",
+        "tests/environments.py": "def prepare(parts):\n    print('layers of', *sorted({*parts.values()}))\n",
         "tests/seconds.txt": "tests/test_a.py\n  full 9 1 test_slow\n  default 1 1 test_gone\n",
         "tests/test_a.py": TESTS,
     }
@@ -50,9 +50,10 @@ def check(tmp_path):
     own = {"LMRES_TESTS_STATE": str(tmp_path / "state"), "JOBS": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     env = {**{k: v for k, v in os.environ.items() if k != "REPORTS"}, **own, "PYTEST_PLUGINS": "xdist.plugin"}
 
-    def run(*words):
+    def run(*words, **more):
         command = [sys.executable, "-m", "tests.check", *words]
-        done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False)
+        how = {"capture_output": True, "text": True, "timeout": 120}
+        done = subprocess.run(command, cwd=tmp_path, env=env | more, check=False, **how)
         return done.returncode, (done.stdout or done.stderr).splitlines()[-1], done.stdout
 
     return run
@@ -69,7 +70,7 @@ def test_after_an_edit_only_what_has_failed_runs_again(check, tmp_path):
 
 
 def test_seconds_are_renewed_and_a_killed_process_counts_for_the_coverage(check, tmp_path):
-    code, last, printed = check("--full", "--renew", "--coverage")
+    code, last, printed = check("--all", "--renew", "--coverage")
     assert (code, last) == (1, "total: 2 passed, 1 failed, 0 skipped") and "80.0 %  FAILED" in printed
     assert (tmp_path / "state/not-run.txt").read_text().endswith("lmres/__init__.py:7\n")
     assert not list((tmp_path / "lmres").rglob("*.pyc"))
@@ -90,3 +91,30 @@ def test_shards_run_each_test_once_and_install_only_their_own_layers(check, tmp_
     for output in outputs:
         assert ("layers of modes" in output) == ("every_mode.py ." in output)
     assert check("--shard", "1/2")[0] == 64
+
+
+def test_a_feature_runs_its_own_tests_of_every_check(check, tmp_path):
+    (tmp_path / "tests/e2e/hangs").mkdir()
+    (tmp_path / "tests/e2e/hangs/test_b.py").write_text("def test_new():\n    pass\ndef test_rare():\n    pass\n")
+    (tmp_path / "tests/seconds.txt").write_text(
+        "tests/e2e/hangs/test_b.py\n  full 180 1 test_new\n  all ~360 1 test_rare\n"
+    )
+    assert check("--feature", "hangs")[:2] == (0, "total: 2 passed, 0 failed, 0 skipped")
+    assert check("--feature", "hangs", "--full")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
+    assert re.search(r"^hangs +3\.0 +1\.0 ", check("--features")[2], re.MULTILINE)
+    code, message, _ = check("--feature", "hang")
+    assert code == 64 and "hangs" in message
+
+
+def test_a_single_test_is_measured_beside_copies_of_itself_which_must_all_pass(check, tmp_path):
+    (tmp_path / "tests/test_b.py").write_text(
+        "import os, pathlib\n"
+        "def test_new():\n"
+        "    pathlib.Path(os.environ['PYTEST_XDIST_WORKER']).touch()\n"
+        "def test_flaky():\n"
+        "    assert os.environ['PYTEST_XDIST_WORKER'] != 'gw0'\n"
+    )
+    assert check("--renew", "tests/test_b.py", JOBS="2")[:2] == (1, "total: 1 passed, 1 failed, 0 skipped")
+    assert len(list(tmp_path.glob("gw?"))) == 2
+    recorded = (tmp_path / "tests/seconds.txt").read_text()
+    assert re.search(r" [\d.]+ +1  test_new", recorded) and re.search(r"~0.00 +1  test_flaky", recorded)

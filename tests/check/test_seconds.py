@@ -10,9 +10,29 @@ from tests.check.seconds import Line
 LINES = seconds.read()
 
 
-@pytest.mark.parametrize("check", seconds.BUDGETS_S)
-def test_a_check_keeps_its_budget(check):
-    assert seconds.cost_s(check, LINES) <= seconds.BUDGETS_S[check], "make tests cheaper, or raise the budget"
+@pytest.mark.parametrize(("check", "minutes"), [("default", 6), ("full", 75)])
+def test_a_check_keeps_its_budget(check, minutes):
+    assert seconds.BUDGET_MINUTES[check] == minutes
+    advice = "make tests cheaper, or move those that are worth least to a later check"
+    assert seconds.minutes(seconds.select(check, LINES)) <= minutes, advice
+
+
+def test_a_new_test_goes_to_the_first_check_that_has_room():
+    def lines(**given):
+        return {f"tests/test_a.py::{name}": Line(*each, 1, f"tests/test_a.py::{name}") for name, each in given.items()}
+
+    default_s, full_s = (60 * seconds.JOBS * minutes for minutes in seconds.BUDGET_MINUTES.values())
+    new = dict.fromkeys(("quick", "late", "slow", "too_slow"), ("default", 0.0))
+    cases = lines(old=("default", 1.0), old_and_slow=("full", full_s - default_s - 100), **new)
+    measured = dict(zip(cases, (default_s - 1.5, full_s - default_s - 100, 0.5, 0.9, 90.0, 95.0), strict=True))
+    renewed = seconds.with_measurements(cases, measured).values()
+    assert [line.check for line in renewed] == ["default", "full", "default", "full", "full", "all"]
+    assert [line.seconds for line in renewed] == [*measured.values()]
+
+
+def test_the_full_check_has_a_case_of_every_file():
+    later = {seconds.file_of(line.test) for line in LINES}
+    assert later - {seconds.file_of(line.test) for line in seconds.select("full", LINES)} == set()
 
 
 def test_each_test_that_may_be_slow_is_measured():
@@ -23,7 +43,7 @@ def test_each_test_that_may_be_slow_is_measured():
     new = {test for test in written if parts.part_of(test) != "quick"} - {
         seconds.function_of(each.test) for each in LINES
     }
-    new |= {e.test for e in LINES if e.check != "all" and e.seconds == 0 and parts.part_of(e.test) != "quick"}
+    new |= {e.test for e in LINES if e.check != "all" and e.is_estimate and parts.part_of(e.test) != "quick"}
     assert not new, f"measure them: bash tests/run.sh --renew {' '.join(sorted(new))}"
 
 
@@ -33,9 +53,26 @@ def test_each_guarantee_is_tested_by_the_full_check():
     assert names and {f"{module}.py::{function}" for module, function in names} <= run
 
 
+@pytest.mark.parametrize(
+    "case",
+    [
+        "test_a_trainer_continues_bitwise[with_transformers.py]",
+        "test_a_trainer_continues_bitwise[with_lightning.py]",
+        "test_a_row_is_as_good_as_expected[agents/frameworks/accelerate_loop x2]",
+        "test_framework[with_fabric.py FOLDER]",
+        "test_framework[with_deepspeed.py FOLDER --stage=2]",
+        "test_comes_back_exactly[with_megatron.py --tensor=2]",
+        "test_comes_back_exactly[with_torchtitan.py --folder=FOLDER/outputs]",
+        "test_the_first_example_recovers_from_a_kill[wheel]",
+    ],
+)
+def test_the_full_check_kills_a_worker_of_each_framework_and_of_the_wheel(case):
+    assert any(line.test.endswith(f"::{case}") for line in seconds.select("full", LINES))
+
+
 def test_cases_keep_their_checks_through_the_file(tmp_path):
-    given = [("default", 0.25), ("full", 7.0), ("default", 0.25), ("full", 0.5), ("all", 0.0)]
-    cases = {(test := f"tests/test_a.py::test_b[{n} x]"): Line(*each, 1, test) for n, each in enumerate(given)}
+    given = [("default", 0.25), ("full", 7.0), ("default", 0.25), ("full", 0.5), ("all", 0.25)]
+    cases = {(test := f"tests/test_a.py::test_b[{n} x]"): Line(*each, 1, test, n == 1) for n, each in enumerate(given)}
     seconds.write(cases, tmp_path / "file")
     lines = seconds.read(tmp_path / "file")
     assert len(lines) == 4 and seconds.of_cases(cases, lines) == cases

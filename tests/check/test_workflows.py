@@ -1,8 +1,12 @@
 """The workflows are valid, cannot write to the repository, and together run every test."""
 
+import json
+import os
 import shutil
 import subprocess
+import sys
 from collections import defaultdict
+from pathlib import Path
 
 import pytest
 import yaml
@@ -10,21 +14,20 @@ import yaml
 from tests import environments
 from tests.check import parts
 from tests.check.__main__ import parse
-from tests.check.shards import Shard
+from tests.check.shards import NIGHTS, Shard
 
 FOLDER = parts.ROOT / ".github" / "workflows"
 WORKFLOWS = {path.stem: yaml.safe_load(path.read_text(encoding="utf-8")) for path in FOLDER.glob("*.yml")}
 
 
-def calls(workflow: str) -> list[list[str]]:
-    """Return the arguments of each call of ``.ci/run`` in a workflow whose test jobs have a one-dimensional matrix."""
-    found = []
-    for job in WORKFLOWS[workflow]["jobs"].values():
-        if "uses" in job:
-            ((name, values),) = job["strategy"]["matrix"].items()
-            placeholder = "${{ matrix." + name + " }}"
-            found += [job["with"]["arguments"].replace(placeholder, str(value)).split() for value in values]
-    return found
+def nightly_calls(folder: Path, event: str) -> list[list[str]]:
+    """Run the nightly workflow's script with a Python that has no packages. Return the arguments of each shard."""
+    (folder / "python3").write_text(f'#!/bin/sh\nexec {sys.executable} -S "$@"\n')
+    (folder / "python3").chmod(0o755)
+    env = {"PATH": f"{folder}:{os.environ['PATH']}", "GITHUB_EVENT_NAME": event, "GITHUB_OUTPUT": f"{folder}/{event}"}
+    script = WORKFLOWS["nightly"]["jobs"]["choose"]["steps"][-1]["run"]
+    subprocess.run(["bash", "-ec", script], cwd=parts.ROOT, env=env, timeout=120, check=True)
+    return [each.split() for each in json.loads((folder / event).read_text().removeprefix("shards="))]
 
 
 def test_actionlint_accepts_the_workflows():
@@ -41,18 +44,19 @@ def test_the_workflows_can_only_read_the_repository():
         assert not any("permissions" in job for job in workflow["jobs"].values()), name
 
 
-@pytest.mark.parametrize(("workflow", "check"), [("nightly", "all"), ("release", "full")])
-def test_a_workflow_runs_each_shard_of_each_part_once(workflow, check):
+def test_the_nightly_shards_have_each_test_once(tmp_path):
+    calls = nightly_calls(tmp_path, "workflow_dispatch")
     shards_by_part = defaultdict(list)
-    for given in map(parse, calls(workflow)):
-        if given.check == check and not given.pytest:
-            for part in given.chosen_parts:
-                shards_by_part[part].append(given.shard or Shard(1, 1))
+    for given in map(parse, calls):
+        for part in given.all or ():
+            shards_by_part[part].append(given.shard)
     assert {*shards_by_part, "matrix"} == set(parts.PARTS)
     for part, found in shards_by_part.items():
         assert found == [Shard(number, len(found)) for number in range(1, len(found) + 1)], part
+    versions = [words[0] for words in calls if words[0] != "--all"]
+    assert {test.rpartition("[")[2] for test in versions} == {f"{name}]" for name in environments.ENVIRONMENTS}
+    assert 0 < len(nightly_calls(tmp_path, "schedule")) <= len(calls) // NIGHTS + 1
 
 
-def test_each_environment_of_the_matrix_has_a_nightly_job():
-    names = [words[-1] for words in calls("nightly") if words[0] == "tests/e2e/packaging/test_matrix.py"]
-    assert sorted(names) == sorted(environments.ENVIRONMENTS)
+def test_a_release_runs_the_gate_in_one_go():
+    assert WORKFLOWS["release"]["jobs"]["full"]["with"]["arguments"] == "--full"
