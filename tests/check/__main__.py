@@ -160,11 +160,16 @@ def beginning(given: argparse.Namespace) -> float:
     return float(mark.read_text())
 
 
-def renew(results: list[journal.Result]) -> None:
-    """Write the seconds of the tests that have passed. New tests get a line, and those that are gone lose theirs."""
+def renew(results: list[journal.Result], *, keeps_default: bool) -> None:
+    """Write the seconds of the tests that have passed. New tests get a line, and those that are gone lose theirs.
+
+    ``keeps_default``: leave the default check as it is. Its tests take twice as long beside those of a larger check.
+    """
     listed = subprocess.check_output([*PYTEST, "--collect-only"], env={**os.environ, **ALL_SEEDS}, text=True)
     cases = seconds.of_cases((line for line in listed.splitlines() if line.startswith("tests/")), seconds.read())
-    cases = seconds.with_measurements(cases, {each.test: each.seconds for each in results if each.outcome == "passed"})
+    kept = {test for test, line in cases.items() if keeps_default and line.check == "default" and not line.is_estimate}
+    passed = {each.test: each.seconds for each in results if each.outcome == "passed" and each.test not in kept}
+    cases = seconds.with_measurements(cases, passed)
     seconds.write(cases)
     for check, budget in seconds.BUDGET_MINUTES.items():
         minutes = seconds.minutes(seconds.select(check, cases.values()))
@@ -236,7 +241,7 @@ def main(words: Sequence[str]) -> int:
             covered, is_gate=given.all == [] and not (given.goes_on or given.shard or given.feature)
         )
     if given.renew:
-        renew(results())
+        renew(results(), keeps_default=given.check != "default")
     if any(each.outcome == "failed" for each in results()):
         print("To run only what has failed, also after an edit: bash tests/run.sh --failed")
     if earlier := sum(each.time < time.time() - (time.monotonic() - started_s) for each in results()):

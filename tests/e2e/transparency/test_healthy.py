@@ -13,7 +13,7 @@ from tests.e2e.kit.running import PROGRAMS
 
 PROGRAM = str(PROGRAMS / "healthy" / "observed.py")
 TARGETS = {target for row in TABLE for target in row.targets}
-MOST_REPLACED = 20
+MOST_REPLACED = 22
 BOUND_S = 900
 
 

@@ -4,9 +4,18 @@ import sys
 
 import pytest
 
-from lmres.adapters.interpose.tracing import Tracing
+from lmres.adapters.interpose.tracing import Tracing, gettrace, settrace
 from lmres.adapters.resume.untraced_setup import UntracedSetup
 from lmres.adapters.variables import frames
+
+
+@pytest.fixture(autouse=True)
+def without_another_tracer():
+    """Tracing never pauses while it has a guest, such as ``coverage`` or the tracer of an earlier test."""
+    guest = gettrace()
+    settrace(None)
+    yield
+    settrace(guest)
 
 
 def with_call(tracing):
