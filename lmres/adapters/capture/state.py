@@ -7,7 +7,7 @@ from typing import Any, TypeAlias, TypedDict
 import msgspec
 import torch
 
-FORMAT = 12
+FORMAT = 13
 """The format version of snapshots and their notes. Any format change needs a new version and a step in ``upgrade``."""
 
 

@@ -36,7 +36,7 @@ from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT, ProgramContents, optimizer_state_tensors
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.variables import compare, frames, nodes, opaque, views
+from lmres.adapters.variables import compare, frames, nodes, opaque, views, withheld
 from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.frames import MISSING
@@ -105,7 +105,7 @@ class ProgramWriter(VariableWriter):
 
         self.written: dict[str, Any] = {}
         """The live object for each root of the snapshot, from the latest write. Empty before the first write."""
-        self.setup_differences = list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))
+        self.setup_differences = _compare_setups(captured, setup_walk, changes)
         self._captured = captured
         self._contents = contents
         self._changes = changes
@@ -118,6 +118,7 @@ class ProgramWriter(VariableWriter):
         self.has_new_settings = bool(settings or changes.changed_arguments) and not self._has_read_resume_step
 
         names = changes.select(self.setup_differences, "name")
+        names = [diff for diff in names if not withheld.is_withheld(diff.saved)]
         # A rank may hold both a directory name from its own clock and rank 0's name. All ranks must pick rank 0's.
         names.sort(key=lambda diff: diff.live in rank0_output_names)
         self.renames = places.find_moved_paths(engine, {diff.saved: diff.live for diff in names}, rank0_output_names)
@@ -220,6 +221,7 @@ class ProgramWriter(VariableWriter):
             earlier: The variables at the start of the range, possibly from another rank.
         """
         graph = earlier.graph
+        earlier.reveal_strings(self._setup_walk.graph)
         preserved = {index for index, node in enumerate(graph) if _is_preserved_in_warmup(node)}
 
         writer = copy.copy(self)
@@ -489,6 +491,7 @@ class ProgramWriter(VariableWriter):
         graph = self._captured.graph
         baseline = self._captured.baseline_graph
         rules = self._rules
+        self._captured.reveal_strings(walk.graph)
         clocked = functools.cache(lambda: ClockAnalyzer(frame, walk))  # needed only if some value could be a time
         lifetime = self._captured.metadata.lifetime
         is_new_job = self._changes.is_new_job
@@ -534,6 +537,7 @@ class ProgramWriter(VariableWriter):
         captured = self._captured
         with self._contents.expose_framework_state():
             walk = self._contents.walk(self._roots(frame, arguments))
+        captured.reveal_strings(walk.graph)
         differences = list(
             compare.differences(
                 captured.graph,
@@ -599,10 +603,16 @@ class ProgramWriter(VariableWriter):
         """Report the variables that the training loop had changed and that were not restored."""
         findings = self._findings
         notes = self._captured.metadata
+
+        def is_from_loop(diff: compare.VariableDifference) -> bool:
+            # With the same settings, only the first iteration can have created a withheld string that is missing now.
+            is_missing = diff.live is MISSING and withheld.is_withheld(diff.saved)
+            return not diff.is_from_setup or (is_missing and self._rules.has_same_settings)
+
         changed = (
             diff
             for diff in differences
-            if not diff.is_from_setup and (diff.saved, diff.live) not in self._rules.changed_settings
+            if is_from_loop(diff) and (diff.saved, diff.live) not in self._rules.changed_settings
         )
         unrestored = [diff for diff in changed if not self._is_renamed(diff)]
         if unrestored:
@@ -621,6 +631,28 @@ class ProgramWriter(VariableWriter):
         if type(diff.saved) is not str:
             return False
         return any(diff.saved.replace(old, new) == diff.live for old, new in self.renames.items())
+
+
+def _compare_setups(
+    captured: SnapshotReader, setup_walk: WalkResult, changes: SetupChanges
+) -> list[compare.VariableDifference]:
+    """Reveal the withheld strings of a snapshot as far as possible, and compare the snapshot with this setup."""
+    captured.reveal_strings(setup_walk.graph)
+    differences = list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))
+    changed = {diff.saved: diff.live for diff in differences if withheld.is_withheld(diff.saved)}
+    guesses = {old: changes.with_old_process_ids(new) for old, new in changed.items() if type(new) is str}
+    if not guesses:
+        return differences
+
+    unknown = [changed[old] for old, guess in guesses.items() if withheld.placeholder_of(guess) != old]
+    paths = [diff.saved for diff in differences if type(diff.saved) is str and diff.saved not in changed]
+    candidates = [
+        *guesses.values(),
+        *changes.old_setup.life.values(),
+        *places.similar_names(unknown, [*paths, *changes.old_setup.files], withheld.strings_in(setup_walk.graph)),
+    ]
+    withheld.reveal([captured.graph, captured.baseline_graph], lambda: candidates)
+    return list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))
 
 
 def _is_preserved_in_warmup(node: GraphNode) -> bool:

@@ -26,6 +26,7 @@ from lmres.adapters.resume.edit import Edit, setting_name
 from lmres.adapters.snapshots.captured import SetupMetadata
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.withheld import is_withheld
 
 ChangeCategory = Literal["process", "name", "loaded", "setting"]
 _TIMESTAMP_OR_ID = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
@@ -78,6 +79,13 @@ class SetupChanges:
         ]
         numbers = [(int(old), int(new)) for old, new in texts if old.isdigit() and new.isdigit()]
         return [*texts, *numbers]
+
+    def with_old_process_ids(self, text: str) -> str:
+        """Return what a string of this process would have been in the captured process."""
+        for old_id, new_id in self.process_id_pairs:
+            if type(old_id) is str and min(len(old_id), len(new_id)) >= MIN_DISTINCTIVE_LENGTH:
+                text = text.replace(new_id, old_id)
+        return text
 
     @property
     def changed_arguments(self) -> list[VariableDifference]:
@@ -216,6 +224,8 @@ class SetupChanges:
 
 def _are_output_names(old: str, new: str) -> bool:
     """Return whether two strings look like paths, or both contain a timestamp or a random id."""
+    if is_withheld(old):
+        old = new
     if "/" in old or os.path.lexists(old) or os.path.lexists(new):
         return True
     return bool(_TIMESTAMP_OR_ID.search(old) and _TIMESTAMP_OR_ID.search(new))

@@ -21,7 +21,7 @@ from lmres.adapters.capture.values import decode
 from lmres.adapters.program.call_path import CallPath
 from lmres.adapters.program.loaders.sources import SourceCount
 from lmres.adapters.program.structure import StructureChange
-from lmres.adapters.variables import nodes
+from lmres.adapters.variables import nodes, withheld
 from lmres.adapters.variables.nodes import Graph
 from lmres.gemini.client.mapped import RestoredSnapshot
 
@@ -178,6 +178,10 @@ class SnapshotReader:
     @functools.cached_property
     def baseline_graph(self) -> Graph:
         return nodes.decode(self.read_blob(BASELINE_GRAPH), Graph)
+
+    def reveal_strings(self, live: Graph) -> None:
+        """Put the strings that the snapshot withholds back into both graphs, as far as a live graph has them."""
+        withheld.reveal([self.graph, self.baseline_graph], lambda: withheld.strings_in(live))
 
     @property
     def initial_rng(self) -> bytes:

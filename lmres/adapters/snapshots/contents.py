@@ -131,7 +131,7 @@ class ProgramContents:
 
         self.baseline = Baseline()
         walked = self.walk(scopes(frame, setup_only=True) | self.registered_roots())
-        self._encoded_baseline = nodes.encode(walked.graph)
+        self._encoded_baseline = self.baseline.encode()
         self._setup_settings = process.read_settings()
         self._expected_folders = places.find_pending_dirs(walked.graph)
 
@@ -270,7 +270,7 @@ class ProgramContents:
         )
         edit_graph(walked)
         source_counts = self.sources.counts(walked)
-        encoded_graph = nodes.encode(walked.graph)
+        encoded_graph = self.baseline.strings.encode(walked.graph)
         if arguments is not None:
             call_path = CallPath((), call_path.ended)
         self._record_opaque_objects(walked.graph, [count.node for count in source_counts])
@@ -335,7 +335,7 @@ class ProgramContents:
         self._engine.learned[SETUP_DEPTH_KEY] = depth
         if depth in self._baselines_by_depth:
             self.baseline = self._baselines_by_depth.pop(depth)
-            self._encoded_baseline = nodes.encode(self.baseline.graph)
+            self._encoded_baseline = self.baseline.encode()
 
     def _record_opaque_objects(self, graph: nodes.Graph, counted_sources: Sequence[int]) -> None:
         """Update ``opaque_summary`` from ``graph``, ignoring the counted data sources that a resume reads again."""

@@ -6,6 +6,7 @@ version counter and a sample of its elements stay the same. The counter alone is
 often updated through ``.data``.
 """
 
+import functools
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,6 +20,7 @@ from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.fingerprint import assume_signature, value_signature
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.variables.nodes import ATOMS, Graph
+from lmres.adapters.variables.withheld import SetupStrings
 from lmres.errors import CaptureError
 
 SAMPLED_ITEMS = 128
@@ -44,6 +46,14 @@ class Baseline:
         self._nodes: dict[int, tuple[int, type, weakref.ref[object] | None]] = {}
         self._tensors: dict[int, tuple[int, bytes]] = {}
         self._long_containers: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
+
+    @functools.cached_property
+    def strings(self) -> SetupStrings:
+        """The strings that stored graphs must not contain. Use this only after the walk has filled ``graph``."""
+        return SetupStrings(self.graph)
+
+    def encode(self) -> bytes:
+        return self.strings.encode(self.graph, is_baseline=True)
 
     def add(self, value: Any, index: int) -> None:
         """Record the index of an object's node in the baseline graph."""

@@ -23,6 +23,7 @@ from lmres.adapters.variables.scopes import GENERIC_MODULES, is_user_module
 from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
 from lmres.adapters.variables.values import SHARED_VALUE_LABEL
 from lmres.adapters.variables.views import WEAK_REFERENCE
+from lmres.adapters.variables.withheld import is_withheld, must_not_be_shown
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 _MAX_REPR_CHARS = 80
@@ -50,8 +51,15 @@ class VariableDifference(NamedTuple):
     is_lost_object: bool = False
 
     def __str__(self) -> str:
+        is_private = any(must_not_be_shown(self.path, value) for value in (self.saved, self.live))
         if self.live is MISSING and not self.is_from_setup:
+            if is_private or is_withheld(self.saved):
+                return f"{self.path} could not be restored"
             return f"{self.path} ({_short_repr(self.saved)}) could not be restored"
+        if is_private:
+            return f"{self.path} has changed"
+        if is_withheld(self.saved):
+            return f"{self.path} has changed to {_short_repr(self.live)}"
         return f"{self.path} was {_short_repr(self.saved)}, is {_short_repr(self.live)}"
 
 

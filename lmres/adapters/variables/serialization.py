@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.tensors import DTYPE_NAMES, DTYPES, as_bytes, unexpand
-from lmres.adapters.variables import nodes
+from lmres.adapters.variables import nodes, withheld
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import Graph, GraphNode
 from lmres.adapters.variables.walk import walk
@@ -32,6 +32,7 @@ def serialize_objects(
         The serialized state and its object graph.
     """
     max_elements = 0  # no limit
+    has_baseline = baseline is not None
     if baseline is None:
         max_elements = MAX_ELEMENTS
         baseline = Baseline()
@@ -42,7 +43,12 @@ def serialize_objects(
     for name, tensor in result.tensors.items():
         on_host = unexpand(tensor.detach()).cpu().contiguous()
         stored[name] = DTYPE_NAMES[on_host.dtype], list(on_host.shape), as_bytes(on_host)
-    return nodes.encode((result.graph, stored)), result.graph
+
+    if has_baseline:
+        graph = baseline.strings.conceal(result.graph)
+    else:
+        graph = withheld.SetupStrings(result.graph, only_credentials=True).conceal(result.graph, is_baseline=True)
+    return nodes.encode((graph, stored)), result.graph
 
 
 def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
@@ -56,6 +62,7 @@ def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
     """
     graph, stored = nodes.decode(data, tuple[Graph, _StoredTensors])
     tensors = {name: _tensor_from_bytes(dtype, shape, raw) for name, (dtype, shape, raw) in stored.items()}
+    withheld.reveal([graph], lambda: withheld.strings_in(walk(roots, Baseline()).graph))
     writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
     restored = writer.write(roots)
     if writer.problems:

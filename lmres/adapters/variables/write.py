@@ -9,7 +9,7 @@ the baseline of this process (the *new* baseline). A *location* is a variable, a
    calling a constructor. Lists, dicts and tensors are recreated, because the live ones may be rows of a dataset. They
    are only filled in place if a warm-up iteration has attached them to a model.
 4. Built-in iterators are recreated. A generator is advanced to the captured ``yield`` and then gets its variables.
-5. Anything that cannot be restored is left unchanged, and ``compare`` reports it afterwards.
+5. Anything that cannot be restored, such as a withheld string, is left unchanged, and ``compare`` reports it.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.variables import compare, frames, itertools_state, names, values, views
+from lmres.adapters.variables import compare, frames, itertools_state, names, values, views, withheld
 from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor, objects_in
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.counted import unwrap_proxy
@@ -183,6 +183,7 @@ class _Baselines:
         that is 1 in the former and 0 in the latter would look like a changed setting whenever a snapshot also has the
         value 1.
         """
+        first_strings: list[str] = []  # the first iteration has created them, so the new baseline lacks them
         for index, match in self._matches.items():
             old_node = self.old[index]
             new_node = self.new[match]
@@ -208,8 +209,14 @@ class _Baselines:
             new_node = copy.copy(new_node)
             self.new[match] = new_node
             for key, part in differing.items():
-                if _is_same(part, live.get(key, MISSING)):
+                value = live.get(key, MISSING)
+                if type(value) is str and part == withheld.placeholder_of(value):
+                    first_strings.append(value)
+                    new_node.set_parts([key], value)
+                elif _is_same(part, value):
                     new_node.set_parts([key], part)
+        if first_strings:
+            withheld.reveal([self._graph, self.old], lambda: first_strings)
         self._is_aligned = True
 
     def find_match(self, node: GraphNode) -> int | None:
@@ -327,6 +334,7 @@ class GraphWriter:
         self._tensors = tensors
         self._rules = rules
         self._baselines = _Baselines(graph, rules, old_baseline, new_baseline)
+        self._has_placeholders = withheld.has_placeholders(graph)
         self._libraries = names.libraries_of(node.label for node in self._baselines.new if node.data != views.NAMED)
         # The objects that earlier writes created or found, by node index.
         self._built: dict[int, Any] = {}
@@ -485,16 +493,18 @@ class GraphWriter:
             The value to store at the location, or ``MISSING`` if it cannot be restored.
         """
         if not is_node(part):
-            if type(part) is str:
-                return self._renamed(part)
-            return part
+            if type(part) is not str:
+                return part
+            if withheld.is_withheld(part):
+                return live if type(live) is str else MISSING
+            return self._renamed(part)
 
         index = part[0]
         node = self._graph[index]
         live = unwrap_proxy(live)
         if index in self._rules.skipped_nodes or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
             return live
-        if node.is_record and not self._rules.renames and id(live) not in self._rules.in_place:
+        if node.is_record and not self._changes_strings and id(live) not in self._rules.in_place:
             return self._restore_record(index, node)
 
         baselines = self._baselines
@@ -569,6 +579,11 @@ class GraphWriter:
             return match
         return None
 
+    @property
+    def _changes_strings(self) -> bool:
+        """Whether some strings cannot be written as they are stored, which rules out the fast paths."""
+        return bool(self._rules.renames) or self._has_placeholders
+
     def _renamed(self, text: str) -> str:
         for old, new in self._rules.renames.items():
             if old in text and new not in text:
@@ -576,7 +591,8 @@ class GraphWriter:
         return text
 
     def _renamed_record(self, record: dict[Any, Any]) -> dict[Any, Any]:
-        return {self._restore_part(key, MISSING): self._restore_part(value, MISSING) for key, value in record.items()}
+        pairs = ((self._restore_part(key, MISSING), self._restore_part(item, MISSING)) for key, item in record.items())
+        return {key: item for key, item in pairs if item is not MISSING}
 
     def _restore_immutable(self, node: GraphNode, live: Any, baseline: _BaselineNodes) -> object:
         """Restore a scope, value or tuple node. The live object is reused if it already matches."""
@@ -588,6 +604,8 @@ class GraphWriter:
             data = node.data
             if node.label in values.PATH_LABELS:
                 data = self._renamed(data)
+            if node.label != "Records" and withheld.is_withheld(data):
+                return live if view else MISSING
             if view and same_value(view.data, data):
                 return live
             return values.make_value(GraphNode(node.kind, node.label, data=data))
@@ -729,7 +747,7 @@ class GraphWriter:
         keys, items = self._restore_items(node, view, baseline)
         if items and type(items[0]) is values.Records:
             records = decode(items[0], list[dict[Any, Any]])
-            if self._rules.renames:
+            if self._changes_strings:
                 records = [self._renamed_record(record) for record in records]
             items[:1] = records
 
@@ -792,7 +810,7 @@ class GraphWriter:
     ) -> tuple[list[object] | None, list[Any]]:
         """Return the restored keys and items of a container, omitting entries that cannot be restored."""
         is_from_loop = baseline.old is None or bool(node.items and not baseline.old.items)
-        if is_from_loop and node.keys is None and not self._rules.renames and list not in map(type, node.items):
+        if is_from_loop and node.keys is None and not self._changes_strings and list not in map(type, node.items):
             return None, list(node.items)
 
         live_items = {}

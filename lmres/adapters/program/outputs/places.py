@@ -15,6 +15,8 @@ output is copied to the new path, and earlier lines are prepended to logs. The o
 import contextlib
 import difflib
 import fcntl
+import glob
+import itertools
 import linecache
 import math
 import os
@@ -25,7 +27,7 @@ import sys
 import threading
 import uuid
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from lmres.adapters.program.outputs import tensorboard
@@ -45,6 +47,8 @@ CREATED_DIRS_KEY = "folders that the loop has made"
 _LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl")
 MAX_SETUP_INTERVALS = 16
 MAX_FILES = 32
+MAX_LISTED_NAMES = 4096
+_NUMBER = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
 MIN_NAME_LENGTH = 4
 """The minimum length for a changed string to be treated as a path or as part of a file name."""
 CHUNK_BYTES = 1 << 24
@@ -135,6 +139,38 @@ def written_files() -> list[str]:
                     path = os.path.relpath(path)
                 paths.append(path)
     return paths[:MAX_FILES]
+
+
+def similar_names(texts: Iterable[str], old_paths: Iterable[str], setup_strings: Iterable[str]) -> Iterator[str]:
+    """Yield the paths and parts of file names on the disk that differ from one of ``texts`` only in their numbers.
+
+    A snapshot withholds a name such as a timestamp if nothing on the disk had that name at the end of the setup. These
+    are the candidates for it.
+
+    Args:
+        texts: The new values of the withheld strings.
+        old_paths: Changed strings of the old setup, which may be paths.
+        setup_strings: The strings of the new setup. Those that name directories are searched too.
+    """
+    numbered = [text for text in texts if _NUMBER.search(text) and "\0" not in text]
+    if not numbered:
+        return
+    old_paths = list(old_paths)
+    top_level = {"", ".", "..", *_list_folder(".")}
+    folders = {".", *old_paths, *(os.path.dirname(path) for path in old_paths)}  # noqa: PTH120
+    folders.update(text for text in setup_strings if text.partition("/")[0] in top_level)
+    names = "\n".join([*old_paths, *(name for folder in folders for name in _list_folder(folder))])
+    for text in numbered:
+        pieces = _NUMBER.split(text)
+        yield from re.findall("[0-9a-f]+".join(map(re.escape, pieces)), names)
+        if "/" in text:
+            yield from itertools.islice(glob.iglob("*".join(map(glob.escape, pieces))), MAX_LISTED_NAMES)  # noqa: PTH207
+
+
+def _list_folder(folder: str) -> list[str]:
+    with contextlib.suppress(OSError, ValueError), os.scandir(folder) as entries:
+        return [entry.name for entry in itertools.islice(entries, MAX_LISTED_NAMES)]
+    return []
 
 
 def find_moved_paths(
