@@ -35,10 +35,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             return hold_node(observer, node_id, kind, resolve_reason(reason or None, "dashboard"))
 
     with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, drain_or_readmit) as dashboard:
-        if dashboard.allows_anonymous_reads:
-            access = "Any user on this host can view the page. Draining or readmitting nodes requires the URL's token."
-        else:
-            access = "Viewing the page and draining or readmitting nodes require the URL's token."
+        access = "Viewing the page and draining or readmitting nodes require the URL's token."
         text = f"{dashboard.url}\n{access}\nPress Ctrl-C to stop the dashboard."
         output.emit({"url": dashboard.url, "token": dashboard.token}, text)
 

@@ -738,7 +738,7 @@ function openDialog(action) {
   const textsByKind = {
     drain: [`Drain ${node}`, DRAIN_TEXT, "Drain"],
     readmit: [`Readmit ${node}`, "The node may be used again.", "Readmit"],
-    read: ["Token required", "Other hosts can reach this dashboard, so viewing it requires the token.", "View"],
+    read: ["Token required", "Viewing this dashboard requires its token.", "View"],
   };
   const [title, text, submitLabel] = textsByKind[kind];
 

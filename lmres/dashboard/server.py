@@ -2,13 +2,13 @@
 
 | request | response | requires the token |
 | --- | --- | --- |
-| ``GET /`` | the page, without the run's status or incidents | no |
-| ``GET /status``, ``GET /incidents`` | the data, as JSON | unless the server listens on loopback |
+| ``GET /`` | the page, without any data of the run | no |
+| ``GET /status``, ``GET /incidents`` | the data, as JSON | yes |
 | ``POST /hold`` | drains or readmits a node | yes |
 
 The page sends the token in a custom header. Other origins cannot set this header and no cookies are used, which
-prevents cross-site request forgery. When reads need no token, the ``Host`` header must be an IP address or
-``localhost``, which prevents other sites from reading the data through DNS rebinding.
+prevents cross-site request forgery. On loopback, the ``Host`` header must also be an IP address or ``localhost``, so
+that other sites cannot reach the server through DNS rebinding.
 """
 
 import hmac
@@ -98,7 +98,7 @@ class Dashboard(ThreadingHTTPServer):
             raise ConfigError(message) from error
 
         bound_host = str(self.server_address[0])
-        self.allows_anonymous_reads = ipaddress.ip_address(bound_host).is_loopback
+        self.is_loopback = ipaddress.ip_address(bound_host).is_loopback
 
     def server_bind(self) -> None:
         """Bind the socket without the host name lookup of ``HTTPServer``, which can take seconds."""
@@ -145,11 +145,10 @@ class PageHandler(BaseHTTPRequestHandler):
     def _get(self) -> bytes:
         dashboard = self.server
         if self.path == "/":
-            return build_page(f"run {dashboard.run.view.run_id}").encode()
+            return build_page("lmres").encode()
         if self.path not in ("/status", "/incidents"):
             raise RequestRefused(HTTPStatus.NOT_FOUND, "no such page")
-        if not dashboard.allows_anonymous_reads:
-            self._check_token()
+        self._check_token()
 
         if self.path == "/status":
             return msgspec.json.encode(dashboard.run.view)
@@ -189,7 +188,7 @@ class PageHandler(BaseHTTPRequestHandler):
             content_type = "application/json"
 
         try:
-            if self.server.allows_anonymous_reads and not is_address_or_localhost(self.headers.get("Host", "")):
+            if self.server.is_loopback and not is_address_or_localhost(self.headers.get("Host", "")):
                 message = "host name not allowed: open this page via localhost or an IP address"
                 raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, message)
             if self.command == "GET":

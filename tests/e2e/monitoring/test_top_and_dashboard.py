@@ -81,6 +81,9 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     def text() -> str:
         return str(page.find_element("tag name", "body").text)
 
+    wait_until("the question", lambda: "Token required" in text())
+    assert "process crash" not in text()
+    press(page, f"{token}\ue007")
     wait_until("the incident", lambda: "process crash" in text())
     assert "killed by SIGKILL" in text()
     tab_to(page, "process crash")
@@ -91,8 +94,7 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     wait_until("the nodes", lambda: "Heartbeat" in text())
     tab_to(page, "Drain b")
     press(page, "\ue007")
-    press(page, "new memory\ue004")
-    press(page, f"{token}\ue007")
+    press(page, "new memory\ue007")
     wait_until("the answer", lambda: "standby c takes slot 1 of b" in text())
     wait_until("the drained node", lambda: "drained by the operator: new memory" in text())
     wait_until("the warning", lambda: "there is no standby" in page.find_element("tag name", "header").text)

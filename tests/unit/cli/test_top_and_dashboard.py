@@ -184,10 +184,12 @@ def ask(server: Dashboard, method: str, path: str, body: str = "", **headers: st
     return answer.status, text
 
 
-def test_reading_needs_no_token_on_loopback_and_no_foreign_name(dashboard: Dashboard) -> None:
-    status, text = ask(dashboard, "GET", "/status")
+def test_reading_needs_the_token_on_loopback_and_no_foreign_name(dashboard: Dashboard) -> None:
+    assert [ask(dashboard, "GET", path)[0] for path in ("/status", "/incidents")] == [403, 403]
+    token = {TOKEN_HEADER.replace("-", "_"): dashboard.token}
+    status, text = ask(dashboard, "GET", "/status", **token)
     assert status == 200 and json.loads(text)["status"]["state"] == "running"
-    status, text = ask(dashboard, "GET", "/incidents")
+    status, text = ask(dashboard, "GET", "/incidents", **token)
     assert status == 200 and json.loads(text)[0]["id"] == 2
     assert ask(dashboard, "GET", "/")[0] == 200 and ask(dashboard, "GET", "/../etc/passwd")[0] == 404
     for path in ("/", "/status"):
@@ -206,7 +208,7 @@ def test_an_action_needs_the_token(dashboard: Dashboard) -> None:
     token = {TOKEN_HEADER.replace("-", "_"): dashboard.token}
     status, text = ask(dashboard, "POST", "/hold", body, **token)
     assert status == 200 and mentions(json.loads(text)["message"], "standby c", "slot 0", "of a")
-    nodes = json.loads(ask(dashboard, "GET", "/status")[1])["status"]["nodes"]
+    nodes = json.loads(ask(dashboard, "GET", "/status", **token)[1])["status"]["nodes"]
     assert [node["node_id"] for node in nodes if node["taken_out"]] == ["a"]  # the page offers to readmit it
     for wrong in ('{"kind": "stop", "node_id": "a"}', "[", json.dumps({"kind": "drain", "node_id": "nobody"})):
         assert ask(dashboard, "POST", "/hold", wrong, **token)[0] == 400
@@ -214,7 +216,7 @@ def test_an_action_needs_the_token(dashboard: Dashboard) -> None:
 
 
 def test_reading_from_elsewhere_needs_the_token(dashboard: Dashboard) -> None:
-    dashboard.allows_anonymous_reads = False
+    dashboard.is_loopback = False
     assert ask(dashboard, "GET", "/status")[0] == 403
     assert ask(dashboard, "GET", "/status", **{TOKEN_HEADER.replace("-", "_"): dashboard.token})[0] == 200
     page = ask(dashboard, "GET", "/")
