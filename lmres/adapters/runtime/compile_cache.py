@@ -104,6 +104,7 @@ class CompileCacheBundler:
             serialized, _ = torch.compiler.save_cache_artifacts()
 
         temporary_path = path.with_suffix(f".{os.getpid()}")
+        temporary_path.touch(0o600)
         with zipfile.ZipFile(temporary_path, "w") as bundle:
             bundle.writestr(_ARTIFACTS, serialized)
             for library in libraries:

@@ -7,11 +7,14 @@ written sequentially and closed. That is sufficient for checkpoints.
 import contextlib
 import errno
 import fcntl
+import io
 import os
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
 
+SET_ASIDE_DIR_NAME = "lmres-set-aside"
+"""The directory for states that lmres writes although the user has named no checkpoint directory."""
 UNSUPPORTED_ERRNOS = frozenset({errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV})
 """The error codes with which file systems reject an unsupported operation."""
 
@@ -94,9 +97,19 @@ def try_rename(path: Path, target: Path) -> bool:
     return True
 
 
+def _mode_for(path: Path, mode: int) -> int:
+    """Restrict a mode to the owner below ``SET_ASIDE_DIR_NAME``. Elsewhere the umask applies, for teams."""
+    return mode & 0o700 if SET_ASIDE_DIR_NAME in path.parts else mode
+
+
+def open_new_file(path: Path) -> io.FileIO:
+    """Create a file for unbuffered writing. Raises FileExistsError if it exists."""
+    return io.FileIO(path, "xb", opener=lambda name, flags: os.open(name, flags, _mode_for(path, 0o666)))
+
+
 def create_file(path: Path, data: bytes = b"") -> None:
     """Create and fsync a small file, which must not exist yet."""
-    with path.open("xb") as file:
+    with io.BufferedWriter(open_new_file(path)) as file:
         file.write(data)
         file.flush()
         sync(file.fileno())
@@ -106,7 +119,7 @@ def make_folder(folder: Path) -> list[Path]:
     """Durably create a folder and its missing parents. Return the created folders, innermost first."""
     missing = [path for path in (folder, *folder.parents) if not path.exists()]
     for path in reversed(missing):
-        path.mkdir(exist_ok=True)
+        path.mkdir(_mode_for(path, 0o777), exist_ok=True)
         sync_folder(path.parent)
     return missing
 

@@ -28,7 +28,7 @@ import xxhash
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.storage import Bucket
-from lmres.gemini.files.mount import make_folder, set_direct_io, sync, sync_folder, try_rename
+from lmres.gemini.files.mount import make_folder, open_new_file, set_direct_io, sync, sync_folder, try_rename
 from lmres.gemini.files.storage import open_storage
 from lmres.gemini.files.storage_path import StoragePath, Url
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRanges
@@ -323,7 +323,7 @@ class _FolderWriter:
             sync_periodically: Whether to also fsync every ``_SYNC_BYTES``, and to use direct I/O on a block device. On
                 a mounted bucket, an early fsync may finalize the upload.
         """
-        with path.open("xb", buffering=0) as file:
+        with open_new_file(path) as file:
             self._unfinished.append(path)
             fd = file.fileno()
             unsynced_bytes = 0

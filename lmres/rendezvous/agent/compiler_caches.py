@@ -3,7 +3,7 @@
 Workers export their caches as *bundles* (``adapters.runtime.compile_cache``), which this module transfers through the
 store. Bundles are content-addressed, and most hosts produce identical bundles. Only the agent that adds a name to the
 *index* uploads that bundle, in chunks. Workers execute the code in a bundle, so bundles are shared only if the run has
-a secret or its store is on the loopback address.
+a secret.
 
 Transfers use a dedicated thread and store connection. A failed transfer costs only compilation time.
 """
@@ -62,8 +62,8 @@ class CompilerCaches:
         self._synced_bundles: set[str] = set()
         shutil.rmtree(self._outgoing_dir.parent, ignore_errors=True)
         try:
-            for directory in (self._incoming_dir, self._outgoing_dir):
-                directory.mkdir(parents=True, exist_ok=True)
+            for directory in (self._outgoing_dir.parent, self._incoming_dir, self._outgoing_dir):
+                directory.mkdir(0o700, parents=True, exist_ok=True)
         except OSError as error:
             log.warning(SHARING_FAILED_WARNING, error)
 
@@ -157,6 +157,7 @@ class CompilerCaches:
                 continue
 
             temp_path = self._incoming_dir / name
+            temp_path.touch(0o600)
             size = temp_path.write_bytes(bundle)
             temp_path.replace(temp_path.with_suffix(BUNDLE_SUFFIX))
             self._synced_bundles.add(name)

@@ -385,6 +385,7 @@ class VaultController:
 
         temp_path = token_path.with_suffix(".new")
         try:
+            temp_path.touch(0o600)
             temp_path.write_text(token)
             temp_path.replace(token_path)
         except OSError as error:
