@@ -17,10 +17,10 @@ from lmres.policy.load import load_policy, resolve_webhook, unsupported_reason
 from lmres.policy.schema import Policy, diff_policies, policy_to_dict
 from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
+from lmres.rendezvous.agent.secret import ObserverStore
 from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options, policy_file
 from lmres.rendezvous.protocol.records import RunKeys
-from lmres.store.open import open_store
 from lmres.system.addresses import default_node_id
 
 log = logging.getLogger("lmres")
@@ -100,7 +100,7 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
     from lmres.observer.webhook.notifier import WebhookNotifier
 
     rules = MessageRules(policy=policy, run_id=options.run_id, node_id=options.node_id or default_node_id())
-    store = open_store(options.store, client_id=uuid.uuid4().hex, role="observer")
+    store = ObserverStore(options.store, uuid.uuid4().hex)
     return WebhookNotifier(url, rules, store, RunKeys(run=options.run_key).webhook_claims)
 
 

@@ -104,6 +104,10 @@ class StoreProtocolError(StoreError):
     """The service at the endpoint is not an lmres store, or has a different version. Check the endpoint."""
 
 
+class StoreSecretMismatch(StoreProtocolError):
+    """The store belongs to a run with another secret, or only one end has a secret. Use the run's ``secret_file``."""
+
+
 class StoreLost(StoreError):
     """The store was unreachable for longer than allowed. The agent stops its workers and exits."""
 

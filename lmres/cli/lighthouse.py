@@ -10,7 +10,7 @@ from typing import Any
 
 from lmres.cli.command import CommandOutput, input_path, number_in_range
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MAX_SETTING_VALUE
-from lmres.system.auth import NO_SECRET_WARNING
+from lmres.system.auth import NO_SECRET, NO_SECRET_WARNING
 from lmres.system.daemon import raise_open_file_limit
 
 HELP = "start a lighthouse server, which coordinates lmres.quorum replicas that are launched with plain torchrun"
@@ -49,9 +49,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_option(
         "secret_file",
-        type=input_path,
+        type=lambda text: NO_SECRET if text.lower() == NO_SECRET else input_path(text),
         metavar="FILE",
-        help="accept only clients that have this shared secret (see lmres secret)",
+        help="accept only clients that have this shared secret (see lmres secret), or none (default: your own secret "
+        "if the address is a loopback address)",
     )
 
 
@@ -75,7 +76,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
         address = server.address()
         text = f"lighthouse started; start each replica with TORCHFT_LIGHTHOUSE={address}"
-        if arguments.secret_file:
+        if arguments.secret_file not in (None, NO_SECRET):
             text += f" LMRES_QUORUM_CONF=secret_file={arguments.secret_file}"
         output.emit({"address": address}, text)
 

@@ -22,6 +22,7 @@ from lmres.errors import (
     StoreLost,
     StoreProtocolError,
     StoreRefused,
+    StoreSecretMismatch,
     StoreUnavailable,
 )
 from lmres.observer.code import PinnedFiles
@@ -30,6 +31,7 @@ from lmres.observer.run import LeaseEntry, RunSnapshot
 from lmres.observer.status import LATE_HEARTBEAT_INTERVALS, LeaseAge, RunStatus, build_status, heartbeat_interval_s
 from lmres.policy.messages import format_value
 from lmres.rendezvous.agent.code.summary import read_summary
+from lmres.rendezvous.agent.secret import ObserverStore, resolve_secret
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Lease, RemovedKeys, RunConfig, RunKeys
@@ -37,7 +39,6 @@ from lmres.rendezvous.protocol.store_cache import REPORT_PAGE_SIZE
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Compare, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
-from lmres.store.open import open_store
 from lmres.system.formatting import join_truncated
 
 TIMEOUT_MS = 5_000
@@ -113,7 +114,7 @@ class Observer:
         self.keys = run.keys
         self._revision = 0
         client_id = f"observer-{uuid.uuid4().hex[:16]}"
-        self._store = store or open_store(run.store, client_id=client_id, role="observer")
+        self._store = store or ObserverStore(run.store, client_id)
 
     def __enter__(self) -> Observer:
         return self
@@ -193,7 +194,7 @@ class Observer:
         Raises:
             NoSuchRun: If the store is unreachable.
         """
-        with self._translate_errors():
+        with _translate_errors(self.run):
             return self._store.wait(prefixes, after_revision=self._revision, timeout_ms=timeout_ms)
 
     def get(self, key: str) -> StoreEntry | None:
@@ -213,7 +214,7 @@ class Observer:
 
     def read_pinned_files(self) -> PinnedFiles | None:
         """Return how the running code differs from the disk, or None if no agent has reported any pinned files."""
-        with self._translate_errors():
+        with _translate_errors(self.run):
             summary = read_summary(self._store, self.keys.base, timeout_ms=TIMEOUT_MS)
         if summary is None:
             return None
@@ -283,28 +284,37 @@ class Observer:
         return leases
 
     def _transact(self, txn: Txn) -> TxnResult:
-        with self._translate_errors():
+        with _translate_errors(self.run):
             result = self._store.transact(txn, timeout_ms=TIMEOUT_MS)
         self._revision = result.revision
         return result
 
-    @contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        """Re-raise store errors as ``NoSuchRun`` or one of its subclasses."""
-        prefix = f"no store at {format_value(self.run.endpoint)}"
-        try:
-            yield
-        except StoreRefused as error:
-            raise NothingListens(
-                f"{prefix}: connection refused; the run is over, has not started, or uses another endpoint "
-                "(for a run that is over, use lmres incidents --events)"
-            ) from error
-        except StoreUnavailable as error:
-            raise NoAnswer(f"{prefix}: {error}") from error
-        except StoreLost as error:
-            raise NoSuchRun(f"the store at {format_value(self.run.endpoint)} is no longer running: {error}") from error
-        except StoreProtocolError as error:
-            raise NoSuchRun(f"{prefix}: {error}") from error
+
+@contextmanager
+def _translate_errors(run: RunAddress) -> Iterator[None]:
+    """Re-raise store errors as ``NoSuchRun`` or one of its subclasses."""
+    prefix = f"no store at {format_value(run.endpoint)}"
+    try:
+        yield
+    except StoreRefused as error:
+        raise NothingListens(
+            f"{prefix}: connection refused; the run is over, has not started, or uses another endpoint "
+            "(for a run that is over, use lmres incidents --events)"
+        ) from error
+    except StoreUnavailable as error:
+        raise NoAnswer(f"{prefix}: {error}") from error
+    except StoreLost as error:
+        raise NoSuchRun(f"the store at {format_value(run.endpoint)} is no longer running: {error}") from error
+    except StoreSecretMismatch as error:
+        raise NoSuchRun(f"access to the store at {format_value(run.endpoint)} is denied: {error}") from error
+    except StoreProtocolError as error:
+        raise NoSuchRun(f"{prefix}: {error}") from error
+
+
+def secret_file_of(run: RunAddress) -> str | None:
+    """Return the file with a run's secret, if it has one. Raises ``NoSuchRun`` if the secret cannot be found."""
+    with _translate_errors(run):
+        return resolve_secret(run.store).secret_file
 
 
 def watch_heartbeats(

@@ -10,10 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from lmres.errors import ConfigError
-from lmres.observer.client import Observer
+from lmres.observer.client import Observer, secret_file_of
 from lmres.observer.restarts import await_result, refusal_reason, withdraw
 from lmres.observer.run import recovery_reports, slowest_recovery_s
-from lmres.rendezvous.agent.shared_files import may_carry_code
 from lmres.rendezvous.protocol.levels import least_exact
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner import restarts, updates
@@ -95,9 +94,8 @@ def update(
         raise ConfigError(
             f"the step timeout must be above 0 and at most {MAX_STEP_TIMEOUT_S} s, found {step_timeout_s}"
         )
-    store = observer.run.store
-    is_trusted = may_carry_code(store.endpoints, has_secret=store.secret_file is not None)
-    if arguments is not None and not is_trusted:  # checked here too, so that no secret reaches an open store
+    if arguments is not None and secret_file_of(observer.run) is None:
+        # Checked here too, so that no credentials reach an open store.
         return _declined(run_id, updates.UNTRUSTED_ARGUMENTS)
 
     request = Update(

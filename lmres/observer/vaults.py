@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from lmres.errors import VaultAway
 from lmres.gemini.client.source import StepHold
 from lmres.gemini.protocol.messages import VaultPeer
-from lmres.observer.client import RunAddress
+from lmres.observer.client import RunAddress, secret_file_of
 from lmres.rendezvous.protocol.groups import group_view, training_groups
 from lmres.rendezvous.protocol.vault_commands import build_vault_plan
 from lmres.rendezvous.protocol.view import StoreView
@@ -36,6 +36,7 @@ class RunVaults:
         Raises:
             VaultAway: If the run has not started yet.
             ConfigError: If the secret file cannot be read.
+            NoSuchRun: If the store is unreachable.
         """
         run_plan = view.newest_plan()
         if run_plan is not None and run_plan.generations:
@@ -52,7 +53,7 @@ class RunVaults:
 
         return RunVaults(
             name=name,
-            secret=read_secret(run.store.secret_file),
+            secret=read_secret(secret_file_of(run)),
             peers=build_vault_plan(plan, None, group_records).peer_addresses,
             nodes=tuple(node.node_id for node in plan.active),
             local_world_size=view.config.local_world_size,

@@ -6,29 +6,26 @@ The options of ``lmres run`` take precedence over the wrapped command, which tak
 import contextlib
 import hashlib
 import os
-import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import psutil
-
-from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
 from lmres.policy.paths import escape_dollars, resolve_directory
-from lmres.prefix.command import LaunchCommand
+from lmres.prefix.command import LaunchCommand, split_endpoint
 from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choose_size, standby_endpoint
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.run_ids import checkpoint_modes, derived_id, explicit_id
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
 from lmres.rendezvous.options import BACKEND, DEFAULT_POLICY, RDZV_CONF_KEYS, policy_file
-from lmres.system.auth import make_secret, read_secret
+from lmres.system.addresses import is_loopback_host
+from lmres.system.auth import NO_SECRET
 from lmres.system.formatting import pluralize
 from lmres.system.storage_url import is_url
+from lmres.system.user_secret import is_on_network_file_system, share_secret, shared_secret_path, user_secret_file
 
 DEFAULT_RESTARTS = 100
 """Each agent's restart budget if the command sets none. These restarts are only used to resume from a saved state."""
-SHARED_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "panfs"})
 _POLICY_KEYS = ("lm_resiliency_worker_config", "policy")
 
 
@@ -179,6 +176,8 @@ def _policy_path(conf: Mapping[str, str]) -> str:
 def with_secret(rendezvous: RendezvousChoice, job: Job, *, create: bool) -> RendezvousChoice:
     """Add a ``secret_file`` to the settings of a multi-node run, if there is a directory that all hosts share.
 
+    Otherwise the agent chooses the secret, as it does without ``lmres run``.
+
     Args:
         rendezvous: The settings to extend. A secret that the user configured is kept.
         job: The scheduler's job.
@@ -197,34 +196,27 @@ def _secret_path(rendezvous: RendezvousChoice, job: Job) -> Path | None:
     if rendezvous.size.total == 1 or "secret_file" in rendezvous.conf:
         return None
 
-    name = f".lmres-secret-{os.geteuid()}"
     if rendezvous.directory and not is_url(rendezvous.directory):
-        return Path(rendezvous.directory, name)
-
-    home = Path.home().resolve()
-    partitions = psutil.disk_partitions(True)
-    home_mounts = [(mount.mountpoint, mount.fstype) for mount in partitions if home.is_relative_to(mount.mountpoint)]
-    if job.scheduler == "Slurm" and home_mounts:
-        _, file_system = max(home_mounts)  # the innermost mount
-        if file_system in SHARED_FILE_SYSTEMS:
-            return home / name
+        return shared_secret_path(rendezvous.directory)
+    home = Path(os.path.realpath(os.path.expanduser("~")))  # noqa: PTH111 (never raises)
+    if job.scheduler == "Slurm" and is_on_network_file_system(home):
+        return shared_secret_path(home)
     return None
 
 
-def share_secret(path: Path) -> bool:
-    """Create the secret file unless another host already has, and return whether the file is usable."""
-    temp_path = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
-    with contextlib.suppress(OSError, ConfigError):  # the file may exist despite the error
-        path.parent.mkdir(parents=True, exist_ok=True)
-        make_secret(temp_path)
-        os.link(temp_path, path)  # atomic, so other hosts never see a partial file
-    with contextlib.suppress(OSError):
-        temp_path.unlink()
+def secret_file_of(rendezvous: RendezvousChoice) -> str | None:
+    """Return the value of ``secret_file`` that fits the run, or None if that depends on what its hosts share."""
+    hosts = (split_endpoint(endpoint)[0] for endpoint in rendezvous.endpoint.split(";"))
+    if "secret_file" not in rendezvous.conf and (rendezvous.size.total == 1 or all(map(is_loopback_host, hosts))):
+        return escape_dollars(user_secret_file())
+    return rendezvous.conf.get("secret_file")
 
-    try:
-        return read_secret(str(path)) is not None
-    except ConfigError:  # the agent will warn that the run has no secret
-        return False
+
+def _describe_secret(rendezvous: RendezvousChoice) -> str:
+    file = secret_file_of(rendezvous)
+    if file is None:
+        return "a secret if the hosts share a home"
+    return "no secret" if file.lower() == NO_SECRET else f"secret {file}"
 
 
 def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str:
@@ -255,7 +247,7 @@ def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str
         f"policy {_policy_path(conf)}",
         f"checkpoints in {rendezvous.directory}" if rendezvous.directory else "no checkpoint directory",
         restarts,
-        f"secret {conf['secret_file']}" if "secret_file" in conf else "no secret",
+        _describe_secret(rendezvous),
     )
     line = ", ".join(parts)
 

@@ -61,6 +61,8 @@ def rewrite_launch(request: RunRequest, config: LaunchConfig, program: Sequence[
 
             _apply(rendezvous, config)
             conf = {key: value for key, value in rendezvous.conf.items() if key in STORE_KEYS}
+            if (secret_file := choice.secret_file_of(rendezvous)) is not None:
+                conf["secret_file"] = secret_file  # the user's other shells may have another home
             run = LocalRun(rendezvous.endpoint, rendezvous.run_id, conf, context_dirs())
             send_to_supervisor(request.socket, "run", json.dumps(asdict(run)))
             yield

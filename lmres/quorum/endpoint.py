@@ -28,6 +28,7 @@ from lmres.quorum.membership.heartbeat_main import INTERVAL_S
 from lmres.quorum.membership.membership import Membership
 from lmres.quorum.versions import ReplicaVersion
 from lmres.rendezvous.agent.connect import StoreConnection, connect
+from lmres.rendezvous.agent.secret import SecretChoice
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
 from lmres.rendezvous.protocol.records import Epoch, EpochMember, RunKeys
@@ -35,6 +36,7 @@ from lmres.store.address import StoreAddress, join_host_port
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
 from lmres.system.listen import ANY_PORT, PortRange
+from lmres.system.user_secret import known_secret_files
 
 log = logging.getLogger("lmres")
 
@@ -267,8 +269,13 @@ def connect_replica(
     # The store may write to the directory. It is never removed, because all processes on this host share it.
     if options.is_host is not False:
         state_dir = prepare_state_dir(state_dir)
+    secrets = None
+    if lighthouse and options.store.finds_secret:
+        secrets = SecretChoice(None, (*known_secret_files(), None))
     try:
-        connection = connect(options, client_id=uuid.uuid4().hex, state_dir=state_dir, heartbeat_timeout_s=None)
+        connection = connect(
+            options, client_id=uuid.uuid4().hex, state_dir=state_dir, heartbeat_timeout_s=None, secrets=secrets
+        )
     except StoreLost:
         if lighthouse:
             raise NoLighthouse(
@@ -294,7 +301,7 @@ def connect_replica(
         # Agents pass is_host=false, and delete the keys themselves.
         delete_run_keys=options.store.type == "etcd" and options.is_host is not False,
         ports=options.ports,
-        secret_file=options.store.secret_file,
+        secret_file=connection.secret_file,
         store_timeout_s=options.read_timeout_s,
     )
     return ReplicaConnection(replicas=replicas, store=connection, keys=keys, lighthouse=settings)

@@ -13,6 +13,8 @@ from lmres.quorum.lighthouse.client import CONF_ENV, LOCAL_ADDR_ENV
 from lmres.quorum.versions import VERSION_ENV, ReplicaVersion
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.store.address import StoreAddress
+from lmres.system.auth import NO_SECRET
 from lmres.system.listen import ANY_PORT
 
 _ATTACH_FUNCTION = "lmres.quorum.transparent.worker:attach"
@@ -38,15 +40,17 @@ def check_node_count(options: AgentOptions, quorum: Quorum) -> None:
         )
 
 
-def replica_env(options: AgentOptions, policy: Policy, address: str, plan: Plan) -> dict[str, str]:
+def replica_env(options: AgentOptions, policy: Policy, store: StoreAddress, address: str, plan: Plan) -> dict[str, str]:
     """Return the environment variables that configure a group's workers as one replica.
 
     Args:
         options: The agent's options.
         policy: The run's policy.
+        store: The run's store, with the secret that the run has.
         address: The address at which other replicas reach this host.
         plan: The sub-plan that starts the group.
     """
+    options = replace(options, store=store)
     quorum = policy.quorum
     version = ReplicaVersion(
         number=plan.code_version.number,
@@ -82,6 +86,7 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, plan: Plan)
 def replica_rdzv_conf(options: AgentOptions) -> str:
     """Return the ``--rdzv-conf`` for the workers of a program that uses ``lmres.quorum``."""
     conf = {**options.store.rdzv_conf, "is_host": "false", "read_timeout": str(options.read_timeout_s)}
+    conf.setdefault("secret_file", NO_SECRET)
     if options.ports != ANY_PORT:
         conf["ports"] = "{}-{}".format(*options.ports)
     for key, value in conf.items():

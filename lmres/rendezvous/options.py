@@ -28,6 +28,7 @@ from lmres.policy.paths import escape_dollars, local_path, path_or_url
 from lmres.policy.schema import MIN_HEARTBEATS_PER_TIMEOUT, HeartbeatPolicy, Policy
 from lmres.policy.values import parse_bool, parse_number
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
+from lmres.system.auth import NO_SECRET
 
 BACKEND = "lm_resiliency"
 DEFAULT_POLICY = "default"
@@ -65,7 +66,8 @@ RDZV_CONF_KEYS: Final = {
     "failure_domain": "the unit that fails together, such as a rack (default: the node); snapshot copies are placed in"
     " different domains",
     "state_dir": "directory for events, logs and sockets (default: under `$XDG_RUNTIME_DIR` or the temp directory)",
-    "secret_file": "file with a secret shared by all agents (mode 0600; may be group-readable on a read-only mount)",
+    "secret_file": "file with a secret shared by all agents (mode 0600; may be group-readable on a read-only mount), or"
+    " `none` to run without a secret (default: a private file of the user, if all hosts can read it)",
     "ports": "port range, such as `29400-29440`, for this agent, its vault and rank 0's store (default: any port)",
     "store_type": "`tcp` (default), or `etcd` to tolerate the loss of any host; `file` is `tcp` for agents on one host,"
     " with a path as the endpoint",
@@ -521,10 +523,12 @@ class _OptionReader:
             for key in sorted(self.config.keys() & ETCD_KEYS):
                 self.problems.append(f"{key}: found {format_value(self.config[key])}; it needs store_type=etcd")
 
-        secret_file = self.path("secret_file", to_read=True)
+        secret_file = None
+        if str(self.config.get("secret_file")).lower() != NO_SECRET:
+            secret_file = self.path("secret_file", to_read=True)
         # Other processes read this path from different working directories.
         if secret_file is not None and not secret_file.startswith("/"):
-            self.reject("secret_file", secret_file, "an absolute path")
+            self.reject("secret_file", secret_file, f"an absolute path, or {NO_SECRET}")
 
         endpoints = self.try_parse(lambda: parse_endpoints(endpoint, store_type, max_nodes))
         run_key = self.try_parse(lambda: encode_run_id(run_id))
@@ -534,6 +538,7 @@ class _OptionReader:
             run=run_key or "",
             etcd=self.etcd_access(read_timeout_s) if store_type == "etcd" else EtcdAccess(),
             secret_file=secret_file,
+            finds_secret=self.config.get("secret_file") is None,
         )
 
     def ports(self) -> tuple[int, int]:

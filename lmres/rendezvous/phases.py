@@ -44,8 +44,8 @@ START_PART_ADVICE = {
     ),
     "data": "cache the dataset index in a file, and implement state_dict() and load_state_dict() on streaming datasets",
     "compilation": (
-        "set secret_file in --rdzv-conf, so that standbys receive the compiler caches; compile the repeated block"
-        " instead of the whole model, since every start traces it again"
+        "if the run has no secret, set secret_file, so that standbys receive the compiler caches; compile the"
+        " repeated block instead of the whole model, since every start traces it again"
     ),
     "restore": "keep large data out of the training loop's variables; restoring from another host or from a checkpoint"
     " takes longer",

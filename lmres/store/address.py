@@ -42,6 +42,11 @@ class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
     def has_tls(self) -> bool:
         return self.ca_cert is not None or self.cert is not None
 
+    @property
+    def may_be_embedded(self) -> bool:
+        """Whether the agents may start the cluster. Credentials or TLS settings imply an existing one."""
+        return self.user is None and not self.has_tls
+
 
 class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
     """Everything a client needs to connect to the store of a run.
@@ -52,6 +57,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
         run: The run id, escaped for use in keys.
         etcd: The settings for the etcd backend.
         secret_file: The path of the run's secret. If set, only processes that know the secret can join the run.
+        finds_secret: Whether the user has set no ``secret_file``, so that lmres must choose or find the secret.
     """
 
     type: Literal["tcp", "etcd"] = "tcp"
@@ -59,6 +65,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     etcd: EtcdAccess = EtcdAccess()
     secret_file: str | None = None
+    finds_secret: bool = False
 
     @property
     def rdzv_conf(self) -> dict[str, str]:

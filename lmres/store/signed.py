@@ -38,6 +38,11 @@ class Signer:
         reads = tuple(tuple(map(self._verify_entry, entries)) for entries in result.reads)
         return replace(result, reads=reads)
 
+    def is_valid(self, entry: StoreEntry) -> bool:
+        """Return whether a stored entry was signed with this secret."""
+        expected_digest = self._digest(entry.key, entry.value[DIGEST_CHARS:])
+        return hmac.compare_digest(entry.value[:DIGEST_CHARS].encode(), expected_digest.encode())
+
     def _digest(self, key: str, value: str) -> str:
         return self._secret.digest(b"record", key.encode(), value.encode()).hex()
 
@@ -47,11 +52,8 @@ class Signer:
         return op
 
     def _verify_entry(self, entry: StoreEntry) -> StoreEntry:
-        digest = entry.value[:DIGEST_CHARS]
-        value = entry.value[DIGEST_CHARS:]
-        expected_digest = self._digest(entry.key, value)
-        if hmac.compare_digest(digest.encode(), expected_digest.encode()):
-            return replace(entry, value=value)
+        if self.is_valid(entry):
+            return replace(entry, value=entry.value[DIGEST_CHARS:])
 
         if not self._has_warned:  # warn only once, because there may be any number of such records
             self._has_warned = True

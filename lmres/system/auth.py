@@ -11,6 +11,8 @@ from lmres.errors import ConfigError
 
 MIN_SECRET_BYTES = 16
 MAX_SECRET_BYTES = 4096
+NO_SECRET = "none"
+"""The value of ``secret_file`` for a run without a secret."""
 NO_SECRET_WARNING = (
     "every process that reaches the ports of the run can join it, stop it, and read or replace its state"
 )
@@ -63,10 +65,11 @@ def read_secret(path: str | None) -> Secret | None:
     return Secret(key)
 
 
-def make_secret(path: Path) -> None:
-    """Write a new random secret to ``path``. Raises ConfigError if the file exists or cannot be written."""
+def make_secret(path: Path, secret: Secret | None = None) -> None:
+    """Write a secret, by default a random one, to a new file. Raises ConfigError if it exists or cannot be written."""
+    key = secrets.token_hex(32).encode() if secret is None else secret.key
     try:
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            file.write(secrets.token_hex(32) + "\n")
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(key + b"\n")
     except OSError as error:
         raise ConfigError(f"the secret cannot be written to {path}: {error.strerror or error}") from error

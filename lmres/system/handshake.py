@@ -33,7 +33,7 @@ from lmres.system.auth import Secret
 TIMEOUT_S = 3.0
 _FIELD_BYTES = 32  # size of a nonce or a proof
 _ZEROS = bytes(_FIELD_BYTES)
-_ADVICE = "Give every agent the same secret_file"
+_ADVICE = "Give every agent and command the same secret_file"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +63,10 @@ PARTS = WireProtocol("parts", 2)
 
 class ForeignService(NotTrusted):
     """The peer did not send this protocol's preamble, so it is another service or predates the preamble."""
+
+
+class SecretMismatch(NotTrusted):
+    """The peer speaks this protocol, but the two ends do not have the same secret."""
 
 
 class Handshake:
@@ -137,7 +141,7 @@ class Handshake:
         peer_has_secret = peer_nonce != _ZEROS
         if has_secret != peer_has_secret:
             end_without_secret = "the other end" if has_secret else "this process"
-            raise NotTrusted(f"only one end has a secret: {end_without_secret} was given no secret_file. {_ADVICE}")
+            raise SecretMismatch(f"only one end has a secret: {end_without_secret} was given no secret_file. {_ADVICE}")
         if self._secret is None:
             self.missing_bytes = 0
             return
@@ -182,7 +186,7 @@ class Handshake:
         if self._is_server:
             self._output += self._proof if is_valid else _ZEROS
         if not is_valid:
-            raise NotTrusted(f"the other end has a different secret. {_ADVICE}")
+            raise SecretMismatch(f"the other end has a different secret. {_ADVICE}")
         self.missing_bytes = 0
 
 

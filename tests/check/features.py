@@ -49,7 +49,7 @@ FEATURES = {
     "security": Feature(
         "secrets, authentication and untrusted data",
         """*/store/secret */system/handshake */adapters/untrusted_graph */quorum/unpickling */gemini/channel
-        */rendezvous/state_dir""",
+        */rendezvous/state_dir */system/user_secret */adapters/withheld""",
     ),
     "snapshots": Feature(
         "capturing the state, the vault, and copies on other hosts",

@@ -82,6 +82,7 @@ NEEDS = {
     "e2e/recipes/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one": "slurm",
     "e2e/resizing/test_resizing.py::test_a_trainer_continues_on_fewer_ranks": "frameworks",
     "e2e/resizing/test_resizing_position.py::test_a_trainer_completes_its_epochs_on_more_ranks": "frameworks",
+    "e2e/security/test_default_secret.py::test_hosts_get_a_secret_if_they_share_a_directory": "namespaces",
     "e2e/shutdown/test_signals.py::test_any_signal_to_any_process": "signals",
     "e2e/docs/test_site.py": "browser",
     "e2e/recovery/test_size.py": "size",

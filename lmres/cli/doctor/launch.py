@@ -19,7 +19,8 @@ from lmres.policy.paths import local_path
 from lmres.policy.schema import policy_digest
 from lmres.rendezvous.options import BACKEND, parse_endpoint
 from lmres.system.addresses import is_loopback_host
-from lmres.system.auth import MAKE_SECRET_ADVICE, NO_SECRET_WARNING, read_secret
+from lmres.system.auth import MAKE_SECRET_ADVICE, NO_SECRET, NO_SECRET_WARNING, read_secret
+from lmres.system.user_secret import is_on_network_file_system, user_secret_file
 
 MIN_TORCH = (2, 10)
 _GROUP = "torchrun.handlers"
@@ -130,16 +131,26 @@ def is_loopback_endpoint(endpoint: str | None) -> bool:
 
 
 def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
-    """Check that the secret file is valid, and warn if an endpoint that other hosts can reach has no secret."""
+    """Check that the secret file is valid, and warn if a run with this endpoint may get no secret."""
+    if file is not None and file.lower() == NO_SECRET:
+        return CheckResult("warn", f"secret_file is {NO_SECRET}, so {NO_SECRET_WARNING}", MAKE_SECRET_ADVICE)
     if file:
         try:
             read_secret(local_path(file, what="secret_file", to_read=True))
         except ConfigError as error:
             return CheckResult("fail", str(error), "correct the file, or secret_file in --rdzv-conf")
         return CheckResult("ok", f"{file} is private")
-    if is_loopback_endpoint(endpoint):
-        return CheckResult("ok", "no secret, but no other host can reach this endpoint")
-    return CheckResult("warn", f"--rdzv-conf has no secret_file, so {NO_SECRET_WARNING}", MAKE_SECRET_ADVICE)
+
+    try:
+        user_file = user_secret_file()
+    except ConfigError as error:
+        return CheckResult("fail", str(error), "set XDG_STATE_HOME, or secret_file in --rdzv-conf")
+    if is_loopback_endpoint(endpoint) or is_on_network_file_system(user_file):
+        return CheckResult("ok", f"the run uses your secret, {user_file}")
+    problem = (
+        f"--rdzv-conf has no secret_file. Unless the hosts share a home or a checkpoint directory, {NO_SECRET_WARNING}"
+    )
+    return CheckResult("warn", problem, MAKE_SECRET_ADVICE)
 
 
 def check_policy(file: str | None) -> CheckResult:

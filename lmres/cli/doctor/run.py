@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.text import format_bytes, sanitize
-from lmres.errors import ConfigError, StoreDenied, StoreError
+from lmres.errors import ConfigError, StoreDenied, StoreError, StoreSecretMismatch
 from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
 from lmres.gemini.vault.replication.announcer import UNREACHABLE
 from lmres.observer.client import TIMEOUT_MS, NoSuchRun, Observer, RunAddress
@@ -20,10 +20,10 @@ from lmres.observer.run import run_policy
 from lmres.observer.status import NodeStatus
 from lmres.policy.load import load_policy
 from lmres.policy.schema import Policy, policy_digest
+from lmres.rendezvous.agent.secret import ObserverStore
 from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
 from lmres.store.api import Get, Txn
-from lmres.store.open import open_store
 from lmres.system.formatting import join_truncated, pluralize
 
 LOCAL_HOST_LABEL = "this host"
@@ -88,10 +88,10 @@ def check_compaction(run: RunAddress | None) -> CheckResult:
         return CheckResult("skip", "no etcd given; give --rdzv-endpoint and --store-type etcd to check one")
     unused_prefix = f"{run.keys.base}doctor/"
     try:
-        with closing(open_store(run.store, client_id="doctor", role="observer")) as store:
+        with closing(ObserverStore(run.store, "doctor")) as store:
             revision = store.transact(Txn(success=(Get(key=unused_prefix),)), timeout_ms=TIMEOUT_MS).revision
             has_compacted = store.wait((unused_prefix,), after_revision=0, timeout_ms=WATCH_MS)
-    except (StoreDenied, ConfigError) as error:
+    except (StoreDenied, StoreSecretMismatch, ConfigError) as error:
         return CheckResult("fail", str(error), "give the same --rdzv-conf as to torchrun")
     except StoreError as error:
         return CheckResult("skip", f"etcd is not reachable, which is fine if the agents will start it: {error}")

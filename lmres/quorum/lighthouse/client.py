@@ -15,7 +15,9 @@ from lmres.errors import ConfigError, StoreDenied, StoreError, StoreUnavailable
 from lmres.policy.messages import format_value
 from lmres.quorum.lighthouse import quorums
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, LighthouseSettings, Quorum, QuorumMember, QuorumResponse
-from lmres.rendezvous.options import split_conf
+from lmres.rendezvous.agent.secret import resolve_secret
+from lmres.rendezvous.options import parse_store, split_conf
+from lmres.store.address import join_host_port
 from lmres.store.api import Get, Put, Range, Store, Txn
 from lmres.store.tcp.client import TcpStore
 from lmres.system.auth import read_secret
@@ -95,8 +97,8 @@ class LighthouseClient:
     """A client that forms quorums through a lighthouse, for custom fault tolerance strategies. Thread-safe.
 
     Args:
-        addr: The address of the lighthouse. If the lighthouse has a secret, ``LMRES_QUORUM_CONF`` must contain
-            ``secret_file=FILE``.
+        addr: The address of the lighthouse. If the lighthouse was given a secret file, ``LMRES_QUORUM_CONF`` must
+            contain ``secret_file=FILE``.
         connect_timeout: The timeout for the initial connection.
 
     Raises:
@@ -107,14 +109,15 @@ class LighthouseClient:
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
         self.addr = addr
         self.connect_timeout = connect_timeout
-        secret = read_secret(split_conf(os.environ.get(CONF_ENV, "")).get("secret_file"))
-        self._store = TcpStore(
-            parse_host_port(addr, "addr"), client_id=uuid.uuid4().hex, role="observer", secret=secret
-        )
+        endpoint = parse_host_port(addr, "addr")
+        conf = {key: value for key, value in split_conf(os.environ.get(CONF_ENV, "")).items() if key == "secret_file"}
+        address = parse_store(join_host_port(*endpoint), "lighthouse", conf)
+        self._store = TcpStore(endpoint, client_id=uuid.uuid4().hex, role="observer")
         deadline_s = time.monotonic() + connect_timeout.total_seconds()
         with contextlib.closing(self._store):  # its clones remember which server process responded
             while True:
                 try:
+                    self._store.secret = read_secret(resolve_secret(address, _remaining_ms(deadline_s)).secret_file)
                     self._store.connect_probe(timeout_ms=_remaining_ms(deadline_s))
                     self._settings = read_lighthouse_settings(self._store, addr)
                     return

@@ -18,8 +18,10 @@ from lmres.store.address import join_host_port
 from lmres.store.api import MAX_VALUE_BYTES, Compare, Delete, Put, Range, Store, StoreEntry, Txn
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import ServerOptions, StoreServer
-from lmres.system.addresses import is_loopback
+from lmres.system.addresses import is_loopback, is_loopback_host
+from lmres.system.auth import NO_SECRET
 from lmres.system.sockets import LISTEN_BACKLOG
+from lmres.system.user_secret import user_secret_file
 
 log = logging.getLogger("lmres")
 
@@ -41,7 +43,8 @@ class LighthouseServer:
         quorum_tick_ms: The interval at which pending ``LighthouseClient`` requests are rechecked. Defaults to 100.
         heartbeat_timeout_ms: How long a replica may send no heartbeat before the quorum continues without it. Defaults
             to 5000.
-        secret_file: A file with a shared secret that clients must know.
+        secret_file: A file with a shared secret that clients must know, or ``"none"``. By default, a server on a
+            loopback address uses the user's own secret, which the user's clients find, and any other server has none.
 
     Attributes:
         is_exposed: Whether other hosts can reach the server without a secret.
@@ -66,6 +69,10 @@ class LighthouseServer:
             quorum_tick_ms=_validate_setting("quorum_tick_ms", quorum_tick_ms, 100, minimum=1),
             heartbeat_timeout_ms=_validate_setting("heartbeat_timeout_ms", heartbeat_timeout_ms, 5000, minimum=1),
         )
+        if secret_file is None and is_loopback_host(parse_host_port(bind, "bind")[0]):
+            secret_file = user_secret_file()
+        elif secret_file == NO_SECRET:
+            secret_file = None
         self._server = StoreServer(ServerOptions(secret_file=secret_file), log=log.debug)
         self._server.engine.apply(Txn(success=(Put(key=quorums.SETTINGS_KEY, value=_to_json(self.settings)),)))
         self._server.lifetime.on_connect(_CLIENT_ID)

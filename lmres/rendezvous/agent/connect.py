@@ -19,14 +19,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreUnavailable
+from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreSecretMismatch, StoreUnavailable
+from lmres.rendezvous.agent.secret import SecretChoice, choose_secret, find_secret_file, with_secret_file
 from lmres.rendezvous.options import AgentOptions
-from lmres.rendezvous.protocol.records import RunConfig, RunKeys
-from lmres.store.api import Get, StoreClient, Txn
+from lmres.store.address import StoreAddress
+from lmres.store.api import StoreClient
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor
-from lmres.store.signed import is_signed
 from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.offer import send_offer
 from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system.addresses import (
     advertised_address,
@@ -62,7 +63,8 @@ class StoreConnection:
         store: The connected client.
         address: The address that this host advertises to its peers.
         client_id: The id of the store client, which is also the agent's first incarnation.
-        secret: The run's shared secret, if any.
+        secret_file: The file with the run's secret, if it has one.
+        secret: The content of that file.
         server: The store process, if this agent started it.
         supervisor: Replaces lost members of an embedded etcd cluster.
         store_exits_with_agent: Whether ``server`` is killed when this agent exits.
@@ -72,6 +74,7 @@ class StoreConnection:
     store: StoreClient
     address: str
     client_id: str
+    secret_file: str | None = None
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
     supervisor: MemberSupervisor | None = None
@@ -85,7 +88,12 @@ def new_incarnation() -> str:
 
 
 def connect(
-    options: AgentOptions, *, client_id: str, state_dir: Path, heartbeat_timeout_s: float | None
+    options: AgentOptions,
+    *,
+    client_id: str,
+    state_dir: Path,
+    heartbeat_timeout_s: float | None,
+    secrets: SecretChoice | None = None,
 ) -> StoreConnection:
     """Connect to the run's store, starting it first if this host must host it.
 
@@ -94,20 +102,22 @@ def connect(
         client_id: The id by which the store identifies this client.
         state_dir: The directory for the files of a store that is started here.
         heartbeat_timeout_s: The lease timeout, or None if this process sends no heartbeats to the store.
+        secrets: The secrets to use. By default, they follow from ``options``.
 
     Raises:
         ConfigError: If the secret is unusable or rejected, or another program occupies the endpoint.
         StoreLost: If the store does not respond in time.
     """
-    secret = read_secret(options.store.secret_file)  # Validate the secret before starting any process.
+    if secrets is None:
+        secrets = choose_secret(options.store, min_nodes=options.min_nodes, max_nodes=options.max_nodes)
+    secret = read_secret(secrets.own)  # Validate the secret before starting any process.
     if options.store.type == "tcp":
-        return _connect_tcp(options, client_id, state_dir, secret)
+        return _connect_tcp(options, client_id, state_dir, secrets)
 
-    store = EtcdStore(options.store, client_id=client_id, secret=secret)
+    store = EtcdStore(with_secret_file(options.store, secrets.own), client_id=client_id, secret=secret)
     supervisor = None
     prepare = None
-    # Credentials or TLS settings imply an existing cluster, which lmres does not manage.
-    if options.store.etcd.user is None and not options.store.etcd.has_tls:
+    if options.store.etcd.may_be_embedded:
         supervisor = MemberSupervisor(
             store=store,
             max_nodes=options.max_nodes,
@@ -122,44 +132,44 @@ def connect(
         prepare = supervisor.poll
 
     _wait_for_store(store, options, options.timeout_s, prepare=prepare, hint=lambda: ETCD_QUORUM_HINT)
-    if secret is None:
-        _check_unsigned(store, options.run_key)
+    _check_signature(store.address)
     address = _address_for_peers(options, store.local_address() or "")
     if supervisor is not None:
         supervisor.start(address)
-    return StoreConnection(store, address, client_id, secret, supervisor=supervisor)
+    return StoreConnection(store, address, client_id, secrets.own, secret, supervisor=supervisor)
 
 
-def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret: Secret | None) -> StoreConnection:
-    """Connect to a ``tcp`` store, and start its process if this agent can bind the endpoint.
-
-    Args:
-        options: The agent's launch options.
-        client_id: The id by which the store identifies this client.
-        state_dir: The directory for the store's log file.
-        secret: The run's shared secret, if any.
-    """
+def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secrets: SecretChoice) -> StoreConnection:
+    """Connect to a ``tcp`` store, and start its process if this agent can bind the endpoint."""
     start_s = time.monotonic()
     try:
         addresses = resolve(options.host, timeout_s=min(options.timeout_s, options.join_timeout_s))
     except StoreUnavailable as error:
         raise StoreLost(str(error)) from error
-    store = TcpStore(options.store.endpoints[0], client_id=client_id, addresses=addresses, secret=secret)
+    store = TcpStore(options.store.endpoints[0], client_id=client_id, addresses=addresses)
     server: subprocess.Popen[bytes] | None = None
+    secret_file = secrets.own
     resolved_s = time.monotonic()
 
     def prepare() -> None:
-        nonlocal server
+        nonlocal server, secret_file
         store.addresses = current_addresses(options.host) or store.addresses
         if server is None and is_local_endpoint(store.addresses, override=options.is_host):
             listener = bind_endpoint(store.addresses, options.port, is_public=not is_loopback_host(options.host))
             if listener is not None:  # None if another process has bound the port.
-                server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
+                log_path = state_dir / "store.log"
+                server = start_server(
+                    listener, log_path=log_path, secret_file=secrets.own, accepts_offer=secrets.is_tentative
+                )
             elif options.launch_group is not None and time.monotonic() - resolved_s > PORT_IN_USE_TIMEOUT_S:
                 raise ConfigError(
                     f"the address {options.endpoint} is already in use by another program. Stop that program, or "
                     "choose another port with --master-port or --rdzv-endpoint"
                 )
+        secret_file = secrets.own
+        if server is None and options.store.finds_secret:
+            secret_file = _find_or_offer_secret(options, store.addresses, secrets)
+        store.secret = read_secret(secret_file)
 
     def hint() -> str:
         if is_local_endpoint(store.addresses, override=options.is_host):
@@ -180,8 +190,26 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
         log.debug("the store exits with this agent: if this agent is preempted, the run saves its state and stops")
     is_local = server is not None or is_local_endpoint(store.addresses, override=options.is_host)
     return StoreConnection(
-        store, address, client_id, secret, server=server, store_exits_with_agent=ends_store, is_on_store_host=is_local
+        store,
+        address,
+        client_id,
+        secret_file,
+        store.secret,
+        server=server,
+        store_exits_with_agent=ends_store,
+        is_on_store_host=is_local,
     )
+
+
+def _find_or_offer_secret(options: AgentOptions, addresses: tuple[str, ...], secrets: SecretChoice) -> str | None:
+    """Return the secret file for a store that another process has started. Raises StoreUnavailable after an offer."""
+    timeout_ms = min(PROBE_TIMEOUT_MS, round(options.timeout_s * 1000))
+    try:
+        return find_secret_file(options.store, secrets.accepted, timeout_ms=timeout_ms, ip_addresses=addresses)
+    except StoreSecretMismatch as error:
+        if secrets.is_tentative and send_offer(addresses, options.port, secrets.secrets.values()):
+            raise StoreUnavailable("its host is changing to a secret that this host can read, or to none") from error
+        raise
 
 
 def _address_for_peers(options: AgentOptions, connected_address: str) -> str:
@@ -190,15 +218,19 @@ def _address_for_peers(options: AgentOptions, connected_address: str) -> str:
     )
 
 
-def _check_unsigned(store: StoreClient, run: str) -> None:
-    """Raise ConfigError if the run's records are signed. Agents with and without a secret would ignore each other."""
-    txn = Txn(success=(Get(key=RunKeys(run=run).key(RunConfig)),))
+def _check_signature(address: StoreAddress) -> None:
+    """Raise ConfigError if the records in etcd have another secret, because the agents would ignore each other."""
     try:
-        (entries,) = store.transact(txn, timeout_ms=PROBE_TIMEOUT_MS).reads
+        find_secret_file(address, [address.secret_file])
+    except StoreSecretMismatch as error:
+        found = "missing; the other agents of this run have one"
+        if address.secret_file is not None:
+            found = f"the other agents of this run do not have the secret in {address.secret_file}"
+        raise ConfigError(
+            f"secret_file: {found}. Give every agent the same file (see lmres secret), or secret_file=none"
+        ) from error
     except StoreUnavailable:
         return  # The next request handles the outage.
-    if entries and is_signed(entries[0].value):
-        raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
 
 
 def _wait_for_store(

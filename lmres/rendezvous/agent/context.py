@@ -15,6 +15,8 @@ from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.scout.failures import RecordedFailureClass
+from lmres.store.address import StoreAddress
+from lmres.system.auth import Secret
 from lmres.system.listen import ANY_PORT, PortRange
 
 
@@ -56,6 +58,9 @@ class Notifier(Protocol):
     def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
         """Set the address and port at which each live agent accepts connections, by node id."""
 
+    def reconnect(self) -> None:
+        """Use the store that has replaced the first one, before the run has begun."""
+
     def wait_for_claims(self) -> None:
         """Wait, with a timeout, until it is decided which agent posts each pending notification.
 
@@ -74,12 +79,12 @@ class Extensions:
         start_metrics: Starts the metrics sink, given the node id and address. Returns None if neither the policy nor
             the environment enables metrics.
         replica_env: In quorum mode, returns the environment variables that make the local workers part of a replica
-            group, given the host's address and the group's sub-plan.
+            group, given the store, the host's address and the group's sub-plan.
         notifier: The webhook notifier, if any.
     """
 
     start_metrics: Callable[[str, str], MetricsSink | None] = lambda node_id, address: None
-    replica_env: Callable[[str, Plan], Mapping[str, str]] = lambda address, plan: {}
+    replica_env: Callable[[StoreAddress, str, Plan], Mapping[str, str]] = lambda store, address, plan: {}
     notifier: Notifier | None = None
 
 
@@ -108,6 +113,7 @@ class AgentContext:
     local_world_size: int
     wake: Callable[[], None]
     secret_file: str | None = None
+    secret: Secret | None = None
     ports: PortRange = ANY_PORT
     is_from_lmres_run: bool = False
     check_identity: bool = False

@@ -43,7 +43,6 @@ from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.agent.readiness import Readiness
 from lmres.rendezvous.agent.registration import make_member, make_settings, process_is_dead
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
-from lmres.rendezvous.agent.shared_files import may_carry_code
 from lmres.rendezvous.agent.trial_monitor import TrialMonitor
 from lmres.rendezvous.agent.update_stager import UpdateStager
 from lmres.rendezvous.agent.vault_controller import VaultController, worker_settings
@@ -129,7 +128,8 @@ class ControlLoop:
             state_dir=state_dir,
             local_world_size=worker_spec.local_world_size,
             wake=lifecycle.wake,
-            secret_file=options.store.secret_file,
+            secret_file=connection.secret_file,
+            secret=connection.secret,
             ports=options.ports,
             is_from_lmres_run=options.restarts_without_state is not None,
             check_identity=options.check_identity,
@@ -140,8 +140,10 @@ class ControlLoop:
             connection.store.clone(), agent, wake=lifecycle.wake, retry_s=effective_policy.heartbeat.interval_s
         )
         self._reporter = AgentReporter(context)
-        is_trusted = may_carry_code(options.store.endpoints, has_secret=connection.secret is not None)
-        self._code = CodeKeeper(context, connection.store.clone(), is_trusted=is_trusted)
+        is_trusted = connection.secret is not None  # Workers execute what the store carries.
+        self._code = CodeKeeper(
+            context, connection.store.clone(), is_trusted=is_trusted, has_other_nodes=options.max_nodes > 1
+        )
         trusted_store = connection.store if is_trusted else None
         self._readiness = Readiness(context, token=token, launch=worker_spec.launch, store=trusted_store)
         self.workers = WorkerGroup(

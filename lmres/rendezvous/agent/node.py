@@ -21,10 +21,12 @@ from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_cleanu
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.launch_check import LaunchCheck
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
+from lmres.rendezvous.agent.secret import SecretChoice, choose_secret, read_offer, with_secret_file
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
+from lmres.rendezvous.agent.vault_supervisor import durable_directory
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
-from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, StopWorkers
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, LeaveRun, StopWorkers
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.preemption import preempted_nodes
 from lmres.rendezvous.protocol.records import Formed
@@ -32,8 +34,9 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.rendezvous.torch_agent import WorkerSpec, completed_barrier_store
 from lmres.rendezvous.workers.standard_input import StandardInput
 from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE, ROLE_VARIABLE
-from lmres.system.addresses import default_node_id, gloo_interface, is_loopback, is_loopback_host
+from lmres.system.addresses import default_node_id, gloo_interface, is_loopback_host
 from lmres.system.auth import MAKE_SECRET_ADVICE, NO_SECRET_WARNING
+from lmres.system.user_secret import link_shared_secret, restore_user_secret
 
 log = logging.getLogger("lmres")
 
@@ -51,7 +54,10 @@ class AgentNode:
     """
 
     _loop: ControlLoop
-    """Created by ``start``. ``Lifecycle.has_loop`` tells whether it exists yet."""
+    """Created by ``start``, like the next three. ``Lifecycle.has_loop`` tells whether it exists yet."""
+    _connection: StoreConnection
+    _secrets: SecretChoice
+    _worker_spec: WorkerSpec
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self.options = options
@@ -110,12 +116,32 @@ class AgentNode:
     def start(self, worker_spec: WorkerSpec) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost."""
         options = self.options
-        state_dir = self.state_dir
-        timeout_s = self.policy.heartbeat.timeout_s
         self.events.set_torch_handler(worker_spec.event_handler)
         # Set first, so that the store process and the guardian inherit the variable too.
         os.environ["LMRES_RUN_ID"] = options.run_id
-        connection = connect(options, client_id=new_incarnation(), state_dir=state_dir, heartbeat_timeout_s=timeout_s)
+        self._worker_spec = worker_spec
+        self._secrets = choose_secret(
+            options.store,
+            min_nodes=options.min_nodes,
+            max_nodes=options.max_nodes,
+            checkpoint_dir=durable_directory(self.policy),
+        )
+        self._start_loop()
+
+    def _start_loop(self) -> None:
+        options = self.options
+        state_dir = self.state_dir
+        worker_spec = self._worker_spec
+        connection = connect(
+            options,
+            client_id=new_incarnation(),
+            state_dir=state_dir,
+            heartbeat_timeout_s=self.policy.heartbeat.timeout_s,
+            secrets=self._secrets,
+        )
+        self._connection = connection
+        if options.store.finds_secret and connection.secret_file is not None:
+            link_shared_secret(connection.secret_file)
         if options.launch_group is not None and options.max_nodes > 1:
             self._launch_check = LaunchCheck(
                 connection.store.clone(),
@@ -128,9 +154,10 @@ class AgentNode:
 
         self._lifecycle.enter(AgentState.STARTING)
         self._log_startup(connection)
-        self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
-        if self._metrics is not None:
-            self.events.add_listener(self._metrics.add_event)
+        if self._metrics is None:
+            self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
+            if self._metrics is not None:
+                self.events.add_listener(self._metrics.add_event)
         if options.max_nodes > 1 and not os.environ.get(_GLOO_VARIABLE):
             worker_spec = _set_gloo_interface(worker_spec, connection.address)
 
@@ -154,6 +181,8 @@ class AgentNode:
             store_role = f"; it hosts the store at {options.endpoint} (pid {connection.server.pid})"
             if options.max_nodes > 1 and not is_loopback_host(options.host):
                 store_role += SINGLE_HOST_WARNING
+        if options.store.finds_secret and connection.secret_file is not None:
+            store_role = f"; its secret is in {connection.secret_file}{store_role}"
         log.info("this agent is %s; its events are in %s%s", self.node_id, self.state_dir / "events.jsonl", store_role)
 
     def _on_cycle(self, outcome: CycleOutcome, inputs: CycleInputs) -> None:
@@ -186,14 +215,44 @@ class AgentNode:
         """Block until a new worker group that includes this node has formed, or until the agent must exit."""
         self._report_torch_restart()
         with self._loop.waiting_for_group(restarts_left) as wait:
-            while (agent_exit := self._loop.pending_exit()) is None:
+            while (fingerprints := self._pending_offer()) is None:
+                if (agent_exit := self._loop.pending_exit()) is not None:
+                    return agent_exit
                 self._compare_launches()
                 match self._loop.outcome:
                     case CycleOutcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
                         if plan.generation == formed.generation > self.generation and self._loop.has_code_for(plan):
                             return self._join_group(plan, formed, slot)
                 wait(1.0)
-            return agent_exit
+        self._start_over(self._secrets.after_offer(fingerprints))
+        return self.next_group(restarts_left)
+
+    def _pending_offer(self) -> list[str] | None:
+        """Return the offer of a second agent that cannot read this agent's tentative secret, if there is one."""
+        is_open = self._secrets.is_tentative and self._connection.server is not None
+        if not is_open or self._loop.context.agent.view.generation or self._lifecycle.preemption_notice is not None:
+            return None
+        return read_offer(self._connection.store)
+
+    def _start_over(self, secrets: SecretChoice) -> None:
+        """Replace the store and all components with ones that have another secret. No worker has started yet."""
+        reason = "another host cannot read this host's secret"
+        log.info("%s; restarting the store with %s", reason, secrets.own or "no secret")
+        if self._launch_check is not None:
+            self._launch_check.close()
+        self._lifecycle.leave_request = LeaveRun(reason=reason, planned=True)
+        self._loop.close("")
+        assert self._connection.server is not None
+        self._connection.server.kill()
+        self._connection.server.wait()
+
+        notice = self._lifecycle.preemption_notice
+        self._lifecycle = Lifecycle(self.policy.recovery.leave_within_s)
+        self._lifecycle.preemption_notice = notice
+        self._secrets = secrets
+        self._start_loop()
+        if self._extensions.notifier is not None:
+            self._extensions.notifier.reconnect()
 
     def _compare_launches(self) -> None:
         """Raise ConfigError if another host of this launch chose a different run. Checked until the first plan."""
@@ -277,13 +336,16 @@ class AgentNode:
         """
         context = self._loop.context
         is_first_node_at_start = plan.action == "start" and plan.first_slot + slot == 0
-        has_other_hosts = self.options.max_nodes > 1 and not is_loopback(formed.master_address)
-        if is_first_node_at_start and has_other_hosts and self.options.store.secret_file is None:
+        if is_first_node_at_start and self._connection.secret is None and self.options.store.finds_secret:
             log.warning(
-                "this run has no secret, so %s. To secure the next run, %s", NO_SECRET_WARNING, MAKE_SECRET_ADVICE
+                "this run has no secret, because its hosts are not known to share a home or a checkpoint directory. So "
+                "%s. To secure the next run, %s",
+                NO_SECRET_WARNING,
+                MAKE_SECRET_ADVICE,
             )
 
         self._locked_state_dir.ensure_exists()
+        restore_user_secret(context.secret_file, context.secret)
         self._write_restart_context(plan, slot)
         if self.generation:
             self._standard_input.rewind()
@@ -297,7 +359,8 @@ class AgentNode:
             else:
                 env[HOSTS_VARIABLE] = formed.master_address
         if plan.group is not None:
-            env |= self._extensions.replica_env(context.me.address, plan)
+            store = with_secret_file(self.options.store, context.secret_file)
+            env |= self._extensions.replica_env(store, context.me.address, plan)
         else:
             env |= self._role_env(plan)
             if self.options.master_port is not None:

@@ -2,19 +2,12 @@
 
 import base64
 import zlib
-from collections.abc import Iterable
 
 from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, StoreClient, StoreEntry, Txn
-from lmres.system.addresses import is_loopback_host
 
 CHUNK_CHARS = 512 << 10
 REQUEST_TIMEOUT_MS = 10_000
-
-
-def may_carry_code(endpoints: Iterable[tuple[str, int]], *, has_secret: bool) -> bool:
-    """Return whether a store is trusted with files that workers execute, or that may hold secrets."""
-    return has_secret or all(is_loopback_host(host) for host, _ in endpoints)
 
 
 def encode(content: bytes) -> str:

@@ -16,6 +16,7 @@ from typing import Any, Literal
 from lmres.errors import VaultError
 from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SHUTDOWN_TIMEOUT_S, EventHandler, Vault
+from lmres.gemini.files.mount import SET_ASIDE_DIR_NAME
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy import paths
@@ -23,10 +24,10 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.system import networks
 from lmres.system.backoff import RestartBackoff
+from lmres.system.user_secret import restore_user_secret
 
 LINGER_S = 30.0
 MIN_MEMORY_SCALE = 1 / 8
-SET_ASIDE_DIR_NAME = "lmres-set-aside"
 SET_ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
 """Environment variable for the parent directory of ``SET_ASIDE_DIR_NAME``. The default is the working directory."""
 COPY_NETWORK_WARNING = (
@@ -90,6 +91,7 @@ class VaultSupervisor:
         directory = durable_directory(self._policy)
         self._backoff.record_start(now_ms())
         options = self._build_options(directory)
+        restore_user_secret(self.context.secret_file, self.context.secret)
         vault = Vault.start(options, state_dir=self.context.state_dir, on_event=self._on_vault_event)
         self._vault = vault
         return vault

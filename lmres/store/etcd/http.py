@@ -289,12 +289,12 @@ class EtcdAuth:
 
     Args:
         access: The configured user and password file.
-        secret: The run's secret. If ``access`` names no user, the root password is derived from it.
+        secret: The run's secret. The root password of a cluster that the agents have started is derived from it.
     """
 
     def __init__(self, access: EtcdAccess, secret: Secret | None) -> None:
         self._access = access
-        self._secret = secret
+        self._secret = secret if access.may_be_embedded else None
         self._token: str | None = None  # "" if the cluster has authentication disabled
 
     def post(self, get_connection: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
@@ -336,7 +336,7 @@ class EtcdAuth:
         self._token = None
 
     def _password(self) -> str:
-        if self._access.user is None and self._secret is not None:
+        if self._secret is not None:
             return derive_password(self._secret)
         try:
             return Path(self._access.password_file or "").read_text().rstrip("\r\n")

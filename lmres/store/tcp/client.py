@@ -19,12 +19,20 @@ import threading
 from collections.abc import Sequence
 from typing import TypeVar
 
-from lmres.errors import NotTrusted, RecordError, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
+from lmres.errors import (
+    NotTrusted,
+    RecordError,
+    StoreError,
+    StoreLost,
+    StoreProtocolError,
+    StoreSecretMismatch,
+    StoreUnavailable,
+)
 from lmres.store.api import Txn, TxnRejected, TxnResult, check_txn, check_wait
 from lmres.store.tcp import wire
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader
-from lmres.system.handshake import STORE, ForeignService, perform_handshake
+from lmres.system.handshake import STORE, ForeignService, SecretMismatch, perform_handshake
 from lmres.system.sockets import Connection, Deadline, SocketAddress, lookup, probe_hosts
 
 _MAX_WAIT_SLACK_MS = 250
@@ -41,7 +49,8 @@ class TcpStore:
         role: ``"agent"`` or ``"observer"``. Only agents keep the server alive.
         addresses: The host's IP addresses. If given, they are tried in order instead of resolving the host name. The
             attribute of the same name may be changed between calls.
-        secret: The run's secret for the handshake, or None if the run has no secret.
+        secret: The run's secret for the handshake, or None if the run has no secret. The attribute of the same name
+            may be changed until the first call succeeds.
     """
 
     def __init__(
@@ -53,7 +62,7 @@ class TcpStore:
         addresses: tuple[str, ...] = (),
         secret: Secret | None = None,
     ) -> None:
-        self._secret = secret
+        self.secret = secret
         self._host, self._port = endpoint
         self.addresses = addresses
         self._hello = wire.StoreHello(client_id=client_id, role=role)
@@ -103,7 +112,7 @@ class TcpStore:
     def clone(self) -> TcpStore:
         endpoint = (self._host, self._port)
         hello = self._hello
-        clone = TcpStore(endpoint, client_id=hello.client_id, role=hello.role, secret=self._secret)
+        clone = TcpStore(endpoint, client_id=hello.client_id, role=hello.role, secret=self.secret)
         clone.addresses = self.addresses
         clone.store_id = self.store_id
         return clone
@@ -145,7 +154,7 @@ class TcpStore:
     def _ensure_connected(self, deadline: Deadline) -> StoreChannel:
         """Return an open channel. Raises StoreLost if reconnecting reaches a different store process."""
         is_new = self._channel is None
-        channel = self._channel or StoreChannel(self._name, self._secret)
+        channel = self._channel or StoreChannel(self._name, self.secret)
         self._channel = channel
         if self._closed.is_set():  # check after the assignment, because a concurrent close() may have missed it
             raise StoreUnavailable(f"{self._name}: this connection is closed")
@@ -190,6 +199,8 @@ class StoreChannel(Connection):
                 perform_handshake(sock, STORE, self._secret, timeout_s=deadline.remaining_s())
             except ForeignService as error:
                 raise self._protocol_error(str(error)) from error
+            except SecretMismatch as error:
+                raise StoreSecretMismatch(f"{self._name}: {error}") from error
             except NotTrusted as error:
                 raise StoreProtocolError(f"{self._name}: {error}") from error
 

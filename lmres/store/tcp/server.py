@@ -13,7 +13,8 @@ Rules:
    invalid data is disconnected with one log line, and a client that stops reading is disconnected after a timeout.
 4. Timeouts only count ticks during which the process was running. After the process was suspended (by SIGSTOP, or with
    the machine), it reads all pending data before it checks for client timeouts.
-5. If the run has a secret, the server only accepts clients that know it.
+5. If the run has a secret, the server only accepts clients that know it. A tentative secret can be given up until a
+   second agent has joined (see ``offer``).
 """
 
 import asyncio
@@ -33,8 +34,8 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import ConfigError, NotTrusted, RecordError
-from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnRejected, area_of, check_wait
-from lmres.store.tcp import wire
+from lmres.store.api import Delete, DeletePrefix, Op, Put, Txn, TxnRejected, area_of, check_wait
+from lmres.store.tcp import offer, wire
 from lmres.store.tcp.engine import StoreEngine
 from lmres.system import oom_score
 from lmres.system.auth import read_secret
@@ -63,12 +64,14 @@ class ServerOptions:
         first_agent_ms: How long to wait for the first agent to connect.
         stall_ms: How long a client may leave a reply unread before it is disconnected.
         secret_file: The path of the secret that clients must know. If None, any process may connect.
+        accepts_offer: Whether the secret is tentative.
     """
 
     linger_ms: int = 5_000
     first_agent_ms: int = 60_000
     stall_ms: int = 10_000
     secret_file: str | None = None
+    accepts_offer: bool = False
 
 
 class ServerLifetime:
@@ -152,6 +155,26 @@ class StoreServer:
         self._tick_due = asyncio.Event()
         self._last_tick_s = 0.0
         self._stop_requested = False
+        self._first_agent_id = ""
+        self._accepts_offer = options.accepts_offer
+        self._has_offer = False
+
+    def admit_agent(self, client_id: str) -> bool:
+        """Return whether an agent may connect. After an offer, new agents must wait for the store that follows."""
+        self._first_agent_id = self._first_agent_id or client_id
+        if client_id == self._first_agent_id:
+            return True
+        if self._has_offer:
+            return False
+        self._accepts_offer = False
+        return True
+
+    def take_offer(self, fingerprints: str) -> bool:
+        """Keep the first offer for the first agent to read, and return whether the store will be replaced."""
+        if self._accepts_offer and not self._has_offer:
+            self._has_offer = True
+            self.engine.apply(Txn(success=(Put(key=offer.KEY, value=fingerprints),)))
+        return self._has_offer
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve clients until no agent needs the store, or until ``stop`` is called."""
@@ -262,6 +285,9 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         data = bytes(self._server.receive_buffer[:nbytes])
+        if not self._handshake.is_done and data.startswith(offer.MAGIC):
+            self._handle_offer(data[len(offer.MAGIC) : offer.MAX_BYTES])
+            return
         if not self._handshake.is_done:
             try:
                 data = self._handshake.feed(data)
@@ -317,7 +343,18 @@ class ClientConnection(asyncio.BufferedProtocol):
         except RecordError as error:
             self._disconnect(str(error))
 
+    def _handle_offer(self, fingerprints: bytes) -> None:
+        """Answer an offer. One from this host is refused, because it can only come from another user or container."""
+        own_host, *_ = self.transport.get_extra_info("sockname")
+        peer_host, _, _ = self._peer.rpartition(":")
+        is_local = peer_host in (own_host, "?", "::1") or peer_host.removeprefix("::ffff:").startswith("127.")
+        is_accepted = not is_local and self._server.take_offer(fingerprints.decode("ascii", "replace"))
+        answer = offer.ACCEPTED if is_accepted else offer.REFUSED
+        self._disconnect("the client does not have the secret, and has offered its own", final_message=answer)
+
     def _handle_hello(self, hello: wire.StoreHello) -> None:
+        if hello.role == "agent" and not self._server.admit_agent(hello.client_id):
+            raise RecordError("the store is about to be replaced by one with another secret")
         self._received_hello = True
         self._frames.limit = wire.MAX_FRAME_BYTES
         if hello.role == "agent":

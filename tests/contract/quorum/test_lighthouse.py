@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from lmres import quorum
 from lmres.cli.main import main
-from lmres.errors import ConfigError
+from lmres.errors import ConfigError, LmresError
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives.buffers import ReceiveBuffers
 from lmres.quorum.collectives.gloo import GroupBroken
@@ -523,6 +523,19 @@ def test_the_command_warns_if_any_host_may_join(is_reachable, has_secret, tmp_pa
     monkeypatch.setattr("lmres.cli.lighthouse.raise_open_file_limit", lambda _: None)
     if is_reachable:  # a test opens no port to other hosts
         monkeypatch.setattr("lmres.quorum.lighthouse.server.is_loopback", lambda _: False)
+        monkeypatch.setattr("lmres.quorum.lighthouse.server.is_loopback_host", lambda _: False)
     assert main(["secret", str(tmp_path / "secret")]) == 0
     assert main(["lighthouse", "--bind=127.0.0.1:0", *[f"--secret-file={tmp_path / 'secret'}"] * has_secret]) == 0
     assert capsys.readouterr().err.count("has no secret") == (is_reachable and not has_secret)
+
+
+def test_a_lighthouse_on_loopback_serves_only_its_user(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
+    try:
+        assert LighthouseClient(server.address(), LONG).quorum("a", LONG).quorum_id == 1
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another user"))
+        with pytest.raises(LmresError, match="secret_file"):
+            LighthouseClient(server.address(), LONG)
+    finally:
+        server.shutdown()

@@ -30,7 +30,7 @@ FILE_CLOCK_TICK_S = 0.02
 class Host:
     """A node with its own disk. In its files, ``STEP`` stands for the first optimizer step."""
 
-    def __init__(self, folder: Path, store: MemoryStore, slot: int | None, *, is_trusted: bool, code: str) -> None:
+    def __init__(self, folder: Path, store: MemoryStore, slot: int | None, *, code: str, **access: bool) -> None:
         self.disk = folder / "project"
         self.disk.mkdir(parents=True)
         self.copies = folder / CODE_DIR
@@ -45,7 +45,7 @@ class Host:
         )
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(self.disk)
-            self.keeper = CodeKeeper(context, store.clone(), is_trusted=is_trusted)
+            self.keeper = CodeKeeper(context, store.clone(), **access)
         self.keeper.start()
 
     def write(self, files: dict[str, str]) -> None:

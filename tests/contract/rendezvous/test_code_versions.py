@@ -39,8 +39,9 @@ def hosts(tmp_path: Path, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(logging.getLogger("lmres"), "propagate", True)
     started: list[Host] = []
 
-    def start(files: dict[str, str], slot: int | None = 0, is_trusted: bool = True, code: str = "pinned") -> Host:
-        started.append(Host(tmp_path / str(len(started)), store, slot, is_trusted=is_trusted, code=code))
+    def start(files: dict[str, str], slot: int | None = 0, code: str = "pinned", **access: bool) -> Host:
+        access.setdefault("is_trusted", True)
+        started.append(Host(tmp_path / str(len(started)), store, slot, code=code, **access))
         started[-1].write(files)
         return started[-1]
 
@@ -299,6 +300,16 @@ def test_hosts_keep_their_own_files_and_agree_on_an_update(hosts: Hosts, caplog:
     assert "other contents than another host in run.yaml" in caplog.text
     standby.slot = 1
     assert [host.run() for host in (first, second, standby)] == ["1 nic: 0\n", "1 nic: 1\n", "1 nic: None\n"]
+
+
+def test_the_files_of_a_run_with_one_node_stay_on_it(hosts: Hosts, store: MemoryStore) -> None:
+    alone = hosts(SMALL, has_other_nodes=False)
+    assert alone.run() == "1 lr: 1\n"
+    alone.write({"run.yaml": "lr: 2"})
+    assert alone.run() == "1 lr: 1\n"
+    assert not alone.stage(arguments=("x",)).problem
+    (entries,) = store.transact(Txn(success=(Range(prefix=KEYS.base),)), timeout_ms=1000).reads
+    assert not [entry.key for entry in entries if "/packs/" in entry.key]
 
 
 def test_an_untrusted_store_carries_no_content(

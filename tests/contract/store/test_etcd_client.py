@@ -332,14 +332,15 @@ def test_a_full_etcd_is_an_outage_that_names_the_remedy(tmp_path: Path) -> None:
         store.close()
 
 
-def test_an_agent_without_the_secret_of_its_run_is_refused(three: list[EtcdMember], tmp_path: Path) -> None:
+@pytest.mark.parametrize(("setting", "words"), [({"secret_file": "none"}, "missing"), ({}, "the other agents")])
+def test_an_agent_without_the_secret_of_its_run_is_refused(three, tmp_path, setting, words):
     store = client_of(three[0].port, prefix="/lmres", secret=Secret(b"of this run"))
     put = Put(key=RunKeys(run="run").key(RunConfig), value="{}")
     store.transact(Txn(success=(put,)), timeout_ms=LONG_MS)
     store.close()
-    endpoint, config = f"127.0.0.1:{three[0].port}", {"store_type": "etcd"}
+    endpoint, config = f"127.0.0.1:{three[0].port}", {"store_type": "etcd", **setting}
     options = parse_options(endpoint=endpoint, run_id="run", min_nodes=1, max_nodes=1, local_addr=None, config=config)
-    with pytest.raises(ConfigError, match="secret_file: missing"):
+    with pytest.raises(ConfigError, match=f"secret_file: {words}"):
         connect(options, client_id="a", state_dir=tmp_path, heartbeat_timeout_s=5.0)
 
 

@@ -9,7 +9,7 @@ import pytest
 from lmres.errors import ConfigError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Put, Range, Txn
 from lmres.store.signed import UNTRUSTED_VALUE, Signer
-from lmres.store.tcp import wire
+from lmres.store.tcp import offer, wire
 from lmres.store.tcp.client import TcpStore
 from lmres.system.auth import Secret, make_secret, read_secret
 from lmres.system.handshake import STORE, Handshake
@@ -62,6 +62,14 @@ def test_a_store_answers_only_clients_that_know_its_secret(tmp_path: Path, file:
         store.close()
     with running_server(tmp_path) as server, pytest.raises(StoreProtocolError, match="no secret"):
         server.client(secret=secret).transact(WRITE, timeout_ms=LONG_MS)
+
+
+def test_no_other_user_of_the_host_can_make_a_store_give_up_its_secret(tmp_path: Path, file: Path) -> None:
+    with running_server(tmp_path, secret_file=str(file), accepts_offer=True) as server:
+        assert not offer.send_offer([server.host], server.port, [Secret(b"another secret")])
+        store = server.client(secret=read_secret(str(file)))
+        assert store.transact(READ, timeout_ms=LONG_MS).reads == ((),)
+        store.close()
 
 
 def test_a_store_that_freezes_during_authentication_is_only_unavailable(file: Path) -> None:

@@ -134,7 +134,7 @@ def test_a_node_without_the_version_does_not_train(tmp_path: Path, unedited_resu
     project = write_project(tmp_path / "project")
     allow(project, 10)
     program = [str(project / "train.py")]
-    with e2e.cluster(tmp_path, program=program, imported=("tests.e2e.kit.untrusted_store",)) as run:
+    with e2e.cluster(tmp_path, program=program, conf={"secret_file": "none"}) as run:
         first, second = run.form("a", "b")
         first.wait_step(10)
         (project / "constants.py").write_text("SCALE = 3.0\n")

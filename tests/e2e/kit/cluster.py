@@ -157,3 +157,14 @@ def signal_all(nodes: list[Node], number: signal.Signals) -> None:
     for process in [p for agent in agents for p in (agent, *agent.children(recursive=True))]:
         with contextlib.suppress(psutil.NoSuchProcess):  # it has ended with one that got the signal before
             process.send_signal(number)
+
+
+def vaults_of(node: Node) -> list[psutil.Process]:
+    """The vault is in a session of its own; its state folder tells whose it is."""
+    found = []
+    for process in psutil.process_iter(["cmdline"]):
+        words = " ".join(process.info["cmdline"] or [])
+        if "gemini.vault.main" in words and str(node.folder) in words:
+            found.append(process)
+    assert found, f"no vault of {node.name}"
+    return found

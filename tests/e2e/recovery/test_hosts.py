@@ -65,7 +65,6 @@ def test_a_cut_off_host_is_replaced_and_ends_with_75(tmp_path: Path) -> None:
         assert not psutil.pid_exists(worker)
         tell_to_stop(c, once_resumed=2)
         assert [a.wait_exit(), s.wait_exit()] == [0, 0]
-        assert sum(node.log.count("this run has no secret") for node in nodes) == 1
 
 
 def test_a_node_killed_on_another_host_is_found_by_its_neighbours(tmp_path: Path) -> None:

@@ -8,10 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
-from tests.e2e.kit.cluster import Node, cluster, wait_until, without_numpy
+from tests.e2e.kit.cluster import Node, cluster, vaults_of, wait_until, without_numpy
 from tests.e2e.kit.endless import tell_to_stop, until_told
 from tests.e2e.kit.files import killed_run, wait_for_files
 from tests.e2e.kit.running import ends, running
@@ -215,14 +214,3 @@ def test_a_vault_killed_as_the_plan_is_made_costs_nothing(tmp_path: Path) -> Non
         run.assert_bitwise()
         run.cluster.assert_nothing_left()
         assert not list((tmp_path / "run").rglob("vault.sock"))
-
-
-def vaults_of(node: Node) -> list[psutil.Process]:
-    """The vault is in a session of its own; its state folder tells whose it is."""
-    found = []
-    for process in psutil.process_iter(["cmdline"]):
-        words = " ".join(process.info["cmdline"] or [])
-        if "gemini.vault.main" in words and str(node.folder) in words:
-            found.append(process)
-    assert found, f"no vault of {node.name}"
-    return found

@@ -52,7 +52,7 @@ def test_slurm_must_wait_longer_than_the_agents_need(given: Policy | None, statu
         ("", None, "warn", "lmres secret FILE"),
         ("host0:29400", None, "warn", "lmres secret FILE"),
         ("127.0.0.1:29400;host1:29400", None, "warn", "lmres secret FILE"),
-        ("localhost:29400", None, "ok", "no other host"),
+        ("localhost:29400", None, "ok", "your secret"),
         ("host0:29400", 0o600, "ok", "private"),
         ("host0:29400", 0o640, "fail", "chmod 600"),
     ],

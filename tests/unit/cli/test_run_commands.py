@@ -720,7 +720,7 @@ def test_incidents_says_that_older_ones_were_removed(capsys: Captured, monkeypat
     run.store.transact(Txn(success=(Delete(key=KEYS.key(Plan, 2)),)), timeout_ms=1)
     run.put(KEYS.key(RemovedKeys), RemovedKeys(number=1, generation=3, paths=("ctl/plan/00000002",)))
     assert run.observer.read_changes(followed).view.get(Plan, 2) is None
-    monkeypatch.setattr("lmres.observer.client.open_store", lambda *_, **__: run.store.clone())
+    monkeypatch.setattr("lmres.observer.client.ObserverStore", lambda *_, **__: run.store.clone())
     command = ["incidents", "--rdzv-endpoint", "127.0.0.1:1", "--rdzv-id", "demo"]
     assert main([*command, "--json"]) == 0
     value = json.loads(capsys.readouterr().out)

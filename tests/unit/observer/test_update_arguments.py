@@ -11,7 +11,8 @@ from lmres.observer.updates import update
 
 def test_new_arguments_need_a_trusted_store() -> None:
     store = mock.Mock()
-    result = update(Observer(RunAddress("192.0.2.1:29400", "job"), store), "a test", 1, arguments=["--token=x"])
+    run = RunAddress("127.0.0.1:29400", "job", {"secret_file": "none"})
+    result = update(Observer(run, store), "a test", 1, arguments=["--token=x"])
     assert (result.outcome, store.mock_calls) == ("declined", []) and "secret" in result.reason
 
 

@@ -10,11 +10,11 @@ from torch.distributed.run import get_args_parser, parse_min_max_nnodes
 
 from lmres.cli.main import main
 from lmres.gemini.files.layout import run_folder
-from lmres.prefix.choice import share_secret
 from lmres.prefix.scheduler import expand_hostlist
 from lmres.rendezvous.options import parse_options, split_conf
 from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES
 from lmres.rendezvous.workers.task_variables import with_task_variables
+from lmres.system.user_secret import share_secret
 from tests.support.kubernetes_kit import manifests
 
 SRUN = "SLURM_JOB_ID=4012 SLURM_STEP_NODELIST=g[08-11] SLURM_NODEID=1 SLURMD_NODENAME=g09 SLURM_TASKS_PER_NODE=1(x4)"

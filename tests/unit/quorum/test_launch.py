@@ -28,5 +28,6 @@ def test_unchanged_workers_get_the_policy_without_its_secret() -> None:
     text = "schema_version: 1\nmode: quorum\ncheckpoint: {interval_steps: 4}\nquorum: {algorithm: diloco}\n"
     policy = parse_policy(text + "observe: {webhook: 'https://chat.example/token'}", source="test")
     plan = Plan(generation=1, from_generation=0, action="start", active=(empty_slot(0),), reason="", group=0)
-    _, _, encoded = replica_env(parsed("store_type=etcd"), policy, "host", plan)[REPLICA_VARIABLE].partition(" ")
+    options = parsed("store_type=etcd")
+    _, _, encoded = replica_env(options, policy, options.store, "host", plan)[REPLICA_VARIABLE].partition(" ")
     assert msgspec.json.decode(encoded, type=ReplicaSettings).policy == parse_policy(text, source="test")

@@ -67,11 +67,15 @@ class CodeKeeper:
         context: The agent's shared state.
         store: A dedicated store connection, which ``close`` closes.
         is_trusted: Whether the store may carry files and arguments.
+        has_other_nodes: Whether another node may join the run. Otherwise the contents of files stay on this node.
     """
 
-    def __init__(self, context: AgentContext, store: StoreClient, *, is_trusted: bool) -> None:
+    def __init__(
+        self, context: AgentContext, store: StoreClient, *, is_trusted: bool, has_other_nodes: bool = True
+    ) -> None:
         self._is_enabled = context.attaches_to_workers and context.policy.workers.code == "pinned"
         self._is_trusted = is_trusted
+        self._shares_contents = is_trusted and has_other_nodes
         self._directory = context.state_dir / CODE_DIR
         self._root = str(Path("/proc/self/cwd").resolve())
         self._shared = SharedFiles(store, context.agent.keys, AREA)
@@ -335,7 +339,7 @@ class CodeKeeper:
         if update.arguments is None:
             return ""
         if not self._is_trusted:
-            return "new arguments need a run with a secret, or a store on the loopback address; edit a file instead"
+            return "new arguments need a run with a secret; edit a file instead"
         if commands.arguments_start(self._command) is None:
             return "the arguments are part of a shell's -c text, where they cannot be replaced; edit a file instead"
         return ""
@@ -427,7 +431,7 @@ class CodeKeeper:
             except (OSError, ValueError) as error:
                 self._log_once("damage", f"the job's copies of its files are damaged, and are fetched again: {error}")
 
-        version = NodeVersion(self._directory / name, self._root, self._shared, is_trusted=self._is_trusted)
+        version = NodeVersion(self._directory / name, self._root, self._shared, is_trusted=self._shares_contents)
         self._versions[name] = version
         if known is not None:
             version.adopt(self._disk)
