@@ -64,7 +64,7 @@ def colour(page: Any) -> str:
 
 def look_late(page: Any, url: str, lost: int) -> None:
     """Open the page after a recovery. The chart has what happened before, and the run lacks nothing."""
-    page.get(url.partition("#")[0])
+    page.get(url)
     wait_until("a green run", lambda: colour(page) == "green")
     costs = rf"\d\d:\d\d:\d\d process crash: [\d.]+ s, {lost} steps? lost"
     wait_until("the cost of the failure", lambda: re.search(costs, page.find_element("class name", "chart").text))
@@ -76,6 +76,7 @@ def look_late(page: Any, url: str, lost: int) -> None:
 def drain_with_the_keyboard(page: Any, url: str) -> None:
     """Find the incident and its cause, then drain a node. The page is opened without the token, so it asks for it."""
     address, token = url.split("#token=")
+    page.execute_script("sessionStorage.clear()")
     page.get(address)
 
     def text() -> str:
