@@ -121,26 +121,38 @@ class SetupStrings:
 
     def encode(self, graph: Graph, *, is_baseline: bool = False) -> bytes:
         """Serialize a graph, or the baseline itself, with placeholders."""
-        return nodes.encode(self.conceal(graph, is_baseline=is_baseline))
+        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+        encoded = nodes.encode(concealed)
+        if self._conceal_credentials(concealed, encoded):
+            return nodes.encode(concealed)
+        return encoded
 
     def conceal(self, graph: Graph, *, is_baseline: bool = False) -> Graph:
         """Return a copy of a graph, or of the baseline itself, with placeholders."""
+        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+        if self._credentials:
+            self._conceal_credentials(concealed, nodes.encode(concealed))
+        return concealed
+
+    def _conceal_by_owner(self, graph: Graph, *, is_baseline: bool) -> Graph:
         concealed = list(graph)
         for index, node in enumerate(graph):
             owner = index if is_baseline or not index else node.first
             if owner in self._by_owner:
                 self._conceal_in_owner(concealed, index, self._by_owner[owner])
-
-        if self._credentials:
-            encoded = nodes.encode(concealed)
-            # A search of the bytes is much faster than one of each string, and normally finds nothing.
-            present = [text for text in self._credentials if text.encode(errors="surrogatepass") in encoded]
-            if present:
-                pattern = re.compile("|".join(map(re.escape, sorted(present, key=len, reverse=True))))
-                for index, node in enumerate(concealed):
-                    concealed[index] = copy.copy(node)
-                    _map_texts(concealed[index], lambda text: pattern.sub(self._placeholder_of_match, text))
         return concealed
+
+    def _conceal_credentials(self, graph: Graph, encoded: bytes) -> bool:
+        """Apply rule 3 in place, and return whether the graph had a credential. ``encoded`` is its serialization."""
+        # A search of the bytes is much faster than one of each string, and normally finds nothing.
+        present = [text for text in self._credentials if text.encode(errors="surrogatepass") in encoded]
+        if not present:
+            return False
+        pattern = re.compile("|".join(map(re.escape, sorted(present, key=len, reverse=True))))
+        for index, node in enumerate(graph):
+            graph[index] = copy.copy(node)
+            _map_texts(graph[index], lambda text: pattern.sub(self._placeholder_of_match, text))
+        return True
 
     def _placeholder_of_match(self, match: re.Match[str]) -> str:
         return self._credentials[match[0]]
