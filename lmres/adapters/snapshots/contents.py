@@ -211,7 +211,7 @@ class ProgramContents:
             for entry in optimizer_state_tensors(optimizer, index)
         ]
         captured_separately = [*zip(model_tensors, itertools.repeat(None)), *optimizer_states]
-        scratch = [obj for root in objects.roots for obj in framework_of(root).scratch(root)]
+        scratch = [obj for module in modules for obj in framework_of(module).scratch(module)]
 
         # Objects registered with ``add_state`` restore their byte buffers themselves.
         attributes = (
@@ -236,7 +236,8 @@ class ProgramContents:
         """Make each model's framework expose its complete state for the duration of a capture or restore."""
         with contextlib.ExitStack() as stack:
             for root in self._engine.objects.roots:
-                stack.enter_context(framework_of(root).shown(root))
+                for framework, module in managed_modules(root):
+                    stack.enter_context(framework.shown(module))
             yield
 
     def training_state(
