@@ -5,7 +5,7 @@
 
 import torch._dynamo  # noqa: F401 (its import must see the CPU wheel as it is)
 
-from . import api, guard, nccl, operators, pinned, tables
+from . import api, graphs, guard, nccl, operators, pinned, tables
 from .copies import hold_copies
 from .counters import host_syncs, registrations, stats, syncs
 from .faults import busy, device_assert, hang, limit_memory, slow_down
@@ -22,4 +22,5 @@ guard.install()
 operators.install()
 pinned.install()
 api.install()
+graphs.install()
 nccl.install()

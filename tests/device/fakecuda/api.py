@@ -115,7 +115,6 @@ def install() -> None:
     # torch's own would return a stream that cannot take an ``Event`` of ours.
     torch.accelerator.current_stream = partial(_current_stream)
     torch._dynamo.trace_rules.add(__package__)  # the compiler must not take the device for a part of the program
-    torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.Generator = generators.Generator
     torch.Tensor.record_stream = tensors.record_stream
     torch.UntypedStorage.__new__ = staticmethod(_new_storage)

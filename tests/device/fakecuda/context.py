@@ -15,7 +15,9 @@ import torch
 
 DEVICE = torch.device("cuda", 0)
 INVALID_VALUE, NO_MEMORY, NOT_READY, ILLEGAL_ADDRESS, ASSERT = 1, 2, 600, 700, 710
-ALREADY_REGISTERED, NOT_REGISTERED = 712, 713
+ILLEGAL_STATE, ALREADY_REGISTERED, NOT_REGISTERED = 401, 712, 713
+CAPTURE_UNSUPPORTED, CAPTURE_INVALIDATED, CAPTURE_MERGE, CAPTURE_UNJOINED = 900, 901, 902, 904
+CAPTURE_ISOLATION, CAPTURE_IMPLICIT, CAPTURED_EVENT, CAPTURE_WRONG_THREAD = 905, 906, 907, 908
 ERRORS = {
     INVALID_VALUE: ("cudaErrorInvalidValue", "invalid argument"),
     NO_MEMORY: ("cudaErrorMemoryAllocation", "out of memory"),
@@ -26,6 +28,27 @@ ERRORS = {
         "part or all of the requested memory range is already mapped",
     ),
     NOT_REGISTERED: ("cudaErrorHostMemoryNotRegistered", "pointer does not correspond to a registered memory region"),
+    ILLEGAL_STATE: ("cudaErrorIllegalState", "the operation cannot be performed in the present state"),
+    CAPTURE_UNSUPPORTED: ("cudaErrorStreamCaptureUnsupported", "operation not permitted when stream is capturing"),
+    CAPTURE_INVALIDATED: (
+        "cudaErrorStreamCaptureInvalidated",
+        "operation failed due to a previous error during capture",
+    ),
+    CAPTURE_MERGE: ("cudaErrorStreamCaptureMerge", "operation would result in a merge of separate capture sequences"),
+    CAPTURE_UNJOINED: ("cudaErrorStreamCaptureUnjoined", "capturing stream has unjoined work"),
+    CAPTURE_ISOLATION: ("cudaErrorStreamCaptureIsolation", "dependency created on uncaptured work in another stream"),
+    CAPTURE_IMPLICIT: (
+        "cudaErrorStreamCaptureImplicit",
+        "operation would make the legacy stream depend on a capturing blocking stream",
+    ),
+    CAPTURED_EVENT: (
+        "cudaErrorCapturedEvent",
+        "operation not permitted on an event last recorded in a capturing stream",
+    ),
+    CAPTURE_WRONG_THREAD: (
+        "cudaErrorStreamCaptureWrongThread",
+        "attempt to terminate a thread-local capture sequence from another thread",
+    ),
 }
 
 is_open = False

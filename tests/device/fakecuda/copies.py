@@ -8,6 +8,7 @@
 | device to pageable memory | waits for the stream | waits for the stream |
 
 Between host and device only plain bytes move. Another type or layout needs a temporary tensor on that side.
+A CUDA graph can capture only the copies that return at once and do not involve pageable memory.
 """
 
 from __future__ import annotations
@@ -55,6 +56,11 @@ def copy_(into: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) 
     pinned = pinned_bytes(on_host.data_ptr()) if is_plain or on_host.is_contiguous() else 0
     if 0 < pinned < on_host.nbytes:
         raise context.error(context.INVALID_VALUE)
+    if not pinned and streams.current_stream().is_capturing():
+        raise RuntimeError(
+            "Cannot copy between CPU and CUDA tensors during CUDA graph capture unless the CPU tensor is pinned. "
+            "Please use tensor.pin_memory() or allocate the tensor with pin_memory=True."
+        )
     if not pinned:
         stats["pageable_bytes"] += on_host.nbytes
     _launch(into, source.clone() if into.is_cuda and not pinned else source)

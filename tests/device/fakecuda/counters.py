@@ -2,7 +2,8 @@
 
 ``stats`` has ``bytes`` and ``peak`` (device memory as requested, not rounded), ``kernels``, ``host_syncs`` (each call
 that synchronizes), ``host_waits`` (those that found work to wait for), ``registered``, ``unregistered``,
-``pinned_allocations`` and ``pageable_bytes``.
+``pinned_allocations``, ``pageable_bytes``, and the ``captures`` and ``replays`` of CUDA graphs. A captured kernel
+counts once.
 """
 
 from __future__ import annotations

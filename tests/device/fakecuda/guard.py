@@ -4,6 +4,7 @@ With them autograd runs each backward on the stream of its forward, futures carr
 ``torch.Event`` work. C++ names a stream by its id, and a recorded event by a number.
 
 No exception can pass from here into C++. So after a sticky error these functions do nothing; the next kernel raises it.
+Likewise, the next kernel of the same thread raises the error of a call that a stream capture forbids.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from weakref import WeakValueDictionary
 
 import torch
 
-from . import streams, tables
+from . import context, streams, tables
 from .allocator import allocator
 from .streams import Event, Mark, Stream
 
@@ -70,7 +71,9 @@ def _method(function: Callable[..., Any], result: Any, *arguments: Any) -> Any:
     def call(_this: int, *values: Any) -> Any:
         try:
             return function(*values)
-        except torch.AcceleratorError:
+        except torch.AcceleratorError as error:
+            if not context.sticky:
+                context.failed(error.error_code)
             return None if result is None else 0
 
     return CFUNCTYPE(result, c_void_p, *arguments)(call)
@@ -91,6 +94,7 @@ def install() -> None:
         block=_method(lambda event, stream: _event(event).wait(_stream_at(stream)), None, c_void_p, c_void_p),
         queryEvent=_method(lambda event: _event(event).query(), c_bool, c_void_p),
         queryStream=_method(lambda stream: _stream_at(stream).query(), c_bool, c_void_p),
+        isStreamCapturing=_method(lambda stream: _stream_at(stream).is_capturing(), c_bool, c_void_p),
         synchronizeStream=_method(lambda stream: _stream_at(stream).wait_on_host(), None, c_void_p),
         synchronizeEvent=_method(lambda event: _event(event).synchronize(), None, c_void_p),
         synchronizeDevice=_method(streams.synchronize, None),

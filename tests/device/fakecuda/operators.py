@@ -92,7 +92,8 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
     if numbers := [i for i in operator.tensors_only if i < len(args) and isinstance(args[i], _NUMBERS)]:
         args = _with_tensors(args, numbers)
     if operator.is_random:
-        kwargs["generator"] = generators.for_kernel(kwargs.get("generator"))
+        new_generator = generators.for_kernel(kwargs.get("generator"))
+        kwargs["generator"] = new_generator()
     if op.overloadpacket in INDEXING:
         args = (args[0], _device_indices(args[1]), *args[2:])
     if operator.needs_values:
@@ -102,7 +103,9 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
     if None in operator.returned or not all(_is_sized(kwargs[name]) for name in operator.outs):
         key = _pointwise_key if operator.is_pointwise else _key
         layouts = _layouts(op, _map(key, args), tuple((k, _map(key, v)) for k, v in kwargs.items()))
-        if layouts is None:
+        if layouts is None and streams.current_stream().is_capturing():
+            layouts = _layouts_by_trial(op, args, kwargs)
+        elif layouts is None:
             streams.current_stream().drain()
             return _run_now(op, args, kwargs)
     results = _results(operator, layouts, args, kwargs)
@@ -111,7 +114,13 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
     new = [_map(host, each) if at is None else None for each, at in zip(results, operator.returned, strict=True)]
     args, kwargs = _map(_argument, args), {name: _map(_argument, value) for name, value in kwargs.items()}
     compute = _layer_norm_backward if op is aten.native_layer_norm_backward.default else op
-    streams.launch(lambda: _fill(new, _listed(op, compute(*args, **kwargs))))
+
+    def kernel() -> None:
+        if operator.is_random:  # each replay of a graph draws other numbers
+            kwargs["generator"] = new_generator()
+        _fill(new, _listed(op, compute(*args, **kwargs)))
+
+    streams.launch(kernel)
     _launch_noise(op, results)
     return _unlisted(results)
 
@@ -181,6 +190,15 @@ def _layouts(op: OpOverload, args: tuple[Any, ...], kwargs: tuple[tuple[str, Any
         return _map(_signature, _listed(op, op(*_map(_meta, args), **{k: _map(_meta, v) for k, v in kwargs})))
     except NotImplementedError:
         return None
+
+
+def _layouts_by_trial(op: OpOverload, args: Sequence[Any], kwargs: dict[str, Any]) -> Sequence[Any]:
+    """Return the layouts of the results by running the CPU's kernel on zeros. A capture must not run it on the data."""
+
+    def zeros(value: Any) -> Any:
+        return torch.zeros_like(host(value)) if isinstance(value, torch.Tensor) else host(value)
+
+    return _map(_signature, _listed(op, op(*_map(zeros, args), **{k: _map(zeros, v) for k, v in kwargs.items()})))
 
 
 def _signature(value: Any) -> Any:

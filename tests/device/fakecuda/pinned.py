@@ -14,7 +14,7 @@ from collections import defaultdict
 
 import torch
 
-from . import context, streams, tables
+from . import context, stream_capture, streams, tables
 from .counters import call, registrations, stats
 
 REGISTRABLE = float(os.environ.get("FAKECUDA_REGISTRABLE", math.inf))
@@ -58,6 +58,8 @@ def _allocate(nbytes: int) -> tuple[int, int, int]:
     with _lock:
         block = next((each for each in _blocks[size] if each.take()), None)
         if block is None:
+            if not (streams.current_stream().is_capturing() or stream_capture.admits_unsafe_call()):
+                context.failed(context.CAPTURE_UNSUPPORTED)  # no exception can pass from here into C++
             block = _HostBlock(size)
             _blocks[size].append(block)
             _allocated[block.address] = size
@@ -74,6 +76,8 @@ def pinned_bytes(address: int) -> int:
 
 def register(address: int, size: int, flags: int) -> int:
     context.enter()
+    if not stream_capture.admits_unsafe_call():
+        return context.failed(context.CAPTURE_UNSUPPORTED)
     if not address or not 0 < size <= MOST_BYTES:
         return context.failed(context.INVALID_VALUE)
     with _lock:
@@ -91,9 +95,11 @@ def unregister(address: int) -> int:
     """Waits for the device, because a copy may still use the memory."""
     if context.sticky:
         return context.sticky
+    if not stream_capture.admits_unsafe_call():
+        return context.failed(context.CAPTURE_UNSUPPORTED)
     if address not in _registered:
         return context.failed(context.NOT_REGISTERED)
-    streams.synchronize("cudaHostUnregister")
+    streams.wait_for_queues("cudaHostUnregister")
     with _lock:
         del _registered[address]
     stats["unregistered"] += 1

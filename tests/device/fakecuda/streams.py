@@ -15,14 +15,15 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
 import torch
 
-from . import context, seeds, timing
+from . import context, seeds, stream_capture, timing
 from .counters import count_sync
+from .stream_capture import Capture, CapturedMark
 
 LAG_S = float(os.environ.get("FAKECUDA_LAG_S", "0"))
 """Each kernel and copy on a side stream starts this late."""
@@ -43,7 +44,8 @@ _last_begun: dict[str, threading.Event] = {}
 
 
 class Stream(torch.Stream):
-    """``launched`` and ``completed`` count its operations. ``lag_s`` may be changed at any time."""
+    """``launched`` and ``completed`` count its operations. ``lag_s`` may be changed at any time. While ``capture`` is
+    set, launches go there and nothing is queued."""
 
     def __new__(cls, *_: Any, **__: Any) -> Stream:
         return super().__new__(cls, stream_id=next(_ids), device_index=0, device_type=_CUDA)
@@ -60,10 +62,14 @@ class Stream(torch.Stream):
         self._outer: list[Stream] = []
         self._awaited: threading.Event | None = None
         self.schedule: timing.Schedule | None = None
+        self.capture: Capture | None = None
         by_id[self.stream_id] = self
 
     def launch(self, kernel: Callable[[], object], work_queue: str = "kernels") -> None:
         """Queue a function. If it raises, the device has a sticky error."""
+        if self.capture is not None:
+            self.capture.add(self, kernel)
+            return
 
         def run() -> None:
             if self.lag_s:
@@ -97,10 +103,13 @@ class Stream(torch.Stream):
         """Let later operations wait until the flag is set."""
 
         def wait() -> None:
-            self._awaited = flag
+            _local.running._awaited = flag  # a graph may be replayed on any stream
             flag.wait()
 
-        self.enqueue(wait)
+        if self.capture is None:
+            self.enqueue(wait)
+        else:
+            self.capture.add(self, wait)
 
     @property
     def is_at_rest(self) -> bool:
@@ -116,6 +125,7 @@ class Stream(torch.Stream):
         threading.Thread(target=self._run, name=f"{timing.STREAM_THREAD}-{self.stream_id}", daemon=True).start()
 
     def _run(self) -> None:
+        _local.running = self
         with torch.no_grad(), torch._C._AutoDispatchBelowADInplaceOrView():
             while True:
                 try:
@@ -144,6 +154,12 @@ class Stream(torch.Stream):
         self.wait_event(_chosen(other).record_event())
 
     def query(self) -> bool:
+        if self.capture is not None:
+            self.capture.refuse(context.CAPTURE_UNSUPPORTED)
+        stream_capture.check_unsafe_call()
+        return self._is_idle()
+
+    def _is_idle(self) -> bool:
         context.enter()
         return self.completed == self.launched
 
@@ -161,15 +177,15 @@ class Stream(torch.Stream):
 
     def drain(self) -> None:
         """Wait for all that was launched. This is not counted: it is for the simulator's own needs."""
-        if not self.query():
+        if not self._is_idle():
             # Block in this frame. Hang detection would take a deeper one, which CUDA does not have, for rare work.
-            mark = self.record_event().mark
+            mark = Mark(self)
             mark.release()
             threading.Event.wait(mark)
         context.enter()
 
     def is_capturing(self) -> bool:
-        return False
+        return self.capture is not None
 
     def __enter__(self) -> Stream:
         self._outer.append(current_stream())
@@ -212,23 +228,40 @@ class Event:
     def __init__(
         self, enable_timing: bool = False, blocking: bool = False, interprocess: bool = False, external: bool = False
     ) -> None:
-        self.enable_timing = enable_timing
-        self.mark: Mark | None = None
+        self.enable_timing, self._is_external = enable_timing, external
+        self.mark: Mark | CapturedMark | None = None
 
     @property
     def device(self) -> torch.device | None:
         return None if self.mark is None else context.DEVICE
 
     def record(self, stream: Stream | None = None) -> None:
-        self.mark = Mark(_chosen(stream))
+        stream = _chosen(stream)
+        self._check_internal(stream)
+        self.mark = Mark(stream) if stream.capture is None else stream.capture.mark(stream)
 
     def wait(self, stream: Stream | None = None) -> None:
-        if self.mark is not None:
-            _chosen(stream).wait_for(self.mark)
+        if self.mark is None:
+            return
+        stream = _chosen(stream)
+        self._check_internal(stream)
+        if isinstance(self.mark, CapturedMark):
+            self.mark.add_waiter(stream)
+        elif stream.capture is not None:
+            stream.capture.refuse(context.CAPTURE_ISOLATION)
+        else:
+            stream.wait_for(self.mark)
+
+    def _check_internal(self, stream: Stream) -> None:
+        if self._is_external and stream.capture is not None:
+            raise NotImplementedError("the simulated device cannot capture an event with external=True")
 
     def query(self) -> bool:
         if self.mark is None:
             return True
+        if isinstance(self.mark, CapturedMark):
+            self.mark.refuse_query()
+        stream_capture.check_unsafe_call()
         is_reached = self.mark.is_set()
         context.enter()  # after the look: a failed kernel before the mark must not pass for a completed one
         return is_reached
@@ -265,14 +298,22 @@ def _chosen(stream: torch.Stream | None) -> Stream:
     return current_stream() if stream is None else by_id[stream.stream_id]
 
 
-@contextlib.contextmanager
-def stream(chosen: Stream | None) -> Iterator[None]:
-    before = current_stream()
-    set_stream(chosen)
-    try:
-        yield
-    finally:
-        set_stream(before)
+class StreamContext:
+    """Not a generator: ``torch.cuda.graph`` may enter it again, and never leaves it after a failed capture."""
+
+    def __init__(self, chosen: Stream | None) -> None:
+        self._chosen, self._before = chosen, default
+
+    def __enter__(self) -> None:
+        self._before = current_stream()
+        set_stream(self._chosen)
+
+    def __exit__(self, *_: object) -> None:
+        set_stream(self._before)
+
+
+def stream(chosen: Stream | None) -> StreamContext:
+    return StreamContext(chosen)
 
 
 def launch(kernel: Callable[[], object]) -> None:
@@ -281,9 +322,15 @@ def launch(kernel: Callable[[], object]) -> None:
 
 
 def synchronize(what: str = "torch.cuda.synchronize") -> None:
-    """Wait for all streams."""
+    """Wait for all streams. This is illegal during any capture."""
+    stream_capture.check_device_synchronization()
+    wait_for_queues(what)
+
+
+def wait_for_queues(what: str) -> None:
+    """Wait for the queued operations of all streams, as the runtime does before it releases memory."""
     context.enter()
-    count_sync(what, waits=not all(each.query() for each in _used))
+    count_sync(what, waits=not all(each._is_idle() for each in _used))
     for each in list(_used):
         each.drain()
 

@@ -7,6 +7,8 @@
 * ``Work.wait()`` and ``Future.wait()`` make the caller's stream wait, not the host. Only a barrier makes the host wait.
 * A kernel whose peer is dead, late or in another collective runs for ever. ``abort()`` ends it, with wrong results and
   without an error. After the group's timeout the watchdog ends the process.
+* A CUDA graph captures the kernel, and each replay runs it. The watchdog and the Flight Recorder never see such a
+  kernel, so a replay whose peer is dead has no timeout.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -70,6 +71,7 @@ class ProcessGroupNCCL(dist.ProcessGroupGloo):
         self._streams: dict[int | None, Stream] = {}
         """That of the collectives, and one for each peer of sends and receives."""
         self._last: dict[int | None, Event] = {}
+        self._last_replay: Event | None = None
         self._collectives = self._transfers = 0
         self._batch: list[Operation] | None = None
         _groups.append(self)
@@ -128,10 +130,14 @@ class ProcessGroupNCCL(dist.ProcessGroupGloo):
             Operation(each.name, list(map(host, each.inputs)), list(map(host, each.outputs)), each.run, each.peer)
             for each in operations
         ]
-        if peer in self._last:  # NCCL keeps the order of one communicator across streams
-            chosen.wait_event(self._last[peer])
-        chosen.launch(lambda: self._run(kernel, on_host))
-        self._last[peer] = chosen.record_event()
+        if chosen.capture is None:
+            self._wait_for_last(peer, chosen)
+            chosen.launch(lambda: self._run(kernel, on_host))
+            self._last[peer] = chosen.record_event()
+        else:
+            chosen.launch(lambda: self._run(kernel, on_host))
+            chosen.capture.before_replay[self._number, peer] = partial(self._wait_for_last, peer)
+            chosen.capture.after_replay[self._number, peer] = partial(self._note_replay, peer)
         if not is_async:
             if self._blocks:
                 chosen.synchronize()
@@ -140,6 +146,14 @@ class ProcessGroupNCCL(dist.ProcessGroupGloo):
             work = WorkNCCL(kernel, outputs, [*inputs, *outputs])
         work.blocks_host = self._blocks
         return work
+
+    def _wait_for_last(self, peer: int | None, chosen: Stream) -> None:
+        """NCCL keeps the order of one communicator across streams and replays."""
+        if peer in self._last:
+            chosen.wait_event(self._last[peer])
+
+    def _note_replay(self, peer: int | None, chosen: Stream) -> None:
+        self._last[peer] = self._last_replay = chosen.record_event()
 
     def _new_kernel(self, name: str, inputs: Tensors, outputs: Tensors, *, is_p2p: bool) -> Kernel:
         self._transfers += is_p2p
@@ -153,6 +167,8 @@ class ProcessGroupNCCL(dist.ProcessGroupGloo):
             outputs=[(list(each.shape), each.dtype) for each in outputs],
             is_timed=self._is_timed,
         )
+        if current_stream().is_capturing():
+            return kernel
         ranks = tuple(self.options.global_ranks_in_group or range(self.size()))
         group = recorder.GroupName(self._number, self.options.group_name, self.description, ranks)
         recorder.record(group, (self._collectives, self._transfers), kernel)
@@ -198,8 +214,11 @@ class ProcessGroupNCCL(dist.ProcessGroupGloo):
         self.abort()
 
     def _wait_for_pending_works(self) -> None:
-        for kernel in self._watchdog.running():
-            while not kernel.ended.wait(0.1):
+        ends = [kernel.ended for kernel in self._watchdog.running()]
+        if self._last_replay is not None:
+            ends.append(self._last_replay.mark)
+        for end in ends:
+            while not end.wait(0.1):
                 context.enter()  # raises a sticky error
 
     def get_error(self) -> Any:

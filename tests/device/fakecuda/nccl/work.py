@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from ..allocator import allocator
+from ..stream_capture import CapturedMark
 from ..streams import current_stream
 
 
@@ -94,6 +95,8 @@ class WorkNCCL(dist.Work):
     block_current_stream = synchronize
 
     def is_completed(self) -> bool:
+        if isinstance(self._end.mark, CapturedMark):
+            self._end.mark.refuse_query()
         return self.kernel.ended.is_set()
 
     def result(self) -> list[torch.Tensor]:
@@ -119,7 +122,7 @@ def release_works() -> None:
     """Drop the works that C++ does not hold, once they were waited for or have ended."""
     with _lock:
         before = list(_held)  # freed outside the lock
-        _held[:] = [work for work in before if _owners(work) > 1 or (work._used and not work.is_completed())]
+        _held[:] = [work for work in before if _owners(work) > 1 or (work._used and not work.kernel.ended.is_set())]
 
 
 allocator.before_allocating = release_works  # torch frees their tensors at once, not when the watchdog comes by
