@@ -51,6 +51,7 @@ class ExportableModel:
         notes: Remarks for the user about the export.
         unsupported_reason: Why the stored shards cannot be merged into full tensors, or an empty string.
         optimizers: The optimizer state dicts in the same added state as the model.
+        is_flattened: Whether any parameter was stored as flattened slices, and so is its optimizer state.
     """
 
     name: str
@@ -61,6 +62,7 @@ class ExportableModel:
     notes: tuple[str, ...] = ()
     unsupported_reason: str = ""
     optimizers: tuple[dict[str, object], ...] = ()
+    is_flattened: bool = False
 
     def __str__(self) -> str:
         if self.kind:
@@ -191,6 +193,13 @@ def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) 
                 if is_parameter:
                     parameters.setdefault(stage_item, name)
 
+    unsupported_reason = _unsupported_reason(root, naming, [tensors[name] for name in parameters.values()])
+    if naming.slices:
+        for source in {part.source for part in naming.slices.values()}:
+            del tensors[_strip_wrappers(source, wrapped)]
+        for path, tensor in stages.unflattened_tensors(stage, index, naming.slices).items():
+            tensors[_strip_wrappers(path, wrapped)] = tensor
+
     for root_index, prefix, value, _ in stage.meta["extra_states"]:
         if root_index == index and isinstance(value, dict) and "tensor" in value:
             name = _strip_wrappers(f"{prefix}_extra_state", wrapped)
@@ -213,7 +222,8 @@ def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) 
         parameters=parameters,
         files={_strip_wrappers(prefix, wrapped): files for prefix, files in naming.files.items()},
         notes=tuple(notes),
-        unsupported_reason=_unsupported_reason(root, [tensors[name] for name in parameters.values()]),
+        unsupported_reason=unsupported_reason,
+        is_flattened=bool(naming.slices),
     )
 
 
@@ -228,13 +238,14 @@ def _strip_wrappers(path: str, wrapped: set[str]) -> str:
     return ".".join(kept_parts)
 
 
-def _unsupported_reason(root: RootMeta, parameters: Sequence[LazyTensor]) -> str:
+def _unsupported_reason(root: RootMeta, naming: StateDictInfo, parameters: Sequence[LazyTensor]) -> str:
     """Return why a module's parameters have lost their original shapes, or an empty string.
 
     These layouts need an explicit check, because with a single rank no comparison of replicas would reveal them.
     """
-    if any(part in _FSDP1_NAMES for path, _ in root["parameters"] for part in path.split(".")):
-        return "FSDP1 stores the parameters as flattened shards"
+    parts = (part for path, _ in root["parameters"] for part in path.split("."))
+    if naming.slices is None and any(part in _FSDP1_NAMES for part in parts):
+        return "FSDP1 stored the parameters as flattened shards of unknown position"
     if root["class"] == "DeepSpeedEngine" and all(len(parameter.shape) == 1 for parameter in parameters):
         return "DeepSpeed's ZeRO 3 stores the parameters as flattened shards"
     return ""
@@ -301,6 +312,7 @@ def _merge_models(stages: PipelineStages, name: str, parts: Sequence[ExportableM
         files={prefix: files for part in parts for prefix, files in part.files.items()},
         notes=tuple(dict.fromkeys(all_notes)),
         unsupported_reason=next((part.unsupported_reason for part in parts if part.unsupported_reason), ""),
+        is_flattened=any(part.is_flattened for part in parts),
     )
 
 
@@ -313,6 +325,8 @@ def optimizer_state_dict(stages: PipelineStages, model: ExportableModel) -> tupl
     Raises:
         ConfigError: If the optimizer state cannot be exported completely as a single state dict.
     """
+    if model.is_flattened:
+        raise ConfigError(f"FSDP1 flattens the optimizer state, and lmres cannot merge it; {_MODEL_ONLY_HINT}")
     if len(model.optimizers) > 1:
         raise ConfigError(
             f"the state of {model} has {len(model.optimizers)} optimizers, "

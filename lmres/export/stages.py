@@ -3,19 +3,25 @@
 A snapshot records the position of each DTensor shard, but a plain tensor may also be a shard without saying so, as with
 Megatron's tensor parallelism. Ranks that claim the same region of a tensor must therefore hold identical bytes. If
 their snapshot parts have equal digests, that is established without reading the data.
+
+A parameter that FSDP1 has flattened is assembled from the slices that the ranks list in their ``StateDictInfo``.
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+import msgspec
 import torch
 
 from lmres.adapters.capture import values
+from lmres.adapters.capture.state import SliceInfo, StateDictInfo
 from lmres.adapters.capture.stored import StoredItem, StoredMeta, StoredStep
+from lmres.adapters.capture.tensors import view_as_bits
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.reading import StepSource
 
@@ -49,6 +55,14 @@ class StageItem(NamedTuple):
     item: str
 
 
+class _StoredSlice(NamedTuple):
+    """Locates some elements of a flattened parameter: they begin at ``offset`` in an item of a rank's snapshot."""
+
+    rank: int
+    item: str
+    offset: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class LazyTensor:
     """A full tensor that is read on demand. Tied weights share one instance.
@@ -56,7 +70,7 @@ class LazyTensor:
     Attributes:
         name: Describes the tensor in error messages.
         shard_shape: The shape of the first rank's shard.
-        items: The stored tensor in each stage that has it.
+        items: The stored tensor in each stage that has it. Empty if the tensor is assembled from slices.
         is_compared: Whether reading checks that all replicas hold identical bytes.
     """
 
@@ -145,10 +159,46 @@ class PipelineStages:
         )
         return self._tensors.setdefault((items, size), tensor)
 
+    def unflattened_tensors(self, stage: Stage, index: int, slices: Mapping[str, SliceInfo]) -> dict[str, LazyTensor]:
+        """Return a ``LazyTensor`` for each flattened parameter of a root module, by the parameter's original name.
+
+        Args:
+            stage: The stage that has the module.
+            index: The index of the module in the stage's ``roots`` metadata.
+            slices: The slices of the stage's first rank.
+        """
+        items = dict(stage.meta["roots"][index]["parameters"])
+        holders: dict[str, dict[range, list[_StoredSlice]]] = {name: {} for name in slices}
+        for rank in stage.ranks:
+            naming = msgspec.convert(self.stored.header(rank).meta["state_dicts"][index], StateDictInfo)
+            for name, part in (naming.slices or {}).items():
+                if part.count and name in slices and part.shape == slices[name].shape:
+                    elements = range(part.start, part.start + part.count)
+                    holders[name].setdefault(elements, []).append(_StoredSlice(rank, items[part.source], part.offset))
+
+        tensors = {}
+        for name, part in slices.items():
+            tensor = LazyTensor(
+                name=name,
+                dtype=self.stored.header(stage.ranks[0]).entries[items[part.source]].dtype,
+                shape=tuple(part.shape),
+                shard_shape=tuple(part.shape),
+                items=(),
+                is_compared=True,
+                reader=functools.partial(self._read_slices, holders=holders[name], stride=part.stride),
+            )
+            locations = tuple(replicas[0] for replicas in holders[name].values())  # equal for tied parameters
+            tensors[name] = self._tensors.setdefault((locations, tensor.shape, tensor.dtype), tensor)
+        return tensors
+
     def merge_tensors(self, tensors: Sequence[LazyTensor]) -> LazyTensor:
         """Combine lazy tensors that have the same state dict key into a single lazy tensor."""
+        first, *others = dict.fromkeys(tensors)
+        if not others:
+            return first
+        if not all(tensor.items for tensor in tensors):
+            return replace(first, items=(), reader=lambda _: _read_identical(first, others))
         items = tuple(dict.fromkeys(item for tensor in tensors for item in tensor.items))
-        first = tensors[0]
         return self.lazy_tensor(items, first.name, is_compared=first.is_compared, shape=first.shape)
 
     def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:
@@ -172,6 +222,45 @@ class PipelineStages:
             return self.stored.read(item, ranks=stage.ranks).expand(tensor.shape).contiguous()
         except CaptureError as error:
             raise ConfigError(f"{tensor.name} cannot be exported: {error}") from error
+
+    def _read_slices(
+        self, tensor: LazyTensor, *, holders: Mapping[range, Sequence[_StoredSlice]], stride: Sequence[int] | None
+    ) -> torch.Tensor:
+        """Assemble a flattened parameter, and check that the replicas of each slice hold identical bytes.
+
+        Args:
+            tensor: The parameter.
+            holders: The stored replicas of each range of its elements.
+            stride: Its original strides, or None if it was contiguous.
+        """
+        count = math.prod(tensor.shape)
+        ranges = sorted(holders, key=lambda elements: elements.start)
+        if [0, *(elements.stop for elements in ranges)] != [*(elements.start for elements in ranges), count]:
+            raise ConfigError(f"{tensor.name} cannot be exported: the ranks' slices do not add up to the parameter")
+
+        flat = torch.empty(count, dtype=tensor.dtype, device="cpu")
+        for elements, replicas in holders.items():
+            distinct: dict[Hashable, _StoredSlice] = {}
+            for replica in replicas:
+                entry = self.stored.header(replica.rank).entries[replica.item]
+                part = self.stored.source.snapshot_info(replica.rank).part(entry.part)
+                distinct.setdefault((part, entry.offset, replica.offset), replica)
+            first, *others = distinct.values()
+            if first.rank == self._only_rank and len(elements) == count:
+                others = []
+
+            target = flat[elements.start : elements.stop]
+            target.copy_(self._read_slice(first, len(elements)))
+            for other in others:
+                if not torch.equal(view_as_bits(self._read_slice(other, len(elements))), view_as_bits(target)):
+                    raise _mismatch_error(tensor, first.rank, other.rank)
+
+        if stride is None:
+            return flat.view(tensor.shape)
+        return flat.as_strided(tensor.shape, stride).contiguous()
+
+    def _read_slice(self, location: _StoredSlice, count: int) -> torch.Tensor:
+        return self.stored.read(location.item, (range(location.offset, location.offset + count),), [location.rank])
 
     def _check_replicas(self, tensor: LazyTensor) -> None:
         """Raise ``ConfigError`` unless all ranks that claim the same region of a tensor hold identical bytes."""
@@ -202,6 +291,14 @@ class PipelineStages:
             for other_rank, other_item in others:
                 if self.stored.digest(other_rank, other_item) != digest:
                     raise _mismatch_error(tensor, rank, other_rank)
+
+
+def _read_identical(first: LazyTensor, others: Sequence[LazyTensor]) -> torch.Tensor:
+    """Read a tensor that several stages hold. Raises ``ConfigError`` unless they all have the same bytes."""
+    result = first.read()
+    if not all(torch.equal(view_as_bits(other.read()), view_as_bits(result)) for other in others):
+        raise ConfigError(f"{first.name} differs between pipeline stages: choose the model of one rank with --rank")
+    return result
 
 
 def _mismatch_error(tensor: LazyTensor, rank: int, other_rank: int) -> ConfigError:

@@ -166,7 +166,7 @@ class Copier:
         own[: len(layout.header)] = layout.header
         own_views = self._buffer_views(own, collected.own, layout.own_offsets)
 
-        items = tuple(map(_clone_if_masked, collected.shared))
+        items = tuple(map(_stable_source, collected.shared))
         offsets = layout.shared_offsets
         if options.stores_shared:
             views = self._buffer_views(shared, items, offsets)
@@ -300,14 +300,18 @@ class Copier:
             self._pinner.unpin_except((), after=released)
 
 
-def _clone_if_masked(item: TensorItem) -> TensorItem:
-    """Return the item with a cloned tensor if it is a small masked parameter, and unchanged otherwise.
+def _stable_source(item: TensorItem) -> TensorItem:
+    """Return the item with a tensor that the program's routine uses of ``.data`` do not affect during the copy.
 
-    Programs reapply masks through ``.data``. Such writes would race with the copy undetected, and make the snapshots of
-    identical replicas differ.
+    * A small masked parameter is cloned. Programs reapply masks through ``.data``. Such writes would race with the copy
+      undetected, and make the snapshots of identical replicas differ.
+    * Any other parameter is replaced by an alias, which has the same memory and version counter. The alias keeps that
+      memory if ``.data`` is assigned, as FSDP1 does whenever it gathers a parameter.
     """
     if item.is_mask and item.tensor.nbytes <= MAX_MASK_BYTES:
         return replace(item, tensor=item.tensor.detach().clone())
+    if isinstance(item.tensor, torch.nn.Parameter):
+        return replace(item, tensor=item.tensor.detach())
     return item
 
 

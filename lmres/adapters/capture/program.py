@@ -9,15 +9,21 @@ import msgspec
 import torch
 from torch.nn import Module
 
-from lmres.adapters.capture.state import StateDictInfo
+from lmres.adapters.capture.state import SliceInfo, StateDictInfo
 from lmres.adapters.capture.values import Json
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.registry import framework_of, model_files
 
 Tensors = dict[str, torch.Tensor]
 _CODE_TYPES = (types.FunctionType, types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType, partial, type)
-WRAPPED_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
-"""Attributes in which ``torch.compile``, activation checkpointing and Lightning Fabric hold the wrapped module."""
+WRAPPED_MODULE_NAMES = (
+    "_orig_mod",
+    "_checkpoint_wrapped_module",
+    "_forward_module",
+    "_original_module",
+    "_fsdp_wrapped_module",
+)
+"""Attributes in which ``torch.compile``, activation checkpointing, Fabric and FSDP1 hold the wrapped module."""
 _STATE_DICT_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
@@ -114,6 +120,7 @@ def describe_state_dict(root: Module) -> Json:
                 f"code of {', '.join(custom_classes)} changes the state_dict, and the export does not run it"
             )
         info.kind = _unwrapped_class_name(root)
+        info.slices = _describe_slices(root, prefixes)
         info.files = {prefixes[id(module)]: files for module, files in model_files(root)}
     except Exception as error:  # only exports need this information, so do not fail the snapshot
         reraise_if_from_signal(error)
@@ -121,6 +128,27 @@ def describe_state_dict(root: Module) -> Json:
 
     encoded: Json = msgspec.to_builtins(info)
     return encoded
+
+
+def _describe_slices(root: Module, prefixes: Mapping[int, str]) -> dict[str, SliceInfo]:
+    """Describe this rank's slices of a model's flattened parameters. ``prefixes`` has each module's prefix by id."""
+    slices = [part for _, module in walk_modules(root) for part in framework_of(module).flat_slices(module)]
+    if not slices:
+        return {}
+
+    parameters, _ = named_tensors(root, {})
+    names = {id(parameter): name for name, parameter in parameters.items()}
+    return {
+        prefixes[id(part.owner)] + part.name: SliceInfo(
+            source=names[id(part.source)],
+            offset=part.offset,
+            start=part.elements.start,
+            count=len(part.elements),
+            shape=list(part.shape),
+            stride=None if part.stride is None else list(part.stride),
+        )
+        for part in slices
+    }
 
 
 def _find_aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:

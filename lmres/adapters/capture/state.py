@@ -93,6 +93,26 @@ class ItemMetadata(TypedDict, total=False):
     wrapper: dict[str, Any]
 
 
+class SliceInfo(msgspec.Struct, array_like=True):
+    """The elements that one rank has stored of a flattened parameter. See ``spi.forms.FlatSlice``.
+
+    Attributes:
+        source: The name of the stored parameter that contains the elements.
+        offset: The position of the first element in ``source``.
+        start: The number of the first element in the original parameter.
+        count: The number of elements, which may be 0.
+        shape: The original shape.
+        stride: The original strides, if the parameter was not contiguous.
+    """
+
+    source: str
+    offset: int
+    start: int
+    count: int
+    shape: list[int]
+    stride: list[int] | None
+
+
 class StateDictInfo(msgspec.Struct):
     """The information that an export needs to rebuild a model's ``state_dict`` from its items.
 
@@ -107,6 +127,7 @@ class StateDictInfo(msgspec.Struct):
         shapes: The full shapes of expanded tensors, which are stored without repetitions (``tensors.unexpand``).
         files: The contents of the text files that a framework needs next to the weights, by prefix and file name.
         remarks: Warnings about what an export may lack.
+        slices: This rank's slice of each flattened parameter, by its original name. None if they are unknown.
     """
 
     kind: str = msgspec.field(name="class")
@@ -116,6 +137,7 @@ class StateDictInfo(msgspec.Struct):
     shapes: dict[str, list[int]] = {}
     files: Mapping[str, Mapping[str, str]] = {}
     remarks: list[str] = []
+    slices: dict[str, SliceInfo] | None = None
 
 
 ItemCopy: TypeAlias = tuple[TensorItem, torch.Tensor]

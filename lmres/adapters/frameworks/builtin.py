@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from lmres.adapters.frameworks.accelerate import Accelerate
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
+from lmres.adapters.frameworks.fsdp1 import Fsdp1
 from lmres.adapters.frameworks.fsdp2 import Fsdp2
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.megatron import Megatron
@@ -25,7 +26,7 @@ from lmres.adapters.spi import registry
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
 
-FRAMEWORKS = (Lightning(), Accelerate(), DeepSpeed(), Megatron(), TorchTitan(), Transformers(), Ddp(), Fsdp2())
+FRAMEWORKS = (Lightning(), Accelerate(), DeepSpeed(), Megatron(), TorchTitan(), Transformers(), Ddp(), Fsdp1(), Fsdp2())
 
 
 def register() -> None:

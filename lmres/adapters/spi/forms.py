@@ -1,7 +1,8 @@
-"""Tensor metadata for replay: the specification from which a tensor is generated, and checks for sharding."""
+"""Tensor metadata for replay and export: specifications of tensors and of flattened shards, and checks for sharding."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -33,6 +34,29 @@ class TensorSpec:
         """Return a meta tensor with this shape and dtype."""
         # Avoid ``torch.empty``: some programs patch it to force a device, which would allocate real memory.
         return torch.ops.aten.empty.memory_format(self.shape, dtype=self.dtype, device=torch.device("meta"))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FlatSlice:
+    """The elements that this rank holds of a parameter that a framework has flattened.
+
+    Attributes:
+        owner: The module that had the original parameter.
+        name: The parameter's name in ``owner``.
+        shape: The original shape.
+        stride: The original strides if the parameter was not contiguous. Elements are numbered in memory order.
+        elements: The numbers of the elements on this rank. May be empty.
+        source: The registered parameter that contains these elements.
+        offset: The position of the first of these elements in ``source``.
+    """
+
+    owner: torch.nn.Module
+    name: str
+    shape: Sequence[int]
+    stride: Sequence[int] | None
+    elements: range
+    source: torch.Tensor
+    offset: int
 
 
 def is_sharded(parameter: torch.Tensor) -> bool:

@@ -54,7 +54,7 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.compatibility import COST_DESCRIPTIONS, AdapterCompatibility, Cost
 from lmres.adapters.spi.engine import Engine, Forwards, Position
-from lmres.adapters.spi.forms import TensorSpec
+from lmres.adapters.spi.forms import FlatSlice, TensorSpec
 from lmres.adapters.spi.released import ReleasedFramework
 
 Running = Sequence[tuple[str, Mapping[str, Any]]]
@@ -212,6 +212,10 @@ class Framework(ReleasedFramework):
         """Yield tensors to exclude from snapshots, because they alias parameters or hold no state between steps."""
         return ()
 
+    def flat_slices(self, module: Module) -> Iterable[FlatSlice]:
+        """Yield this rank's slice of each parameter that the module has flattened, so that an export can rebuild it."""
+        return ()
+
     def model_files(self, root: Module) -> Iterable[tuple[Module, Mapping[str, str]]]:
         """Yield the models in ``root`` that the framework loads from a directory, with their auxiliary files.
 
@@ -249,7 +253,7 @@ class Framework(ReleasedFramework):
         """Update the framework after ``move_to``, once the data loaders have been repositioned."""
 
     def shown(self, module: Module) -> AbstractContextManager[None]:
-        """Return a context in which the optimizers hold all of their parameters, to capture or restore them."""
+        """Return a context in which the module and its optimizers expose their state, to capture or restore it."""
         return nullcontext()
 
     def internals(self, module: Module) -> Any:
@@ -281,6 +285,15 @@ class Framework(ReleasedFramework):
 
         The substitute is replayed with generated parameters, so even ranks with different states can be compared.
         Return None to use ``replay_copy`` instead, which compares only replicas.
+        """
+        return None
+
+    def plain_layer_class(self, module: Module) -> type[Module] | None:
+        """Return a torch layer class that computes this rank's share of one of the framework's own layers, or None.
+
+        Use this for a layer whose ``forward`` communicates or reads global state. The class is replayed with generated
+        parameters, and gets only the attributes in its ``__constants__``. Unlike ``stand_in_for``, this is also asked
+        for modules that another framework manages.
         """
         return None
 

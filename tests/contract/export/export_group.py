@@ -16,7 +16,8 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
+from torch.distributed.fsdp.wrap import CustomPolicy
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
@@ -25,6 +26,11 @@ from lmres.adapters.capture.state import TrainingState
 from tests.contract.export import export_kit as kit
 
 RANKS = 4
+FSDP1_LAYOUTS = {
+    f"fsdp1 {strategy} {has_original_parameters}": (strategy, has_original_parameters)
+    for strategy in ("FULL_SHARD", "HYBRID_SHARD", "NO_SHARD")
+    for has_original_parameters in (False, True)
+}
 
 
 def net(seed: int = 0) -> kit.Net:
@@ -35,6 +41,23 @@ def net(seed: int = 0) -> kit.Net:
 def sharded(model: kit.Net, mesh: DeviceMesh) -> kit.Net:
     fully_shard(model.up, mesh=mesh)
     return fully_shard(model, mesh=mesh)
+
+
+def flattened(strategy: str, square: DeviceMesh, *, has_original_parameters: bool) -> FullyShardedDataParallel:
+    """Return a model with a nested unit, an ignored module, and a weight that is not contiguous."""
+    model = net()
+    del model.again  # FSDP1's state_dict does not support a module with two names
+    model.down.weight.data = model.down.weight.data.t().contiguous().t()
+    model.gate.requires_grad_(False)
+    return FullyShardedDataParallel(
+        model,
+        device_id=torch.device("cpu"),
+        sharding_strategy=ShardingStrategy[strategy],
+        device_mesh=square if strategy == "HYBRID_SHARD" else None,
+        auto_wrap_policy=CustomPolicy(lambda module: module is model.up),
+        ignored_states=[model.gate],
+        use_orig_params=has_original_parameters,
+    )
 
 
 def parallel(mesh: DeviceMesh) -> kit.Net:
@@ -66,8 +89,13 @@ def work(folder: Path, rank: int) -> None:
         TrainingState(roots=(model,), optimizers=(zero.optim, zero)),
         expected=kit.as_bits(model.module.state_dict()),
     )
-    flat = FullyShardedDataParallel(torch.nn.Linear(4, 4), device_id=torch.device("cpu"))
-    kit.save(folder / "fsdp1", TrainingState(roots=(flat,)), rank=rank, ranks=RANKS)
+    for name, (strategy, has_original_parameters) in FSDP1_LAYOUTS.items():
+        model = flattened(strategy, square, has_original_parameters=has_original_parameters)
+        state = kit.trained(model, torch.optim.Adam(model.parameters()), own)
+        keep(name, state, expected=kit.as_bits(dict(model.state_dict())))
+    model = flattened("HYBRID_SHARD", square, has_original_parameters=False)
+    next(model.parameters()).data[0] += rank
+    kit.save(folder / "fsdp1 differs", TrainingState(roots=(model,)), rank=rank, ranks=RANKS)
     dist.barrier()
     if rank < 3:
         keep("three", kit.trained(sharded(net(), three), data=own), ranks=3)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.contract.export import export_kit as kit
+from tests.contract.export.export_group import FSDP1_LAYOUTS
 from tests.support.repository import ROOT
 
 LAYOUTS = ("ddp", "fsdp2", "three", "hsdp", "tensor parallel", "fsdp2 and tensor parallel")
@@ -42,8 +43,13 @@ def test_each_layout_is_joined_or_refused(tmp_path: Path) -> None:
         assert kit.of_dcp(tmp_path / "out" / name / "dcp") == stored(f"{name}.expected"), name
     assert [stored(f"loaded by {rank}") for rank in range(3)] == [stored("fsdp2.expected")] * 3
 
-    kit.lmres("export", tmp_path / "zero", "--to", tmp_path / "zero.safetensors")
-    assert kit.of_safetensors(tmp_path / "zero.safetensors") == stored("zero.expected")
-    for name, form, word in (("zero", "dcp", "ZeRO"), ("fsdp1", "safetensors", "FSDP1"), ("fsdp1", "dcp", "FSDP1")):
+    for name in ("zero", *FSDP1_LAYOUTS):
+        kit.lmres("export", tmp_path / name, "--to", tmp_path / f"{name}.safetensors")
+        assert kit.of_safetensors(tmp_path / f"{name}.safetensors") == stored(f"{name}.expected"), name
+    for name, form, word in (
+        ("zero", "dcp", "ZeRO"),
+        ("fsdp1 FULL_SHARD True", "dcp", "FSDP1"),
+        ("fsdp1 differs", "safetensors", "differs between rank 0 and rank 2"),
+    ):
         assert word in kit.lmres("export", tmp_path / name, "--to", tmp_path / "no", "--format", form, code=64)["error"]
     assert not (tmp_path / "no").exists()
