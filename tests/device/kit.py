@@ -44,16 +44,22 @@ def run(
 
 
 def run_ranks(
-    program: Program, ranks: int, *arguments: str, env: Mapping[str, str] | None = None, check: bool = True
+    program: Program,
+    ranks: int,
+    *arguments: str,
+    env: Mapping[str, str] | None = None,
+    check: bool = True,
+    **helper: Any,
 ) -> list[subprocess.CompletedProcess[str]]:
-    """Run one process for each rank, without agents. ``check``: all must succeed, so the first failure ends the run."""
+    """Run one process for each rank, without agents. ``check``: all must succeed, so the first failure ends the run.
+    ``helper``: ``python`` and ``imported``, as for ``start_python``."""
     with TemporaryDirectory() as name, ExitStack() as started:
         folder = Path(name)
 
         def start(command: Sequence[str], log: str, **more: str) -> Any:
             full = {**os.environ, **e2e.AS_WORKER, **ON_DEVICE, **more, **(env or {})}
             with (folder / f"{log}.out").open("w") as out, (folder / f"{log}.err").open("w") as err:
-                process = start_python(command, full, out.fileno(), err.fileno())
+                process = start_python(command, full, out.fileno(), err.fileno(), **helper)
             started.callback(process.wait, 10)
             started.callback(process.kill)
             return process

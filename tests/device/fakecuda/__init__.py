@@ -3,9 +3,9 @@
 ``tests/device/README.md`` says what it models, and has the map of these modules.
 """
 
-import torch._dynamo  # noqa: F401 (its import must see the CPU wheel as it is)
+import torch._dynamo  # its import must see torch as it is
 
-from . import api, graphs, guard, nccl, operators, pinned, tables
+from . import api, cuda_build, graphs, guard, nccl, operators, pinned, tables
 from .copies import hold_copies
 from .counters import host_syncs, registrations, stats, syncs
 from .faults import busy, device_assert, hang, limit_memory, slow_down
@@ -19,6 +19,8 @@ __all__ = [
 
 tables.install()
 guard.install()
+if torch.backends.cuda.is_built():
+    cuda_build.install()
 operators.install()
 pinned.install()
 api.install()

@@ -24,6 +24,7 @@ from .stream_capture import Capture
 HostGenerator = torch._C.Generator
 _STATE = struct.Struct("<Qq")
 _DEFAULT_SEED = 67280421310721
+_REGISTERS_LAZILY = torch.__version__ >= "2.14"
 _by_address: WeakValueDictionary[int, DeviceGenerator] = WeakValueDictionary()
 """A kernel gets another Python object for the same generator."""
 
@@ -115,7 +116,9 @@ class DeviceGenerator(HostGenerator):
         capture = streams.current_stream().capture
         if capture is None:
             return self._state
-        if self._state not in capture.before_replay:
+        if self._state not in capture.before_replay and _REGISTERS_LAZILY:
+            register(self, capture)
+        elif self._state not in capture.before_replay:
             raise RuntimeError(
                 "RNG op during graph capture but generator is not registered with the capturing graph. Call "
                 "graph.register_generator_state(generator) before capture_begin()."

@@ -33,6 +33,7 @@ class _State:
     registered: list[generators.HostGenerator] = field(default_factory=list)
     capture: Capture | None = None
     release_pool: weakref.finalize | None = None
+    is_instantiated: bool = False
 
 
 _states: weakref.WeakKeyDictionary[Graph, _State] = weakref.WeakKeyDictionary()
@@ -42,13 +43,12 @@ _states: weakref.WeakKeyDictionary[Graph, _State] = weakref.WeakKeyDictionary()
 class Graph:
     """Takes the place of ``torch._C._CUDAGraph``."""
 
-    def __new__(cls, keep_graph: bool = False) -> Graph:
-        graph = super().__new__(cls)
-        _states[graph] = _State(keep_graph)
-        return graph
+    def __new__(cls, *_: Any) -> Graph:
+        return super().__new__(cls)
 
-    def __init__(self, keep_graph: bool = False) -> None:
+    def __init__(self, keep_graph: bool = False, num_rng_states: int = 0) -> None:
         context.enter()
+        _states[self] = _State(keep_graph)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"cannot pickle {type(self).__name__!r} object")
@@ -81,6 +81,11 @@ class Graph:
             generators.register(generator, state.capture)
 
     def capture_end(self) -> None:
+        Graph.capture_end_pre(self)
+        _states[self].is_instantiated = not _states[self].keep_graph
+
+    def capture_end_pre(self) -> None:
+        """End the capture without instantiating the graph. torch 2.16 calls this in place of ``capture_end``."""
         state = _states[self]
         capture = state.capture
         if capture is not None and streams.current_stream() is not capture.origin:
@@ -102,10 +107,22 @@ class Graph:
                 stacklevel=2,
             )
 
+    def capture_end_post(self) -> None:
+        """Do nothing: there is no template of the graph to destroy."""
+
+    def _get_rng_state_buffers(self) -> list[torch.Tensor]:
+        return []
+
+    @property
+    def _has_graph_exec(self) -> bool:
+        return _states[self].is_instantiated
+
     def instantiate(self) -> None:
         _finished(self, "capture_end() must have been called before calling instantiate")
-        if not _states[self].keep_graph:
+        state = _states[self]
+        if state.is_instantiated and not state.keep_graph:
             raise RuntimeError("instantiate() is intended to be called by the user only when keep_graph=true")
+        state.is_instantiated = True
 
     def replay(self) -> None:
         capture = _finished(self, "Called CUDAGraph::replay without a preceding successful capture.")
@@ -129,6 +146,9 @@ class Graph:
     def pool(self) -> PoolId:
         return _finished(self, "Called CUDAGraph::pool() without a preceding successful capture.").pool
 
+    def pools(self) -> list[PoolId]:
+        return [Graph.pool(self)]
+
 
 def _finished(graph: Graph, message: str) -> Capture:
     """Return the successful capture of a graph. Raises with this message if it has none."""
@@ -147,13 +167,28 @@ def _run(kernels: Sequence[Callable[[], object]]) -> None:
         kernel()
 
 
+def _replace_methods(base: type) -> None:
+    """Turn the real C++ class of a build for CUDA into ``Graph``. Python cannot exchange such a base class."""
+
+    class Unchecked(type(base)):
+        __call__ = type.__call__  # pybind11's own insists that the C++ constructor has run
+
+    torch.cuda.CUDAGraph.__class__ = Unchecked
+    for name, method in vars(Graph).items():
+        if name in ("__init__", "__reduce__") or not name.startswith("__"):
+            setattr(base, name, method)
+
+
 def install() -> None:
+    if torch.backends.cuda.is_built():
+        _replace_methods(torch._C._CUDAGraph)
+    else:
+        torch.cuda.CUDAGraph.__bases__ = (Graph,)
     functions: dict[str, Any] = {
-        "_CUDAGraph": Graph,
+        "_CUDAGraph": torch.cuda.CUDAGraph.__base__,
         "_graph_pool_handle": lambda: (0, next(_pool_numbers)),
         "_cuda_isCurrentStreamCapturing": lambda: streams.current_stream().is_capturing(),
     }
     for module in (torch._C, torch.cuda.graphs):
         vars(module).update(functions)
-    torch.cuda.CUDAGraph.__bases__ = (Graph,)
     torch._C._host_emptyCache = lambda: None  # pinned blocks are never returned to the system

@@ -83,7 +83,21 @@ def _stream_method(function: Callable[..., int], *arguments: Any) -> int:
     return tables.returning_stream(_method(function, c_int64, *arguments))
 
 
+def _capture_id(stream: int) -> int:
+    capture = _stream_at(stream).capture
+    return 0 if capture is None else id(capture)
+
+
+def _wait_stream(waiter: int, source: int) -> None:
+    _stream_at(waiter).wait_stream(_stream_at(source))
+
+
 def install() -> None:
+    if "waitStream" in tables.GUARD_METHODS:
+        tables.override_guard(
+            getStreamCaptureId=_method(_capture_id, c_int64, c_void_p),
+            waitStream=_method(_wait_stream, None, c_void_p, c_void_p),
+        )
     tables.override_guard(
         getStream=_stream_method(lambda: streams.current_stream().stream_id),
         getDefaultStream=_stream_method(lambda: streams.default.stream_id),

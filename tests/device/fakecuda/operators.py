@@ -113,7 +113,7 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
         _convert(args[0], results[0].dtype)
     new = [_map(host, each) if at is None else None for each, at in zip(results, operator.returned, strict=True)]
     args, kwargs = _map(_argument, args), {name: _map(_argument, value) for name, value in kwargs.items()}
-    compute = _layer_norm_backward if op is aten.native_layer_norm_backward.default else op
+    compute = _HOST_KERNELS.get(op, op)
 
     def kernel() -> None:
         if operator.is_random:  # each replay of a graph draws other numbers
@@ -139,6 +139,23 @@ def _launch_noise(op: OpOverload, results: list[Any]) -> None:
 def _layer_norm_backward(gradient: Any, source: Any, shape: Any, mean: Any, rstd: Any, *rest: Any) -> Any:
     """CUDA keeps the statistics of 16-bit floats as ``float32``; the CPU's kernel wants one type."""
     return aten.native_layer_norm_backward(gradient, source, shape, mean.to(source.dtype), rstd.to(source.dtype), *rest)
+
+
+def _widened(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Compute a matrix product in the type of its result, which is the last argument. Only CUDA has such kernels."""
+    *operands, dtype = arguments
+    return function(*(each.to(dtype) for each in operands), **options)
+
+
+_HOST_KERNELS: dict[OpOverload, Callable[..., Any]] = {
+    aten.native_layer_norm_backward.default: _layer_norm_backward,
+    **{
+        getattr(getattr(aten, name), overload): partial(_widened, getattr(torch, name))
+        for name in ("mm", "addmm", "bmm", "baddbmm")
+        for overload in ("dtype", "dtype_out")
+    },
+}
+"""For the operators whose kernel of the CPU is missing or differs."""
 
 
 def _with_tensors(args: Sequence[Any], numbers: Sequence[int]) -> tuple[Any, ...]:
@@ -297,19 +314,21 @@ def native_dropout(source: torch.Tensor, p: float, train: bool | None) -> tuple[
     return source.mul(mask).mul_(1 / kept if kept else 0.0), mask
 
 
+OWN_KERNELS = {
+    "empty.memory_format": empty,
+    "empty_strided": empty_strided,
+    "resize_": resize_,
+    "copy_": copy_,
+    "set_": lambda tensor: place(tensor, new_storage(0), 0, (0,), (1,)),
+    "native_dropout": native_dropout,
+    "index.Tensor": partial(run, aten.index.Tensor),
+}
+
+
 def install() -> None:
     everything, named = _libraries
     everything.fallback(run, "CUDA")
-    own = {
-        "empty.memory_format": empty,
-        "empty_strided": empty_strided,
-        "resize_": resize_,
-        "copy_": copy_,
-        "set_": lambda tensor: place(tensor, new_storage(0), 0, (0,), (1,)),
-        "native_dropout": native_dropout,
-        "index.Tensor": partial(run, aten.index.Tensor),
-    }
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about kernels that are replaced
-        for name, kernel in own.items():
-            named.impl(name, kernel, "CUDA")
+        for name, kernel in OWN_KERNELS.items():
+            named.impl(name, kernel, "CUDA", allow_override=True)

@@ -31,4 +31,8 @@ def install() -> None:
     c10d._dump_nccl_trace, c10d._dump_nccl_trace_json = recorder.dump, recorder.dump_json
     dist.Logger.set_runtime_stats_and_log = lambda logger: None  # DDP's timer is not in the CPU wheel
     torch._C._nccl_version, torch._C._nccl_version_suffix = lambda: 2 << 32 | 28 << 16 | 9, lambda: b""
+    if hasattr(distributed_c10d, "_register_nccl_backend"):  # torch 2.16 would choose another implementation
+        distributed_c10d._NCCL_LEGACY_AVAILABLE = True
+        distributed_c10d._use_nccl2_override = lambda: False
+        distributed_c10d._register_nccl_backend(use_legacy=True)
     dispatch.install()

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .. import context
+from .. import context, tables
 from ..streams import Event, Stream, current_stream, stream
 from ..tensors import host
 from . import kernels, recorder
@@ -64,6 +64,8 @@ class ProcessGroupNCCL(dist.ProcessGroupGloo):
 
     def __init__(self, store: dist.Store, rank: int, size: int, options: Options | None = None) -> None:
         super().__init__(dist.HashStore(), 0, 1)
+        if torch.__version__ >= "2.16":  # a process group asks its backend for these
+            tables.set_backend_rank(self, rank, size)
         self.options, self.description = options or Options(), ""
         self._links, self._number = Links(store, rank, size), next(_numbers)
         self._is_timed, self._blocks = bool(setting("ENABLE_TIMING", 0)), bool(setting("BLOCKING_WAIT", 0))
