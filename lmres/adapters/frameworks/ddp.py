@@ -20,6 +20,7 @@ import itertools
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from types import ModuleType
 from typing import Any, ClassVar
 
 import torch
@@ -29,9 +30,12 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
 from lmres.system.torch_support import MAX_TORCH_VERSION, MIN_TORCH_VERSION
 
+_ZERO_MODULE = "torch.distributed.optim.zero_redundancy_optimizer"
 _order_cache = weakref.WeakKeyDictionary[DistributedDataParallel, list[list[int]]]()
 """The bucket order of each module that has rebuilt its buckets. DDP does not change the order again."""
 
@@ -45,6 +49,9 @@ class Ddp(Framework):
 
     def manages(self, module: Module) -> bool:
         return isinstance(module, DistributedDataParallel)
+
+    def install(self, engine: Engine, forwards: Forwards) -> None:
+        self.after_import(engine, _ZERO_MODULE, lambda module: _refuse_overlapped_zero(engine, module))
 
     def why_replicas_differ(self, module: Module) -> str:
         if module._join_config.enable:
@@ -77,6 +84,23 @@ class Ddp(Framework):
 
     def inner(self, root: Module) -> Module:
         return root.module
+
+
+def _refuse_overlapped_zero(engine: Engine, module: ModuleType) -> None:
+    """Patch ``ZeroRedundancyOptimizer`` to end protection if DDP's communication hook is going to run its update.
+
+    The moments are then in a functional optimizer, which is only created after DDP has rebuilt its buckets.
+    """
+    original_init = module.ZeroRedundancyOptimizer.__init__
+
+    @patches.replacing(table.ZERO_OVERLAP, module.ZeroRedundancyOptimizer, "__init__")
+    def __init__(self: Any, *args: object, **kwargs: object) -> None:
+        original_init(self, *args, **kwargs)
+        if self._overlap_with_ddp:
+            engine.refuse(
+                "the state of a ZeroRedundancyOptimizer that updates during the backward pass cannot be captured;"
+                " create it with overlap_with_ddp=False"
+            )
 
 
 def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:

@@ -389,6 +389,12 @@ MEGATRON = Patch(
     purpose="capture Megatron's RNG states; count skipped steps; detect Megatron's own FSDP, which is unsupported",
     reason="these functions have no hooks",
 )
+ZERO_OVERLAP = Patch(
+    "torch.distributed.optim.zero_redundancy_optimizer.ZeroRedundancyOptimizer.__init__",
+    when=IMPORTED,
+    purpose="detect `overlap_with_ddp=True`, which is unsupported",
+    reason="with this setting the program never calls `step`, so no optimizer hook runs",
+)
 TORCHDATA = Patch(
     "torchdata.stateful_dataloader.stateful_dataloader._StatefulSingleProcessDataLoaderIter.__init__"
     " torchdata.stateful_dataloader.stateful_dataloader._StatefulMultiProcessingDataLoaderIter.__init__",
