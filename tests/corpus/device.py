@@ -93,15 +93,18 @@ def _matching_records(
         yield match
 
 
-def check_placement(clean: Life) -> None:
-    """Raise Missing unless this run without lmres has succeeded, with all its models on the device."""
+def check_placement(clean: Life, *, offloads: bool = False) -> None:
+    """Raise Missing unless this run without lmres has succeeded, with all its models on the device.
+
+    ``offloads``: some parameters may be on the host when their module is called.
+    """
     assert -signal.SIGALRM not in clean.codes, f"the clean run has timed out: {clean.err}"
     if any(clean.codes):
         errors = [found[-1] for text in clean.err if (found := _ERROR.findall(text))]
         raise Missing(f"fails on the device without lmres: {errors[0] if errors else str(clean.codes):.200}")
     for text in clean.err:
         counts = _PLACEMENT.search(text)
-        if counts is None or not int(counts[1]) or int(counts[2]):
+        if counts is None or not int(counts[1]) or (int(counts[2]) and not offloads):
             raise Missing(f"its model is not on the device: {counts[0] if counts else 'no report'}")
 
 

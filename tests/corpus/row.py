@@ -31,6 +31,7 @@ class Row:
     ``settings``: those of the worker that differ from the usual ones. ``device_seed``: run on the simulated GPU, with
     this seed for its timing and noise. ``true_alarms``: parts of the messages that the program really deserves.
     ``hangs_on_device``: why the program never ends on the simulated GPU, even without lmres.
+    ``offloads``: on the simulated GPU, it keeps parameters on the host by design.
     """
 
     group: str
@@ -54,6 +55,7 @@ class Row:
     device_seed: str = ""
     true_alarms: Sequence[str] = ()
     hangs_on_device: str = ""
+    offloads: bool = False
 
     @property
     def name(self) -> str:

@@ -156,6 +156,7 @@ FAILING = [
     *own("failing", "shared_counter.py", edge=24),
     *own("failing", "sqlite_metrics.py", save=24),
     *own("failing", "uuid_log.py", needs_files=True, varies=["logs/*"]),
+    *own("failing", "fsdp1_evaluates_first.py", ranks=2, edge=21),
 ]
 
 EFFECTS = [
@@ -205,10 +206,25 @@ FORMS = [
 # Only an agent stops rank 0 before optuna records the error of its peer.
 OPTUNA = own("forms", "followed_sweep.py", "optuna", ranks=2, python="libraries", varies=["study.db"], way="agents")
 
+WITHOUT_NOISE = {"FAKECUDA_NOISE": "0"}
+"""For programs that print a bfloat16 loss or a count of predictions. The simulated GPU's noise changes such a value
+rarely, but then by a whole unit, so a few clean runs cannot measure its tolerance."""
+NEEDS_DEVICE = {"device_seed": "1", "env": WITHOUT_NOISE}
+"""For programs that do not run on the CPU, even without lmres."""
+AFTER_EVALUATION = {"edge": 10, "first": (11, 8)}
+"""The FSDP1 programs save after step 10. Most of them evaluate after step 11."""
+
 NATIVE = [
     *own("native", "native.py", "--mode ddp, --mode ddp --workers 2, --mode fsdp2", ranks=2, edge=16),
     *own("native", "native.py", "--mode hsdp --epochs 5", ranks=4, edge=12),
     *own("native", "native_ema.py", ", --perm global, --scale 1e36 --factor 1000", ranks=2, edge=24),
+    *own("native", "fsdp1.py", """FULL_SHARD+prefetch FULL_SHARD+orig+bf16+no_sync+frozen,
+        SHARD_GRAD_OP+orig+graph+zeros SHARD_GRAD_OP+inside+recompute+bf16+late, NO_SHARD+bf16 NO_SHARD+orig""",
+        ranks=2, env=WITHOUT_NOISE, **AFTER_EVALUATION),
+    *own("native", "fsdp1.py", "HYBRID_SHARD+orig _HYBRID_SHARD_ZERO2+no_sync", ranks=4, **AFTER_EVALUATION),
+    *own("native", "fsdp1.py", "FULL_SHARD+offload SHARD_GRAD_OP+offload+orig+bf16", ranks=2, offloads=True, kills=(),
+        **NEEDS_DEVICE, **AFTER_EVALUATION),
+    *own("native", "parallelisms.py", "zero, 1f1b, zero_bubble, sequence, experts, context", ranks=2, edge=11),
 ]
 
 DATASETS = ("datasets", "torchdata.stateful_dataloader")
@@ -220,9 +236,6 @@ def program_of(tested: str, **columns: Any) -> dict[str, Any]:
     return {"python": "frameworks", "imports": IMPORTED[tested], "ranks": 2, **columns}
 
 
-WITHOUT_NOISE = {"FAKECUDA_NOISE": "0"}
-"""For programs that print a bfloat16 loss or a count of predictions. The simulated GPU's noise changes such a value
-rarely, but then by a whole unit, so a few clean runs cannot measure its tolerance."""
 FRAMEWORKS = [
     *framework("with_accelerate.py", "., . --bare --no-workers"),
     *framework("with_accelerate.py", ". --bf16 --no-workers", env=WITHOUT_NOISE),
@@ -245,6 +258,10 @@ FRAMEWORKS = [
     *framework("with_deepspeed.py", ". --precision=fp16 --load, . --stage=3 --load", ranks=1),
     *own("frameworks", "deepspeed_loop.py", "--stage 0, --stage 1 --save 9, --stage 2, --stage 3, --pipe 2",
         **program_of("with_deepspeed.py", edge=12, save=9)),
+    *own("frameworks", "deepspeed_parallel.py", "tensor, experts", ranks=2, edge=11, python="frameworks",
+        imports=(*IMPORTED["with_deepspeed.py"], "transformers.models.llama.modeling_llama")),
+    *own("frameworks", "fsdp1_frameworks.py", "accelerate, transformers, lightning", needs_files=True,
+        **program_of("with_transformers.py", **NEEDS_DEVICE, **AFTER_EVALUATION)),
     *framework("with_megatron.py", """, --tensor=2, --distributed-optimizer --overlap,
         --half=bf16 --distributed-optimizer --experts=4, --half=fp16 --pipeline=2 --chunks=2"""),
     *framework("with_megatron.py", "--pipeline=2", hangs_on_device="it receives device tensors in host buffers"),

@@ -115,7 +115,7 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
     cached = (bench.cache or folder) / f"{quote(row.name.removeprefix('agents/'), safe=' ')}.pickle"
     if not cached.exists():
         for seed in CLEAN_SEEDS:
-            device.check_placement(clean_run(seed).life)
+            device.check_placement(clean_run(seed).life, offloads=row.offloads)
         unfinished = cached.with_name(folder.name)
         unfinished.write_bytes(pickle.dumps(Reference(*map(clean_run, CLEAN_SEEDS))))
         unfinished.replace(cached)

@@ -81,7 +81,10 @@ def test_plain_copies_of_shards_are_named(job: Job) -> None:
     assert "means" in job.resized(four, 3, "fsdp2", "--local-averages", "--steps", "4", step=3).level[1]
 
 
-@pytest.mark.parametrize(("layout", "word"), [("zero", "ZeroRedundancyOptimizer"), ("experts", "up.")])
+@pytest.mark.parametrize(
+    ("layout", "word"),
+    [("zero", "ZeroRedundancyOptimizer"), ("experts", "up."), ("fsdp1", "FSDP1"), ("fsdp1_inside", "DTensor")],
+)
 def test_other_layouts_are_refused(job: Job, layout: str, word: str) -> None:
     job.trained(2, layout, "--steps", "3", keep=2)
     assert word in job.refused(1, "--no-such-option", step=2)[0]

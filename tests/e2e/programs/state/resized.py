@@ -16,13 +16,16 @@ import torch.nn.functional as F
 from common import bits, pace
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 WORDS, WIDTH = 7, 12
 
 options = argparse.ArgumentParser()
-options.add_argument("layout", choices=["ddp", "fsdp2", "hsdp", "tp", "fsdp2+tp", "plain", "zero", "apart", "experts"])
+options.add_argument(
+    "layout",
+    choices=["ddp", "fsdp2", "hsdp", "tp", "fsdp2+tp", "plain", "zero", "apart", "experts", "fsdp1", "fsdp1_inside"],
+)
 options.add_argument("--steps", type=int, default=12)
 options.add_argument("--epochs", type=int, default=0, help="instead of steps: of 96 rows, with a DistributedSampler")
 options.add_argument("--workers", type=int, default=0)
@@ -65,6 +68,9 @@ def parallel(model):
         return nn.parallel.DistributedDataParallel(model)
     if args.layout in ("plain", "apart"):
         return model
+    if args.layout in ("fsdp1", "fsdp1_inside"):
+        flattened = FullyShardedDataParallel(model, device_id=torch.device("cpu"))
+        return flattened if args.layout == "fsdp1" else nn.Sequential(flattened)
     if args.layout == "hsdp":
         shape = (args.replicas, world // args.replicas)
         return fully_shard(model, mesh=init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")))
