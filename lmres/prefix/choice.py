@@ -18,7 +18,7 @@ from lmres.prefix.reports import RunRequest
 from lmres.prefix.run_ids import checkpoint_modes, derived_id, explicit_id
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
 from lmres.rendezvous.options import BACKEND, DEFAULT_POLICY, RDZV_CONF_KEYS, policy_file
-from lmres.system.addresses import is_loopback_host
+from lmres.system.addresses import is_on_one_host
 from lmres.system.auth import NO_SECRET
 from lmres.system.formatting import pluralize
 from lmres.system.storage_url import is_url
@@ -207,7 +207,7 @@ def _secret_path(rendezvous: RendezvousChoice, job: Job) -> Path | None:
 def secret_file_of(rendezvous: RendezvousChoice) -> str | None:
     """Return the value of ``secret_file`` that fits the run, or None if that depends on what its hosts share."""
     hosts = (split_endpoint(endpoint)[0] for endpoint in rendezvous.endpoint.split(";"))
-    if "secret_file" not in rendezvous.conf and (rendezvous.size.total == 1 or all(map(is_loopback_host, hosts))):
+    if "secret_file" not in rendezvous.conf and is_on_one_host(rendezvous.size.total, hosts):
         return escape_dollars(user_secret_file())
     return rendezvous.conf.get("secret_file")
 

@@ -177,6 +177,11 @@ def is_loopback_host(host: str) -> bool:
     return is_loopback(host) or host.lower().rstrip(".") in {"localhost", "localhost.localdomain", "ip6-localhost"}
 
 
+def is_on_one_host(max_nodes: int, store_hosts: Iterable[str]) -> bool:
+    """Return whether all agents of a run must be on this host, given its size and the hosts of its store."""
+    return max_nodes == 1 or all(map(is_loopback_host, store_hosts))
+
+
 def current_addresses(host: str) -> tuple[str, ...]:
     """Resolve a host without retrying. The result is empty if the lookup fails."""
     if parse_address(host) is not None:

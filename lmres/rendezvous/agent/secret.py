@@ -30,7 +30,7 @@ from lmres.store.open import open_store
 from lmres.store.signed import Signer, is_signed
 from lmres.store.tcp import offer
 from lmres.store.tcp.client import TcpStore
-from lmres.system.addresses import is_loopback_host
+from lmres.system.addresses import is_on_one_host
 from lmres.system.auth import Secret, read_secret
 from lmres.system.storage_url import is_url
 from lmres.system.user_secret import (
@@ -93,7 +93,7 @@ def choose_secret(
     if not store.finds_secret:
         return SecretChoice(store.secret_file, (store.secret_file,))
     user_file = user_secret_file()
-    if max_nodes == 1 or all(is_loopback_host(host) for host, _ in store.endpoints):
+    if is_on_one_host(max_nodes, (host for host, _ in store.endpoints)):
         return SecretChoice(user_file, tuple(dict.fromkeys([user_file, *known_secret_files()])))
 
     is_negotiable = store.type == "tcp" and min_nodes > 1

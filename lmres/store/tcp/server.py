@@ -38,6 +38,7 @@ from lmres.store.api import Delete, DeletePrefix, Op, Put, Txn, TxnRejected, are
 from lmres.store.tcp import offer, wire
 from lmres.store.tcp.engine import StoreEngine
 from lmres.system import oom_score
+from lmres.system.addresses import is_loopback
 from lmres.system.auth import read_secret
 from lmres.system.daemon import init_daemon, log, start_detached
 from lmres.system.framing import FrameReader
@@ -347,7 +348,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Answer an offer. One from this host is refused, because it can only come from another user or container."""
         own_host, *_ = self.transport.get_extra_info("sockname")
         peer_host, _, _ = self._peer.rpartition(":")
-        is_local = peer_host in (own_host, "?", "::1") or peer_host.removeprefix("::ffff:").startswith("127.")
+        is_local = peer_host in (own_host, "?") or is_loopback(peer_host)
         is_accepted = not is_local and self._server.take_offer(fingerprints.decode("ascii", "replace"))
         answer = offer.ACCEPTED if is_accepted else offer.REFUSED
         self._disconnect("the client does not have the secret, and has offered its own", final_message=answer)
