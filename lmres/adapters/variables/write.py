@@ -845,6 +845,11 @@ class GraphWriter:
             entries = {part_key: entries.get(part_key, (key, item)) for part_key, key, item in live_entries}
 
         items = [item for _, item in entries.values()]
+        if view is not None and node.label in ("builtins:set", "builtins:frozenset"):
+            # Inert members cannot be identified, and a set's order differs between processes. Keep the live ones.
+            live_inert = list(filter(_is_inert, view.items))
+            if len(live_inert) == sum(is_node(part) and self._graph[part[0]].kind is Kind.INERT for part in node.items):
+                items = [*(item for item in items if not _is_inert(item)), *live_inert]
         if node.keys is None:
             return None, items
         return [key for key, _ in entries.values()], items
@@ -1112,6 +1117,10 @@ def _matching_node(live: object, node: GraphNode, *, with_parts: bool = True) ->
     if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED):
         return view
     return None
+
+
+def _is_inert(value: object) -> bool:
+    return type(value) not in ATOMS and views.to_node(value).kind is Kind.INERT
 
 
 def _is_same(a: object, b: object) -> bool:

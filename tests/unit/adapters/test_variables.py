@@ -148,6 +148,24 @@ def test_a_record_in_a_set_is_found_whatever_its_hash() -> None:
         assert all(each in now for each in then)
 
 
+@pytest.mark.parametrize("kind", [set, frozenset])
+@pytest.mark.parametrize("capacity", [100, 1000, 10_000])
+def test_a_set_of_operators_keeps_its_members_in_any_order(capacity: int, kind: type) -> None:
+    """Selective activation checkpointing holds such a set. If it differs between ranks, their collectives hang."""
+    names = ("mm", "bmm", "addmm", "max", "topk", "linear", "relu", "silu", "sum", "mean", "exp", "log")
+    operators = {getattr(torch.ops.aten, name).default for name in names}
+    operators |= {torch.ops.higher_order.cond, torch.ops.higher_order.while_loop, torch.ops.aten.add}
+
+    def set_up(capacity: int = 0) -> dict[str, object]:
+        members = {*range(capacity), *operators}
+        for number in range(capacity):  # the hash table keeps its size
+            members.remove(number)
+        return {"matmuls": [torch.ops.aten.mm.default, torch.ops.aten.linear.default], "saved": kind(members)}
+
+    _, now, differences = carry(set_up, lambda held: None, lambda: set_up(capacity))
+    assert (now["saved"], list(differences)) == (operators, [])
+
+
 @pytest.mark.parametrize("name", VALUES)
 def test_what_the_loop_has_made_is_made_again(name: str) -> None:
     then, now, differences = carry_new(VALUES[name])
