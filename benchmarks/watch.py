@@ -73,7 +73,7 @@ def marks() -> dict[str, float]:
     session: Any = SimpleNamespace(page=mmap.mmap(-1, PAGE_BYTES), event_counter=itertools.count(1))
     watch = WorkerWatch(session, "", lambda reason: None)
     watch.start()
-    group = WatchedGroup("0", "0-1")
+    group = WatchedGroup("0", [0, 1])
 
     def nothing() -> None:
         pass
@@ -82,7 +82,7 @@ def marks() -> dict[str, float]:
         watch.run_in_phase(FORWARD, nothing, (), {})
 
     def operation() -> None:
-        watch.record_op_entered(group, b"allreduce", b"float32[16]", is_counted=True)
+        watch.record_op_entered(group, b"allreduce", b"float32[16]", count=1)
 
     found = {}
     for name, call in (("phase_ns", phase), ("operation_ns", operation)):

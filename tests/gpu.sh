@@ -4,14 +4,14 @@
 #
 # The part cases runs the end-to-end tests of the simulated device: kills, a GPU that hangs or is slow, both modes. Each
 # rank takes a GPU, so most need two or more, and HSDP four. It takes at most 30 minutes, and all others together 15.
-# The part training runs the trials of lmres doctor --gpu. The part assumptions checks the behavior of CUDA, NCCL and
-# torch that lmres relies on.
+# The parts training and graph run the trials of lmres doctor --gpu. The part assumptions checks the behavior of CUDA,
+# NCCL and torch that lmres relies on.
 #
 #   bash tests/gpu.sh                    all parts
 #   bash tests/gpu.sh graph cases        only these
 #   bash tests/gpu.sh --gb 1             another size of the training state than 1 and 20 GB
 #   bash tests/gpu.sh --cpu              the same without a GPU, as far as it makes sense: tests this script
-#   bash tests/gpu.sh --simulated        the parts assumptions, state, replay, training and cases on the simulated device
+#   bash tests/gpu.sh --simulated        the parts that the simulated device can run
 #   bash tests/gpu.sh --pack [DIR]       run this on a machine with network, if packages are missing on the one with the
 #                                        GPU: fetches them into DIR (default .wheels in the clone, which git ignores).
 #                                        Copy that folder along with the clone, and they are used from there.

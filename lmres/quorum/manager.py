@@ -27,6 +27,7 @@ from lmres.errors import ConfigError, ProgramError
 from lmres.policy.messages import format_value
 from lmres.policy.values import parse_number
 from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
+from lmres.quorum.collectives.device import reject_graph_capture
 from lmres.quorum.collectives.gloo import allreduce_options
 from lmres.quorum.collectives.nccl import NcclAvailability
 from lmres.quorum.collectives.reductions import Reduction, ReductionBatch
@@ -526,8 +527,9 @@ class Manager:
         Raises:
             ValueError: If an integer tensor is averaged, or a quantized reduction is not a floating point sum or
                 average.
-            RuntimeError: If no step has begun.
+            RuntimeError: If no step has begun, or a CUDA graph is being recorded.
         """
+        reject_graph_capture()
         self.wait_quorum()
         is_mean = reduce_op == dist.ReduceOp.AVG
         if is_mean and not tensor.is_floating_point():

@@ -43,12 +43,12 @@ NEEDED = {
 FOR_CASES = {name: name for name in ("pytest", "iniconfig", "packaging", "pluggy")} | {"pygments": "Pygments"}
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 17, 12, 5)] + ["manylinux2014_x86_64"]
 PARTS = {
-    "machine": 90, "health": 30, "assumptions": 300, "state": 170, "replay": 60, "graph": 90, "training": 300,
+    "machine": 90, "health": 30, "assumptions": 300, "state": 170, "replay": 60, "graph": 180, "training": 300,
     "quorum": 180, "cases": 1800,
 }  # fmt: skip
 """Each with the seconds it may take; ``state`` is run for each size, and as Megatron runs, with one connection."""
 NEED_CUDA = ("health", "assumptions", "graph", "cases")
-SIMULATED = ("assumptions", "state", "replay", "training", "cases")
+SIMULATED = ("assumptions", "state", "replay", "graph", "training", "cases")
 ROW = "row: "
 """Begins a line of a part's output that belongs in the table."""
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from dataclasses import replace
 
 import psutil
 
 from lmres.cli.doctor import gpu
 from lmres.drill.cluster import Node, exit_on_signals
-from lmres.drill.gpu.trial import STRATEGIES, GpuTrial
+from lmres.drill.gpu.trial import GpuTrial
 from lmres.rendezvous.phases import PHASES
 from tests.gpu.part import count_gpus, options, row
 from tests.gpu.simulated_doctor import RANKS, SMALL_WORKLOAD, simulate_gpus
@@ -55,7 +56,7 @@ def run_trial(trial: GpuTrial) -> None:
     assert "starts cold" not in node.log and "warm start failed" not in node.log, node.log
 
 
-def main() -> None:
+def main(strategies: Iterable[str] = ("ddp", "fsdp2")) -> None:
     exit_on_signals()
     given = options()
     deadline_s = time.monotonic() + gpu.DEFAULT_TIMEOUT_S
@@ -69,7 +70,7 @@ def main() -> None:
     else:
         ranks = count_gpus(given)
         workload = gpu.WORKLOAD
-    for name in STRATEGIES:
+    for name in strategies:
         run_trial(GpuTrial(folder=given.folder, strategy=name, ranks=ranks, workload=workload, deadline_s=deadline_s))
 
 

@@ -10,6 +10,7 @@ from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program.engine import ProgramEngine, ResumeListener
+from lmres.adapters.program.graphed_steps import GraphedSteps
 from lmres.adapters.program.limits import InternalTimeLimit
 from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.program.outputs import tensorboard
@@ -58,8 +59,12 @@ class Attachment:
         """
         self.training_end.has_failed = True
         self._stop_seeking()
+        if cuda_graphs.is_recording():
+            return
+        if self.engine.is_protected and is_program_error:
+            self.checkpointer.check_last_losses()
         self.engine.before_step()
-        if self.engine.is_protected and not cuda_graphs.is_recording():
+        if self.engine.is_protected:
             self.checkpointer.flush()
             if is_program_error:
                 self.checkpointer.check_numerics_at_end("when the program raises an exception")
@@ -130,6 +135,7 @@ def build(
         skip_compilation(method.__code__, recursive=True)
     forward_patch = ForwardPatch(engine)
     patch_steps(engine)
+    GraphedSteps(engine).install()
     tensorboard.install(engine)
     ExperimentTrackers(engine)
 
@@ -158,6 +164,8 @@ def build(
         before_fault_exit=before_fault_exit,
     )
     engine.set_checkpointer(checkpointer)
+    if not settings.is_of_replica:
+        engine.watch_other_forwards(checkpointer.on_other_forward)
     if signals is not None:
         signals.register_program(handlers)
     training_end = TrainingEndHandler(engine, checkpointer, contents, reporter, signals, handlers)

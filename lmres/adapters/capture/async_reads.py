@@ -36,7 +36,7 @@ class AsyncRead:
         with cuda.device(tensor.device):
             self._host_tensors = []
             for source in (tensor, *more):
-                value = torch.empty(source.shape, dtype=source.dtype, device="cpu", pin_memory=True)
+                value = torch.zeros(source.shape, dtype=source.dtype, device="cpu", pin_memory=True)
                 self._host_tensors.append(value.copy_(source.detach(), non_blocking=True))
             self._event = cuda.Event()
             self._event.record(cuda.current_stream(tensor.device))
@@ -49,6 +49,10 @@ class AsyncRead:
         """Block until the copy has completed, and return the host tensor."""
         if not self.is_ready:
             self._event.synchronize()
+        return self.peek()
+
+    def peek(self) -> torch.Tensor:
+        """Return what has arrived, with zeros for the rest. This makes no CUDA call, so it works on a failed device."""
         if len(self._host_tensors) == 1:
             return self._host_tensors[0]
         with plain_tensor_ops():

@@ -241,7 +241,7 @@ FORK_SERVER = Patch(
 CUDA_GRAPHS = Patch(
     "torch.cuda.graphs.CUDAGraph.capture_begin .capture_end .replay",
     when=ON_GPU,
-    purpose="avoid device calls during CUDA graph capture; count the steps in graph replays",
+    purpose="avoid device calls during CUDA graph capture; observe the forwards, losses and steps in graph replays",
     reason="not all supported torch versions have CUDA graph hooks",
 )
 CUDA_STREAMS = Patch(

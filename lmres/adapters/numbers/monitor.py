@@ -10,20 +10,29 @@ identifies the exact step.
 
 import functools
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 
 import torch
 
+from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.numbers.damage import NonFiniteDetector
 from lmres.adapters.numbers.inspection import TensorInspector
 from lmres.adapters.numbers.losses import LossMonitor, StepMetrics
 from lmres.adapters.numbers.readings import AsyncMetricReader
 from lmres.adapters.numbers.validation import SnapshotValidator
 from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.verification import ranks
-from lmres.link.messages import NumericalFaultDetected
+from lmres.link.messages import NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings
+
+MAX_KEPT_LOSSES = 256
+NO_LOSS_REASON = (
+    "the backward pass runs inside a traced or compiled function, so the loss cannot be read. Loss spikes are not"
+    " detected, but NaN is found in the parameters"
+)
 
 
 class NumericsMonitor:
@@ -47,6 +56,7 @@ class NumericsMonitor:
         self.is_model_inspected = False
         """Whether the newest model was inspected before its first update."""
         self._engine = engine
+        self._reporter = reporter
         self._on_masks_changed = on_masks_changed
         self._inspector = TensorInspector(engine.objects, self._on_accepted_changed)
         self.readings = AsyncMetricReader(engine.objects, self._inspector.is_accepted)
@@ -54,10 +64,13 @@ class NumericsMonitor:
         self._losses = LossMonitor(engine, settings, reporter)
         self.validator = SnapshotValidator(self.readings, self._inspector, self._damage, report_only=self.report_only)
         self._repeated_steps = range(settings.resume_step + 1, settings.careful_until + 1)
+        self._device_losses: deque[tuple[int, AsyncRead]] = deque(maxlen=MAX_KEPT_LOSSES)
+        """The step and the read of each loss on a GPU that no update has followed on the device yet."""
         self._loss_sum: float | None = None
         """The sum of the losses since the last update."""
         self._has_backward = False
         """Whether there was a backward since the last update."""
+        self._has_seen_backward = False
         self._has_announced_loss = False
         self._last_save_check_step = 0
         self._known_optimizer_ids: set[int] | None = None
@@ -117,12 +130,15 @@ class NumericsMonitor:
         """Read the loss at the start of a backward pass, and use it to decide whether suspect values are harmless."""
         steps = self._engine.steps
         self._has_backward = True
+        self._has_seen_backward = True
         for tensor in tensors:
             if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
                 if not self._has_announced_loss:
                     self._has_announced_loss = True
                     ranks.announce_loss()
-                self.readings.read_loss(tensor, functools.partial(self._on_loss, steps))
+                reading = self.readings.read_loss(tensor, functools.partial(self._on_loss, steps))
+                if reading is not None:
+                    self._device_losses.append((steps + 1, reading))
 
         if self._needs_inspection(steps + 1) or (self._damage.first_bad_step and not self.report_only):
             self.readings.poll(block=True)  # also announces a non-finite loss before the other ranks update
@@ -174,6 +190,24 @@ class NumericsMonitor:
         self.readings.poll(block=block)
         self._damage.check()
 
+    def check_failed_device(self) -> None:
+        """Record a fault if the device has failed after a loss that is not finite.
+
+        A program may assert on the device that its loss is finite. The loss has then reached the host, but no tensor
+        can be inspected any more.
+        """
+        steps = [step for step, reading in self._device_losses if not reading.peek().flatten()[0].isfinite()]
+        if steps and not self.report_only and device_waits.has_failed():
+            detail = f"in step {steps[0]} the loss was not finite on rank {ranks.env_rank()}, and the GPU then failed"
+            fault = NumericalFault(kind="nonfinite", since=max(0, steps[0] - 2), step=steps[0])
+            self._damage.fault = NumericalFaultDetected(fault, detail, ranks=(ranks.env_rank(),), waits=True)
+
+    def report_missing_loss(self) -> None:
+        """Tell the agent that loss spikes are not detected, if this rank trains without a visible backward pass."""
+        is_training = any(tensor.requires_grad for tensor in self._engine.objects.parameters(()))
+        if is_training and not self._has_seen_backward:
+            self._reporter.report_check_off("loss", NO_LOSS_REASON)
+
     def check_at_end(self, when: str) -> None:
         """Record a fault if the program is ending without having repaired its damaged model.
 
@@ -202,6 +236,8 @@ class NumericsMonitor:
         """
         metrics = StepMetrics(step=step, loss=self._loss_sum, update_size=update_size, learning_rate=learning_rate)
         self._loss_sum = None
+        while self._device_losses and self._device_losses[0][0] <= step:
+            self._device_losses.popleft()
         self.validator.record_update(step, update_size)
         if math.isnan(update_size):
             self._damage.record_nonfinite(step - 2, applied_step)  # an optimizer may update copies of the parameters

@@ -70,21 +70,28 @@ class AsyncMetricReader:
         self._may_scale_loss = True
         """False once the frameworks of all models are known to have no loss scale."""
 
-    def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> None:
-        """Read a scalar loss asynchronously, and pass it to ``callback`` with any loss scaling removed."""
+    def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> AsyncRead | None:
+        """Read a scalar loss asynchronously, and pass it to ``callback`` with any loss scaling removed.
+
+        Returns:
+            The read if the loss is on a GPU. Its first value is the loss.
+        """
         with plain_tensor_ops():
             try:
                 loss = to_local(tensor, "the loss")
             except CaptureError:  # a tensor without values, or of an unknown class
-                return
+                return None
 
             scale = self._find_scale(loss)
+            reading: AsyncRead | list[float]
             if isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
-                self._enqueue(AsyncRead(loss, scale), lambda values: callback(_unscale(*values)))
+                reading = AsyncRead(loss, scale)
+                self._enqueue(reading, lambda values: callback(_unscale(*values)))
             else:
                 factor = float(scale)
                 reading = AsyncRead(loss) if loss.is_cuda else [scalar(loss)]
                 self._enqueue(reading, lambda values: callback(_unscale(values[0], factor)))
+        return reading if isinstance(reading, AsyncRead) else None
 
     def read_update(self, callback: Callable[[float], None]) -> None:
         """Read the RMS change of the sampled parameters since the previous call, and pass it to ``callback``.

@@ -7,14 +7,21 @@ crossing is only detected when the backward pass runs. The snapshot is then disc
 a step of the same optimizer are skipped.
 """
 
+import math
+import time
 from collections import deque
 from dataclasses import dataclass
+
+from lmres.system.log_output import write_log_line
 
 MAX_SKIPPED_BOUNDARIES = 8
 MAX_DISCARDED_SNAPSHOTS = 3
 HISTORY_LENGTH = 64
 MAX_BACKWARDS_WITHOUT_STEP = 10_000
 """An upper bound on the number of backward passes over which a program accumulates gradients."""
+NOTICE_BACKWARDS = 20
+NOTICE_S = 45.0
+"""After this many backward passes and seconds without a step, the log says that there is no snapshot yet."""
 NO_STEP_REASON = (
     f"{MAX_BACKWARDS_WITHOUT_STEP} backward passes ran without a step of a torch.optim optimizer, so the steps of"
     " this program cannot be counted. Use a torch.optim optimizer, or let the program save checkpoints"
@@ -56,6 +63,7 @@ class BoundaryTracker:
         self._num_discarded = 0
         self._last_captured_step = -1
         self._backwards_without_step = 0
+        self._notice_due_s = math.inf
         self._stepped_optimizers: set[int] = set()  # since the last forward
         self._was_crossed = False
 
@@ -77,6 +85,15 @@ class BoundaryTracker:
     def count_backward_without_step(self) -> int:
         """Count a backward pass that precedes the first optimizer step, and return the total."""
         self._backwards_without_step += 1
+        if self._backwards_without_step == 1:
+            self._notice_due_s = time.monotonic() + NOTICE_S
+        elif self._backwards_without_step >= NOTICE_BACKWARDS and time.monotonic() > self._notice_due_s:
+            self._notice_due_s = math.inf
+            write_log_line(
+                f"lmres: no snapshot has been taken yet: {self._backwards_without_step} backward passes have run"
+                " without a step of a torch.optim optimizer",
+                level="info",
+            )
         return self._backwards_without_step
 
     def add_boundary(self, step: int, optimizer: int, *, may_capture: bool = True) -> bool:

@@ -224,6 +224,8 @@ class LoopTracker:
         """Whether a training forward has run in a training loop."""
         self.is_driven_from_outside = False
         """Whether the outermost loop was entered again, although no loop on this thread's stack encloses it."""
+        self.step_loop: StatementId | None = None
+        """If set, the loops inside this one iterate within a step, although they enclose the step."""
         self._on_exit = on_exit
         self._on_header = on_header
         self._last_step_stack: StackInfo | None = None
@@ -306,6 +308,9 @@ class LoopTracker:
         stack_info = self.inspect_stack(frame)
         self._last_step_stack = stack_info
         training_loops = [active for active in stack_info.loops if active.site in self._sites_with_forward]
+        if self.step_loop is not None:
+            depths = (depth for depth, active in enumerate(training_loops, 1) if active.site.loop == self.step_loop)
+            training_loops = training_loops[: next(depths, None)]
 
         if not frames.has_known_layout():
             self.problem = f"lmres cannot read the stack frames of Python {sys.version.split()[0]}"

@@ -9,11 +9,16 @@ A worker goes through up to three phases:
 A step that a gradient scaler skips is counted, because the program counts it too. With several optimizers, a new step
 begins when an optimizer steps for the second time. Each step is followed by one *step boundary*. The boundary is
 handled at the loop head if work is due there, and otherwise at the next training forward.
+
+Three kinds of programs do not produce these events by themselves:
+
+* A CUDA graph runs no Python code. ``graphed_steps`` repeats the recorded events at each replay.
+* A compiled or traced step calls no module. ``infer_forward`` reports a forward of the optimizers' models instead.
+* A passive rank has no optimizer step. ``passive_ranks`` derives its steps from those of the other ranks.
 """
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 import threading
@@ -35,10 +40,12 @@ from lmres.adapters.program.boundaries import (
 )
 from lmres.adapters.program.call_path import LoopTracker
 from lmres.adapters.program.loop_end import LoopExit
+from lmres.adapters.program.model_search import find_owners
 from lmres.adapters.program.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
 from lmres.adapters.program.setup_loops import would_handle_errors
 from lmres.adapters.program.skips import SkippedSteps
-from lmres.adapters.runtime import cuda_graphs, device_waits, peer_errors
+from lmres.adapters.program.source import StatementId
+from lmres.adapters.runtime import device_waits, peer_errors
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.steps import MultiOptimizerCounter
 from lmres.adapters.spi.engine import Phase
@@ -53,11 +60,8 @@ ITERATION_START_KEY = "steps before the present round of the outermost loop"
 """Key in ``learned`` for the step count at the start of the outermost loop's current iteration."""
 SETUP_DEPTH_KEY = "frames that run only setup loops"
 """Key in ``learned`` for the number of outer frames that run only setup loops."""
-MAX_STEPS_WITHOUT_FORWARD = 3
-NO_FORWARD_REASON = (
-    "optimizer steps ran without a detectable forward pass. The program calls no nn.Module, or calls it inside a"
-    " compiled or transformed function. Call or compile the module itself, or let the program save checkpoints"
-)
+INFERRED_FORWARDS_KEY = "steps run without a visible forward"
+"""Key in ``learned`` that is set once the engine has inferred a forward."""
 MULTIPLE_THREADS_REASON = (
     "the training is spread over several threads, whose positions cannot be restored together. Run the whole training"
     " loop in one thread, or let the program save checkpoints"
@@ -82,6 +86,9 @@ class SnapshotListener(Protocol):
     def note_difference(self, reason: str) -> None: ...
     def poll_capture(self) -> None: ...
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None: ...
+    def before_recording(self) -> None: ...
+    def on_recorded_backward(self) -> None: ...
+    def after_recording(self) -> None: ...
     def on_optimizer_step(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None: ...
     def check_numerics(self) -> None: ...
     def on_step(self, step: int) -> None: ...
@@ -97,6 +104,9 @@ class ResumeListener(Protocol):
 
     def before_module(self, module: torch.nn.Module) -> None:
         """Handle a module call by the program, whether or not it is a training forward."""
+
+    def before_recording(self) -> None:
+        """Handle the start of a CUDA graph's recording. Module calls in the recording are not reported."""
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         """Handle the start of a training forward."""
@@ -134,6 +144,15 @@ class TrainingEndListener(Protocol):
     def on_forward(self, frame: FrameType) -> None: ...
 
     def on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None: ...
+
+
+class GraphListener(Protocol):
+    """The engine's interface to ``GraphedSteps``, which takes over its events while a CUDA graph is recorded."""
+
+    def record_forward(self, module: torch.nn.Module | None, arguments: ForwardArguments) -> None: ...
+    def record_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None: ...
+    def record_update(self, optimizer: torch.optim.Optimizer | None) -> None: ...
+    def record_step(self, optimizer: torch.optim.Optimizer | None) -> None: ...
 
 
 class _InternalScope:
@@ -179,7 +198,14 @@ class EngineStepState(MultiOptimizerCounter):
         started_at: The step at which this process started training, or None before that.
     """
 
-    __slots__ = ("attempts", "eval_is_training", "has_forward", "last_optimizer", "started_at")
+    __slots__ = (
+        "attempts",
+        "eval_is_training",
+        "has_forward",
+        "last_optimizer",
+        "started_at",
+        "steps_since_forward",
+    )
 
     def __init__(self) -> None:
         super().__init__()
@@ -191,6 +217,8 @@ class EngineStepState(MultiOptimizerCounter):
         """The number of the last optimizer that stepped, or None once the following boundary is handled."""
         self.has_forward = False
         """Whether a training forward has started since the last optimizer step."""
+        self.steps_since_forward = 1
+        """The number of steps since the last visible training forward. The start of the process counts as a step."""
 
     def start_at(self, step: int, stepped_optimizers: Iterable[int]) -> None:
         self.count = step
@@ -234,6 +262,14 @@ class ProgramEngine(ReleasedEngine):
         self.loops = LoopTracker(self._on_loop_exit, lambda: self.learned.update({ITERATION_START_KEY: self.steps}))
         self.boundaries = BoundaryTracker()
         self.skips = SkippedSteps(skipped_ranges, self.objects)
+        self._graphs: GraphListener | None = None
+        """Set while a CUDA graph is recorded."""
+        self.on_other_forward: Callable[[torch.nn.Module, ForwardArguments], None] | None = None
+        """Called for each outermost module call that is not a training forward, while the rank may be passive."""
+        self.is_passive = False
+        """Whether this rank has no optimizer step, and derives its steps from those of other ranks."""
+        self._inferred_models: tuple[int, list[weakref.ref[torch.nn.Module]]] = (-1, [])
+        """The number of optimizers that existed when their models were searched, and these models."""
         self._counted_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
         self.checkpointer: SnapshotListener | None = None
         self.resumer: ResumeListener | None = None
@@ -335,6 +371,17 @@ class ProgramEngine(ReleasedEngine):
     def set_end_listener(self, listener: TrainingEndListener) -> None:
         self.end_listener = listener
 
+    def set_graph_listener(self, listener: GraphListener | None) -> None:
+        self._graphs = listener
+
+    def watch_other_forwards(self, callback: Callable[[torch.nn.Module, ForwardArguments], None]) -> None:
+        self.on_other_forward = callback
+
+    def become_passive(self, step_loop: StatementId) -> None:
+        """Accept steps without an optimizer from ``on_other_forward``. Each is a pass or several of ``step_loop``."""
+        self.is_passive = True
+        self.loops.step_loop = step_loop
+
     def set_replica(self, replica: ReplicaListener) -> None:
         self.replica = replica
 
@@ -367,14 +414,56 @@ class ProgramEngine(ReleasedEngine):
         if self.refusal_reason is not None and self.checkpointer is not None:
             self.give_up(self.refusal_reason)
 
-    def on_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
+    def on_forward(self, module: torch.nn.Module | None, arguments: ForwardArguments) -> None:
         """Handle the start of a training forward of a module that the program calls.
 
         Raises:
             ResumeError: If a resume is in progress and fails.
         """
-        if cuda_graphs.is_recording():
+        if self._graphs is not None:
+            self._graphs.record_forward(module, arguments)
             return
+        self.step_state.steps_since_forward = 0
+        self._handle_forward(module, arguments)
+
+    def infer_forward(self, optimizer: torch.optim.Optimizer | None = None) -> None:
+        """Report a forward of the optimizers' models if this step and the previous one have had no visible forward.
+
+        A single such step is no evidence of training, because libraries step an optimizer to initialize its state.
+
+        Args:
+            optimizer: The optimizer that is stepping, or None at a backward pass.
+        """
+        state = self.step_state
+        if state.has_forward or not self.objects.optimizers:
+            return
+        if self.resumer is not None:
+            if INFERRED_FORWARDS_KEY not in self.learned or (self.phase == "setup" and not state.attempts):
+                return
+        elif state.steps_since_forward < 2 or (optimizer is not None and not self._begins_step(optimizer)):
+            return
+        if optimizer is not None and _lacks_gradients(optimizer):  # for example, a schedule is being fast-forwarded
+            return
+
+        optimizer_count, model_refs = self._inferred_models
+        if optimizer_count != self.objects.optimizers.count:
+            owners = self.run_or_give_up(
+                "failed to find the model", find_owners, self.objects.parameters(()), list(self.objects.roots)
+            )
+            model_refs = list(map(weakref.ref, owners or ()))
+            self._inferred_models = self.objects.optimizers.count, model_refs
+        self.learned[INFERRED_FORWARDS_KEY] = True
+        for model in [model_ref() for model_ref in model_refs] or [None]:
+            self._handle_forward(model, ((), {}))
+
+    def _begins_step(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether a step of this optimizer would begin a new training step."""
+        stepped = self.step_state.stepped_optimizers
+        return not stepped or self.objects.optimizers.record_use(optimizer, self.steps) in stepped
+
+    def _handle_forward(self, module: torch.nn.Module | None, arguments: ForwardArguments) -> None:
+        if not self.is_passive:
+            self.on_other_forward = None
         if self._on_disabled is not None:
             self.disable()
             self._on_disabled()
@@ -382,6 +471,18 @@ class ProgramEngine(ReleasedEngine):
         if self.end_listener is not None:
             self.end_listener.on_forward(sys._getframe(1))
 
+        if module is not None:
+            self._register_model(module)
+        if not self.step_state.has_forward:
+            self._on_first_forward(sys._getframe(1), arguments)
+        if self.checkpointer is not None:
+            self.checkpointer.poll_capture()
+        if self.skips and self.phase == "live":
+            self.run_or_give_up(
+                "failed to back up the module buffers for a skipped step", self.skips.on_forward, self.steps
+            )
+
+    def _register_model(self, module: torch.nn.Module) -> None:
         roots = self.objects.roots
         is_known_root = module in roots
         is_new_root = not is_known_root and not roots.has_submodule(module)
@@ -392,15 +493,6 @@ class ProgramEngine(ReleasedEngine):
                 device_waits.register_device(parameter.device)
             self.checkpointer.drop_references()
 
-        if not self.step_state.has_forward:
-            self._on_first_forward(sys._getframe(1), arguments)
-        if self.checkpointer is not None:
-            self.checkpointer.poll_capture()
-        if self.skips and self.phase == "live":
-            self.run_or_give_up(
-                "failed to back up the module buffers for a skipped step", self.skips.on_forward, self.steps
-            )
-
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
         """Handle the start of a backward pass.
 
@@ -408,6 +500,11 @@ class ProgramEngine(ReleasedEngine):
             tensors: The tensors from which the backward pass starts.
             accumulates_grad: Whether the pass accumulates into ``.grad``, unlike ``torch.autograd.grad``.
         """
+        if self._graphs is not None:
+            self._graphs.record_backward(tensors, accumulates_grad=accumulates_grad)
+            return
+        if accumulates_grad and not self.step_state.has_forward:
+            self.infer_forward()
         is_before_steps = accumulates_grad and self.is_protected and not self.step_state.attempts
         if is_before_steps and self.boundaries.count_backward_without_step() >= MAX_BACKWARDS_WITHOUT_STEP:
             self.give_up(NO_STEP_REASON)
@@ -474,9 +571,13 @@ class ProgramEngine(ReleasedEngine):
         Args:
             optimizer: The optimizer that stepped, or None if the program updates its parameters manually.
         """
-        if cuda_graphs.is_recording() and cuda_graphs.defer_to_replays(functools.partial(self.attempted, optimizer)):
-            self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
+        if self._graphs is not None:
+            self._graphs.record_step(optimizer)
             return
+        if optimizer is not None and not self.step_state.has_forward:  # a compiled step is not announced
+            self.infer_forward(optimizer)
+        if not self.is_passive:
+            self.on_other_forward = None
 
         self.step_state.attempts += 1
         is_in_loop = self.run_or_give_up(_LOOP_INSPECTION_FAILED, self._locate_step, sys._getframe(1))
@@ -499,6 +600,7 @@ class ProgramEngine(ReleasedEngine):
         is_new_step = self.step_state.record_step(self.step_state.last_optimizer)
         if is_new_step:
             self.steps = self.step_state.count
+            self.step_state.steps_since_forward += 1
 
         if self.skips:
             self.run_or_give_up(
@@ -510,8 +612,6 @@ class ProgramEngine(ReleasedEngine):
         if is_new_step:
             if self.phase == "setup" or not had_forward:
                 self.step_state.eval_is_training = True
-            if self.phase == "setup" and self.checkpointer is not None and self.steps >= MAX_STEPS_WITHOUT_FORWARD:
-                self.give_up(f"{self.steps} {NO_FORWARD_REASON}")
             if self.checkpointer is not None and self.phase == "live":
                 self.run_or_give_up(f"failed to record step {self.steps}", self.checkpointer.on_step, self.steps)
                 self._give_up_if_refused()
@@ -548,16 +648,15 @@ class ProgramEngine(ReleasedEngine):
         Args:
             optimizer: The optimizer that is about to step, or None if the update is nested in a framework's step.
         """
-        if not self.skips or self.resumer is not None or self.inside >= DISABLED_DEPTH:
+        if not self.skips or self.resumer is not None or self.inside >= DISABLED_DEPTH or self._graphs is not None:
             return False
         if optimizer is None and self.phase != "live":  # a framework is initializing the optimizer state
             return False
 
-        stepped = self.step_state.stepped_optimizers
         if not optimizer:
             optimizer = self._counted_optimizer() if self._counted_optimizer is not None else None
         step = self.steps
-        if optimizer is None or not stepped or self.objects.optimizers.record_use(optimizer, self.steps) in stepped:
+        if optimizer is None or self._begins_step(optimizer):
             step += 1
         return step in self.skips
 
@@ -575,6 +674,12 @@ class ProgramEngine(ReleasedEngine):
         self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
     ) -> None:
         """Notify the replica and the checkpointer that parameters are about to change."""
+        if self._graphs is not None:
+            self._graphs.record_update(optimizer)
+            return
+        if optimizer is not None and not self.step_state.has_forward:
+            self.infer_forward(optimizer)
+
         if counted is not None and self.skips:
             self._counted_optimizer = weakref.ref(counted)
         else:
@@ -582,7 +687,7 @@ class ProgramEngine(ReleasedEngine):
 
         if self.replica is not None and self.phase == "live":
             self.replica.before_update(optimizer)
-        if self.checkpointer is not None and not cuda_graphs.is_recording():
+        if self.checkpointer is not None:
             self.checkpointer.before_step(self.boundaries.pop_invalid_steps())
 
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
@@ -657,3 +762,9 @@ class ProgramEngine(ReleasedEngine):
 
 def _stack_mentions_backward(frame: FrameType) -> bool:
     return any("backward" in name for caller in program_stack(frame) for name in caller.f_code.co_names)
+
+
+def _lacks_gradients(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer has trainable parameters, none of which has a gradient."""
+    trainable = [tensor for group in optimizer.param_groups for tensor in group["params"] if tensor.requires_grad]
+    return bool(trainable) and all(tensor.grad is None for tensor in trainable)

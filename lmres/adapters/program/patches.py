@@ -27,6 +27,7 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import DISABLED_DEPTH, ProgramEngine
 from lmres.adapters.program.hyperparameters import read_hyperparameters
 from lmres.adapters.program.registry import WeakRegistry
+from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.steps import wrap_optimizer_steps
 from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.side_effects import nested_code
@@ -138,18 +139,19 @@ class ForwardPatch:
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Report the start of a forward to the engine, if it is a training forward."""
-        if self._engine.resumer is not None:
-            self._engine.resumer.before_module(module)
-        if self._is_in_forward or not torch.is_grad_enabled():
+        engine = self._engine
+        if engine.resumer is not None and not cuda_graphs.is_recording():
+            engine.resumer.before_module(module)
+        if self._is_in_forward or not (module._modules or module._parameters):
             return
         # The wrapper of a training model may itself be in evaluation mode.
-        is_training = (
-            module.training
-            or self._engine.step_state.eval_is_training
-            or any(child.training for child in module.children())
+        is_training = torch.is_grad_enabled() and (
+            module.training or engine.step_state.eval_is_training or any(child.training for child in module.children())
         )
-        if is_training and (module._modules or module._parameters) and self._has_trainable(module):
-            self._engine.on_forward(module, (args, kwargs))
+        if is_training and not engine.is_passive and self._has_trainable(module):
+            engine.on_forward(module, (args, kwargs))
+        elif engine.on_other_forward is not None and not cuda_graphs.is_recording():
+            engine.on_other_forward(module, (args, kwargs))
 
     def _has_trainable(self, module: torch.nn.Module) -> bool:
         """Return whether a module has a trainable parameter.
@@ -482,5 +484,6 @@ for _method in (
     ForwardPatch.begin,
     ForwardPatch.end,
     ProgramEngine.on_backward,
+    ProgramEngine.infer_forward,
 ):
     patches.skip_compilation(_method.__code__, recursive=True)

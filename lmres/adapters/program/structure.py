@@ -5,13 +5,15 @@ The *structure* determines which code runs. It consists of the classes of module
 a change even after all variables are restored, because a library may store it outside the object graph. Each snapshot
 therefore lists the changes. If the list differs from the previous snapshot's, that snapshot's variables are kept too,
 so that a resume can rerun the iterations between the two. Late objects (see ``late_objects``) are handled the same way.
+So are CUDA graphs, which hold addresses of their process and must be recorded anew.
 """
 
 import base64
+import itertools
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -30,6 +32,8 @@ WARMUP_RANGES_KEY = "rounds that have changed the structure"
 MAX_WARMUP_RANGES = 8
 LATE_OBJECT = "an object of the loop"
 """The ``name`` of a ``StructureChange`` that represents a type of late object."""
+CUDA_GRAPH = "a CUDA graph"
+"""The ``name`` of a ``StructureChange`` that represents the graphs that were recorded after ``int(now)`` steps."""
 
 
 class StructureChange(NamedTuple):
@@ -151,7 +155,7 @@ class StructureTracker:
             yield "the optimizer", optimizer, last_used_step >= engine.steps - 1
 
     def record_changes(
-        self, walk_result: WalkResult, route: CallPath, graph: bytes, baseline: bytes
+        self, walk_result: WalkResult, route: CallPath, graph: bytes, baseline: bytes, graph_steps: Collection[int]
     ) -> list[StructureChange]:
         """Return the structural changes for a new snapshot, and record a warm-up range if they are new.
 
@@ -160,6 +164,7 @@ class StructureTracker:
             route: The snapshot's call path.
             graph: The snapshot's encoded object graph.
             baseline: The snapshot's encoded baseline.
+            graph_steps: The number of steps before the recording of each CUDA graph that the program holds.
         """
         engine = self._engine
         previous = self._last_snapshot
@@ -172,6 +177,7 @@ class StructureTracker:
         # A type stays listed after its objects are freed, so a type that comes and goes costs only one warm-up range.
         labels = self._late_objects.find_labels(walk_result).union(late_labels(previous_changes))
         changes += [StructureChange(LATE_OBJECT, "", label) for label in sorted(labels)]
+        changes += [StructureChange(CUDA_GRAPH, "", str(step)) for step in sorted(graph_steps) if step]
 
         if previous is not None:
             has_iterations = previous.step < engine.steps and previous.route.running and route.running
@@ -187,7 +193,8 @@ class StructureTracker:
         if reverted:
             ranges = ranges[: reverted[0]]
         else:
-            ranges = [*ranges, new_range][-MAX_WARMUP_RANGES:]
+            ranges = _without_replaced_graphs([*ranges, new_range], changes)
+            ranges = ranges[-MAX_WARMUP_RANGES - len(graph_steps_of(changes)) :]
         self._engine.learned[WARMUP_RANGES_KEY] = pack(ranges)
 
     def differences(
@@ -208,7 +215,7 @@ class StructureTracker:
 
         messages = []
         for change in changes:
-            if change.name == LATE_OBJECT or change.result in present:
+            if change.name in (LATE_OBJECT, CUDA_GRAPH) or change.result in present:
                 continue
             if not has_new_settings or (change.name, change.first) in present:
                 messages.append(f"{change.name} was {change.now}, but is now {descriptions.get(change.name, 'absent')}")
@@ -224,6 +231,26 @@ class StructureTracker:
 def late_labels(changes: Sequence[StructureChange]) -> set[str]:
     """Return the qualified names of the late object types in ``changes``."""
     return {change.now for change in changes if change.name == LATE_OBJECT}
+
+
+def graph_steps_of(changes: Sequence[StructureChange]) -> list[int]:
+    """Return the number of steps before each recording of a CUDA graph that the first iteration does not repeat."""
+    return [int(change.now) for change in changes if change.name == CUDA_GRAPH]
+
+
+def _without_replaced_graphs(ranges: Sequence[WarmupRange], changes: Sequence[StructureChange]) -> list[WarmupRange]:
+    """Drop the ranges that only replaced a CUDA graph with one that has been replaced since, according to ``changes``.
+
+    A range that added a graph stays, because the steps before a later recording need some graph to replay.
+    """
+    graph_steps = graph_steps_of(changes)
+    changes_at_starts = [*(step_range.changes for step_range in ranges), changes]
+    outlines = [[change.name if change.name == CUDA_GRAPH else change for change in each] for each in changes_at_starts]
+    return [
+        step_range
+        for step_range, (before, after) in zip(ranges, itertools.pairwise(outlines), strict=True)
+        if before != after or any(step_range.step <= step <= step_range.end_step for step in graph_steps)
+    ]
 
 
 def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, current: nodes.Graph) -> bool:

@@ -37,6 +37,7 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.runtime import cuda_graphs
 
 _WARNING_KEYWORD = "deterministic"
 _BUILTIN_NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
@@ -233,7 +234,11 @@ class MemoryHeadroom:
         Without allocator statistics, this is estimated from the gradients that ``roots`` have yet to allocate.
         """
         if peak := self.record_peak(device):
-            return int(USABLE_HEADROOM_FRACTION * (peak - torch.cuda.memory_allocated(device.index)))
+            headroom = peak - torch.cuda.memory_allocated(device.index)
+            if cuda_graphs.recordings:  # the activations' memory stays in the graphs' pools, so a replay needs more
+                free_bytes, _ = torch.cuda.mem_get_info(device.index)
+                headroom = min(headroom, free_bytes // 2)
+            return int(USABLE_HEADROOM_FRACTION * headroom)
 
         sizes = [0]  # per model, the bytes of the gradients that the step will certainly allocate
         for root in roots:

@@ -104,7 +104,7 @@ class Replayer:
         """The CUDA devices on which parts are replayed."""
         self.model_count = 0
         """The number of models from which the parts were collected."""
-        self._stage: Literal["new", "recording", "playing"] = "new"
+        self._stage: Literal["new", "listed", "recording", "playing"] = "new"
         self._catalog = ReplayCatalog()
         self._rotation: list[ReplayPart] = []
         self._calibration_steps = range(0)
@@ -168,10 +168,9 @@ class Replayer:
             roots: The program's models.
             arguments: The arguments of the forward pass that is about to run.
         """
-        if self._stage == "new":
-            self._catalog = ReplayCatalog.from_models(roots)
+        if self._stage in ("new", "listed"):
+            self._list_parts(roots)
             self._stage = "recording"
-            self.model_count = len(roots)
             self._record_inputs(self._catalog.all, arguments)
             self._catalog.trace_compiled_inputs(roots, arguments)
             return
@@ -197,6 +196,18 @@ class Replayer:
                 self._costs_s.append(self._unassigned_s)
             self._has_replayed = True
             self._unassigned_s = 0.0
+
+    def record_missing_inputs(self, roots: list[Module]) -> None:
+        """Record inputs outside of a step boundary, because a CUDA graph's replays will call no module."""
+        if self._stage != "playing":
+            self._list_parts(roots)
+            self._record_inputs(self._catalog.all, ((), {}))
+
+    def _list_parts(self, roots: list[Module]) -> None:
+        if self._stage == "new":
+            self._catalog = ReplayCatalog.from_models(roots)
+            self._stage = "listed"
+            self.model_count = len(roots)
 
     def _finish_recording(self, step: int, roots: list[Module]) -> None:
         """Schedule the parts whose inputs were recorded, and report the coverage."""

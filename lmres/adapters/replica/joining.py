@@ -261,6 +261,9 @@ class JoiningReplica:
     def before_module(self, module: object) -> None:
         """Do nothing, because the model is restored last."""
 
+    def before_recording(self) -> None:
+        """Do nothing, because the model is restored last."""
+
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         """Restore the state at this training forward pass, if there is no call path to seek along."""
         if self._seeker is None and (is_in_loop or self._attachment.engine.objects.optimizers):

@@ -17,6 +17,7 @@ from types import FrameType
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
 from lmres.adapters.program import process
 from lmres.adapters.program.clock_analysis import ClockAnalyzer
@@ -138,6 +139,7 @@ class ProgramWriter(VariableWriter):
             may_be_disabled=changes.expects_new_settings and any(diff.live in (None, MISSING, 0) for diff in settings),
             has_same_settings=not changes.is_new_job and donor_rules is None and not changes.changed_arguments,
             is_edited=changes.is_edited,
+            static_nodes=frozenset(captured.metadata.static),
         )
         self._tensors = TensorWriter(
             *captured.tensors(), on_backward=lambda: verifier.record_difference(_STALE_AUTOGRAD_GRAPH)
@@ -215,7 +217,7 @@ class ProgramWriter(VariableWriter):
     def for_warmup(self, earlier: SnapshotReader) -> ProgramWriter:
         """Return a writer that sets the counters and loop positions for the start of a warm-up range.
 
-        That writer leaves tensors, models, optimizers and streams unchanged.
+        That writer leaves tensors, models, optimizers and streams unchanged. See also ``write_model_numbers``.
 
         Args:
             earlier: The variables at the start of the range, possibly from another rank.
@@ -238,6 +240,30 @@ class ProgramWriter(VariableWriter):
         )
         writer._writer = GraphWriter(graph, TensorWriter({}), writer._rules, earlier.baseline_graph, self._setup_walk)
         return writer
+
+    def write_model_numbers(self, frame: FrameType) -> None:
+        """Write the numbers that the loop has changed in modules and optimizers, such as the learning rate.
+
+        Call this on a writer from ``for_warmup`` if its range records a CUDA graph, in which they become constants.
+        """
+        graph = self._captured.graph
+        walk = self._contents.walk(self._roots(frame), [])
+        group_ids = {
+            id(group) for obj in walk.objects if issubclass(type(obj), Optimizer) for group in obj.param_groups
+        }
+        for index, live_index in compare.match_nodes(graph, walk.graph).items():
+            node, live = graph[index], walk.objects[live_index]
+            is_group = id(live) in group_ids
+            if not (is_group or issubclass(type(live), (torch.nn.Module, Optimizer))):
+                continue
+            initial = {} if node.first is None else self._captured.baseline_graph[node.first].parts()
+            for key, part in node.parts().items():
+                if type(part) not in (bool, int, float) or nodes.same_value(part, initial.get(key)):
+                    continue
+                if is_group:
+                    live[key[0]] = part
+                else:
+                    views.set_attribute(live, key, part)
 
     def fill_in_place(self, objects: Sequence[object]) -> None:
         """Mark objects that the write must update in place instead of replacing them."""
@@ -413,12 +439,10 @@ class ProgramWriter(VariableWriter):
         graph = self._captured.graph
         return self._reread_all_data or opaque.is_queue(graph[source.node]) or has_opaque_source(graph, [source.node])
 
-    def _source_name(self, source: SourceCount) -> str:
+    def _path_of(self, index: int) -> str:
         graph = self._captured.graph
-        for path, node in nodes.reachable_nodes(graph, [0]):
-            if node is graph[source.node]:
-                return path
-        return "a source"
+        paths = (path for path, node in nodes.reachable_nodes(graph, [0]) if node is graph[index])
+        return next(paths, "a source")
 
     def reread_sources(self, frame: FrameType, user_checkpoint_step: int, on_progress: Callable[[], None]) -> None:
         graph = self._captured.graph
@@ -439,7 +463,7 @@ class ProgramWriter(VariableWriter):
             if saved.node not in matches:
                 continue
             source = walk.objects[matches[saved.node]]
-            name = self._source_name(saved)
+            name = self._path_of(saved.node)
             is_filled_early = opaque.is_queue(graph[saved.node])  # its producer started before the restore
             if user_checkpoint_step and is_filled_early:
                 findings.data_mismatch_causes.append(USER_CHECKPOINT_MOVED_DATA)
@@ -472,16 +496,17 @@ class ProgramWriter(VariableWriter):
         self.written = self._writer.write(self._roots(frame, arguments))
 
         # Inert objects such as threads are not restored. Their variables must still exist, because the program may join
-        # such a thread later.
+        # such a thread later. A placeholder for a CUDA graph would silently skip the steps.
         graph = self._captured.graph
         roots = graph[0].parts()
+        cuda_graph_nodes = {index for index, _ in self._captured.metadata.graphs}
         for name, scope in scopes(frame).items():
             variables = scope.variables()
             if name not in roots:
                 continue
             scope_node = graph[roots[name][0]]
             for variable, part in scope_node.parts().items():
-                is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT
+                is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT and part[0] not in cuda_graph_nodes
                 if is_inert and type(variable) is str and variable not in variables:
                     scope.assign(variable, PLACEHOLDER)
         return self.written
@@ -550,11 +575,12 @@ class ProgramWriter(VariableWriter):
         )
 
         updated = captured.metadata.updated
-        if self._source_counts or updated:
+        if self._source_counts or updated or captured.metadata.graphs:
             matches = compare.match_nodes(captured.graph, walk.graph)
         else:
             matches = {}
         self._contents.track_inplace_tensors(walk, {key: matches[index] for key, index in updated if index in matches})
+        self._check_cuda_graphs(walk, matches)
 
         if move_iterators and arguments is None:
             self._check_sources(walk, matches)
@@ -567,6 +593,12 @@ class ProgramWriter(VariableWriter):
         has_set_position = self.mover.has_loaded_state or not all(map(self._must_reread, self._source_counts))
         self.can_reread_data = has_set_position and not self._reread_all_data
 
+    def _check_cuda_graphs(self, walk: WalkResult, matches: dict[int, int]) -> None:
+        """Report the CUDA graphs that were not recorded anew. The program may still do that when it needs them."""
+        notes = self._captured.metadata
+        for index in self._contents.graph_memory.continue_from(walk, matches, notes.graphs, notes.static):
+            self._findings.unverified.append(f"the CUDA graph {self._path_of(index)} was not recorded again")
+
     def _check_sources(self, walk: WalkResult, matches: dict[int, int]) -> None:
         """Report the counted data sources that are not at their captured positions, and resume counting."""
         positioned = [
@@ -576,7 +608,7 @@ class ProgramWriter(VariableWriter):
         ]
         for source in self._source_counts:
             if source.node not in positioned:
-                self._findings.faults.append(f"the read position of {self._source_name(source)} was not restored")
+                self._findings.faults.append(f"the read position of {self._path_of(source.node)} was not restored")
         self._contents.sources.restore_counts(walk, matches, self._source_counts, positioned)
 
     def _check_settings(self, differences: Sequence[compare.VariableDifference]) -> None:

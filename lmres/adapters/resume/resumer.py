@@ -451,7 +451,16 @@ class Resumer:
             self._seeker.clear_call_path()
 
     def before_module(self, module: torch.nn.Module) -> None:
-        """Restore the models early if the program calls a module before the restore point.
+        if self._warmup_controller is not None and self._seeker.is_in_warmup:
+            with self._fail_on_error():
+                self._warmup_controller.runner.before_module(module, sys._getframe())
+        self._restore_models_early()
+
+    def before_recording(self) -> None:
+        self._restore_models_early()
+
+    def _restore_models_early(self) -> None:
+        """Restore the models because the program uses them before the restore point.
 
         An outer loop may evaluate before it trains. The models are restored on demand, because most loops do not and a
         large state is slow to copy. During a warm-up iteration they are restored only if deferred reads have left their
@@ -462,9 +471,8 @@ class Resumer:
             return
 
         if state.warmup_controller is not None and self._seeker.is_in_warmup:
-            with self._fail_on_error():
-                state.warmup_controller.runner.before_module(module, sys._getframe())
-                if state.attempt.deferred_reads:
+            if state.attempt.deferred_reads:
+                with self._fail_on_error():
                     with contextlib.suppress(StateMismatch), rng.preserve_rng():
                         state.restore_point.restore_models({}, [], search_heap=True)
                     state.attempt.deferred_reads.end()

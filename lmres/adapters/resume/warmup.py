@@ -12,6 +12,7 @@ Warm-up steps do not affect the training, because the restore overwrites their r
 3. The program then continues at the head of that loop, or restarts its outermost loop. For a restart, an exception
    unwinds the functions that the outermost loop has called, and a jump returns to the loop statement.
 4. An evaluation inside a warm-up iteration is cut short after a few forward passes, which all ranks count alike.
+   A rank without trainable parameters cannot tell an evaluation from training, so no rank of its job does this.
 """
 
 import contextlib
@@ -32,7 +33,7 @@ from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program import loop_end, structure
 from lmres.adapters.program.call_path import INTRA_STEP_FUNCTIONS, ActiveLoop, CallPath, LoopSite
-from lmres.adapters.program.engine import ITERATION_START_KEY, ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import INFERRED_FORWARDS_KEY, ITERATION_START_KEY, ForwardArguments, ProgramEngine
 from lmres.adapters.program.source import SourceLoop, function_for_frame
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume.attempt import ResumeAttempt
@@ -41,6 +42,7 @@ from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.sandbox import PLACEHOLDER, placeholder_for, wrap_call
 from lmres.adapters.resume.seeker import Seeker, matches_loop
 from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.passive_ranks import PASSIVE_KEY
 from lmres.adapters.variables import frames, nodes
 from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, control_flow, starts_yield_from
@@ -149,8 +151,12 @@ class WarmupController:
         needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, setup_walk.graph)
         would_overshoot = is_at_step and self._final_writer.warmup_consumes_source
 
-        flags = [has_failed, would_overshoot, is_finished, needs_objects]
-        any_failed, any_would_overshoot, any_finished, any_needs_objects = ranks.reduce_any(flags, "rounds")
+        parameters = self._engine.objects.parameters(())
+        is_frozen = INFERRED_FORWARDS_KEY in learned and not any(parameter.requires_grad for parameter in parameters)
+
+        flags = [has_failed, would_overshoot, is_finished, needs_objects, is_frozen or PASSIVE_KEY in learned]
+        any_failed, any_would_overshoot, any_finished, any_needs_objects, any_frozen = ranks.reduce_any(flags, "rounds")
+        self.runner.shortens_evaluations = not any_frozen
         if any_failed:
             learned[SKIP_WARMUP] = True
         if any_finished and not any_needs_objects:
@@ -188,6 +194,8 @@ class WarmupController:
         """Start the warm-up iterations that are due at the seeker's target. Return whether any were started."""
         if (step_range := self._current_range) is not None:
             self.writer.write(frame, None, move_iterators=True)
+            if self._captured.metadata.graphs:
+                self.writer.write_model_numbers(frame)
             assert step_range.end is not None
             self._start_iteration(step_range.end_step - step_range.step, step_range.end.running[-1])
         elif self._pending_ranges is None and not self._captured.call_path.exit:
@@ -326,7 +334,7 @@ class WarmupController:
         differences = self._contents.structure_differences(
             changes, frame, has_new_settings=self._final_writer.has_new_settings
         )
-        if differences or self._lacks_objects(frame):
+        if differences or structure.graph_steps_of(changes) or self._lacks_objects(frame):
             local_ranges = notes.learned.get(structure.WARMUP_RANGES_KEY, "")
         else:
             local_ranges = ""
@@ -449,6 +457,7 @@ class WarmupRunner:
         call_path: CallPath,
         on_iteration_end: Callable[[RunningLoops], bool],
     ) -> None:
+        self.shortens_evaluations = True
         self._sites = (*call_path.running, *call_path.ended)
         self._engine = engine
         self._seeker = seeker
@@ -578,7 +587,7 @@ class WarmupRunner:
 
     def before_module(self, module: torch.nn.Module, frame: FrameType) -> None:
         """Detect an evaluation from repeated no-grad calls, and end its loops after their current iterations."""
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() or not self.shortens_evaluations:
             self._no_grad_forwards.clear()
             return
         self._no_grad_forwards[id(module)] += 1

@@ -36,6 +36,16 @@ def is_device_busy() -> bool:
         return False
 
 
+def has_failed() -> bool:
+    """Return whether a device has a sticky error, such as a failed assertion in a kernel."""
+    try:
+        for device in tuple(_devices):
+            torch.cuda.current_stream(device).query()
+    except RuntimeError:
+        return True
+    return False
+
+
 def wait_for_device() -> float:
     """Wait for the work on this thread's current streams, and return the seconds that this took.
 

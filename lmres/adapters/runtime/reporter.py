@@ -146,6 +146,10 @@ class Reporter:
             default_reason = "the model has no module that can be replayed"
         self._session.send(messages.ProtectionStatus(covered > 0, "pytorch", (part,), reason or default_reason))
 
+    def report_check_off(self, part: str, reason: str) -> None:
+        """Report that a detector does not work for this program, and why."""
+        self._session.send(messages.ProtectionStatus(False, "detection", (part,), reason))
+
     def report_comparison_status(self, reason: str, *, armed: bool) -> None:
         """Report that this rank is compared with other replicas, or why it is not."""
         self._session.send(messages.ProtectionStatus(armed, "corruption", ("corruption",), reason))

@@ -91,6 +91,10 @@ class SnapshotMetadata:
     """Identifies the capturing process in the log of step hashes."""
     unsought: str = ""
     """Why the position in the training loop cannot be restored, or an empty string."""
+    graphs: Sequence[Sequence[int]] = ()
+    """The node index of each CUDA graph, with the number of steps before its recording. Empty before format 13."""
+    static: Sequence[int] = ()
+    """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
 
     def encode(self) -> str:
         return json.dumps(vars(self) | {"set_up": vars(self.set_up)}, separators=(",", ":"))
@@ -129,6 +133,8 @@ class SnapshotReader:
     Raises:
         CaptureError: The snapshot cannot be parsed.
     """
+
+    _may_withhold = True
 
     def __init__(self, restored: RestoredSnapshot, omitted_tensors: Collection[str] = ()) -> None:
         loaded = read(restored.own, restored.shared, own_only=restored.await_remainder is not None)
@@ -181,7 +187,8 @@ class SnapshotReader:
 
     def reveal_strings(self, live: Graph) -> None:
         """Put the strings that the snapshot withholds back into both graphs, as far as a live graph has them."""
-        withheld.reveal([self.graph, self.baseline_graph], lambda: withheld.strings_in(live))
+        if self._may_withhold:
+            self._may_withhold = withheld.reveal([self.graph, self.baseline_graph], lambda: withheld.strings_in(live))
 
     @property
     def initial_rng(self) -> bytes:

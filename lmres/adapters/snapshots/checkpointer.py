@@ -20,7 +20,7 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.numbers.monitor import NumericsMonitor
-from lmres.adapters.program.engine import CapturePoint, ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import INFERRED_FORWARDS_KEY, CapturePoint, ForwardArguments, ProgramEngine
 from lmres.adapters.program.outputs import places
 from lmres.adapters.runtime import cuda_graphs, device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
@@ -28,9 +28,11 @@ from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
 from lmres.adapters.snapshots.code_history import record_code_version
-from lmres.adapters.snapshots.contents import GradientDropTracker, ProgramContents
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.divergence import DivergenceDetector
+from lmres.adapters.snapshots.gradients import GradientDropTracker
 from lmres.adapters.snapshots.identity import IDENTITY_KEY, describe_setup
+from lmres.adapters.snapshots.passive_ranks import StepAlignment
 from lmres.adapters.snapshots.pause import CannotSave, WorkerPause
 from lmres.adapters.snapshots.replays import ReplayRunner
 from lmres.adapters.snapshots.retry import CaptureRetry, failure_reason, is_permanent
@@ -117,6 +119,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._compares_replicas = settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1"
         self.retry = CaptureRetry(reporter)
         self._suspended: set[_Activity] = set()
+        self._alignment = StepAlignment(engine)
         self._writer = SnapshotWriter(
             engine,
             vault,
@@ -127,6 +130,7 @@ class Checkpointer(ReleasedCheckpointer):
             self.divergence,
             topology=settings.topology,
             on_sealed=self.retry.record_success,
+            assumptions_at=self._alignment.assumptions_at,
         )
 
         self._pause = WorkerPause(reporter, snapshot_timeout_s=lambda: vault.snapshot_timeout_s)
@@ -134,8 +138,9 @@ class Checkpointer(ReleasedCheckpointer):
         self._background = BackgroundWork()
         self._pending_user_checkpoints = user_checkpoints if settings.steps_made else None
         """Set until the first forward pass if a user checkpoint may contain steps from an earlier process."""
+        self._has_left_start_undecided = False
         self._is_probe_due = True
-        """True until the first step boundary, where ``_probe_assumptions`` does a dry run of a capture."""
+        """Whether the next step boundary needs a dry run of a capture: the first one, and any after a recording."""
         self._probed_assumptions: list[DeviceAssumption] = []
         """The assumptions of the dry run that still await their values from the device."""
         self._defer_reason = ""
@@ -184,6 +189,7 @@ class Checkpointer(ReleasedCheckpointer):
         if self._engine.is_protected and not self._contents.setup_metadata:
             frame, _ = capture_point
             self._run_guarded(lambda: self._end_setup(frame))
+        self._publish_cut(step)
         return self._force_snapshot(step, capture_point, wait_for_replication=True)
 
     def _on_training_save(self) -> None:
@@ -241,6 +247,7 @@ class Checkpointer(ReleasedCheckpointer):
         frame, _ = capture_point
         if not self._contents.setup_metadata:
             self._run_guarded(lambda: self._end_setup(frame))
+        self._publish_cut(step)
         if self._is_probe_due or self._probed_assumptions:
             self._run_guarded(lambda: self._probe_assumptions(capture_point), _Activity.SNAPSHOTS)
 
@@ -257,6 +264,40 @@ class Checkpointer(ReleasedCheckpointer):
         if self._engine.is_protected and self._pause.is_requested(step):
             self._run_guarded(lambda: self._pause.pause(step, lambda: self._save_for_pause(step, capture_point)))
 
+    def _publish_cut(self, step: int) -> None:
+        if not self._engine.is_followed:
+            self._run_guarded(lambda: self._alignment.publish(step))
+
+    def on_other_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
+        """Handle a module call that is not a training forward, on a rank that may be passive."""
+        user_checkpoints = self._pending_user_checkpoints
+        if user_checkpoints is not None and not self._has_left_start_undecided and ranks.has_peers():
+            parameters = self._engine.objects.parameters(())
+            has_loaded = user_checkpoints.variables_before_load is not None
+            may_train = has_loaded and any(parameter.requires_grad for parameter in parameters)
+            if ranks.is_primary() and not may_train and not self._engine.resume_step:
+                self._has_left_start_undecided = True
+                self._run_guarded(lambda: ranks.publish_start_step(ranks.UNDECIDED))
+        self._alignment.on_call(module, arguments)
+
+    def before_recording(self) -> None:
+        """Observe the recording of a CUDA graph, which is the last chance to see the modules that it calls."""
+        self.replays.before_recording()
+        if self.divergence.is_observing:
+            self._run_guarded(self.divergence.before_forward)
+
+    def on_recorded_backward(self) -> None:
+        if self.divergence.is_observing:
+            self._run_guarded(lambda: self.divergence.before_backward(is_repeated=True))
+
+    def after_recording(self) -> None:
+        """Note the new graph at the next step boundary, so that a resume reruns as few steps as possible."""
+        self.replays.after_recording()
+        self._contents.graph_memory.has_new_recording = True
+        if self._engine.phase == "live":
+            self._is_probe_due = True
+            self._gradients.reconsider()
+
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         """Handle the first training forward of a step."""
         engine = self._engine
@@ -270,34 +311,35 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(lambda: self._end_setup(frame))
 
         self._verifier.before_step()
+        if engine.is_passive:
+            self._verifier.follow_votes()
         if is_in_loop and not (engine.is_followed or self.captures_at_forward):
             self._run_guarded(lambda: self._contents.watch_sources(frame, arguments))
         if self._gradients.is_check_pending:
             self._run_guarded(lambda: self._check_gradients((frame, arguments)))
         if engine.steps < self._hashes.hash_until_step:
-            self._run_guarded(
-                lambda: self._verifier.record_batch(engine.steps + 1, hash_batch(arguments)), _Activity.STEP_HASHES
-            )
+            cuda_graphs.when_launched(functools.partial(self._record_batch, engine.steps + 1, arguments))
 
         if player is not None:
             self._schedule.meter.replay_s += self.replays.on_forward(player, arguments)
         if self.divergence.is_observing:
             self._run_guarded(self.divergence.before_forward)
 
+    def _record_batch(self, step: int, arguments: ForwardArguments) -> None:
+        self._run_guarded(lambda: self._verifier.record_batch(step, hash_batch(arguments)), _Activity.STEP_HASHES)
+
     def poll_capture(self) -> None:
         """Run the numerical checks that are due, and seal the pending capture if its copy has finished.
 
         The capture stays open while a forward or backward pass of this step could still invalidate it.
         """
-        if not self.numerics.is_model_inspected and self._engine.phase == "live" and not cuda_graphs.is_recording():
+        if cuda_graphs.recording is not None:
+            return
+        if not self.numerics.is_model_inspected and self._engine.phase == "live":
             self._run_guarded(self.numerics.inspect_new_model, _Activity.NUMERICS)
-        if self.numerics.is_check_due and not cuda_graphs.is_recording():
+        if self.numerics.is_check_due:
             self.check_numerics()
-        if (
-            self._writer.state is not WriterState.COPYING
-            or self._gradients.is_check_pending
-            or cuda_graphs.is_recording()
-        ):
+        if self._writer.state is not WriterState.COPYING or self._gradients.is_check_pending:
             return
         if not self._engine.boundaries.may_be_crossed(len(self._engine.objects.optimizers)):
             self._run_guarded(self._writer.seal_early, _Activity.SNAPSHOTS)
@@ -312,9 +354,9 @@ class Checkpointer(ReleasedCheckpointer):
         self.poll_capture()
         if self.divergence.is_observing:
             self._run_guarded(self.divergence.before_backward)
-        if accumulates_grad and self._engine.phase == "live" and not cuda_graphs.is_recording():
+        if accumulates_grad and self._engine.phase == "live":
             self._run_numerics_check(lambda: self.numerics.on_backward(tensors))
-        if self._engine.steps < self._hashes.hash_until_step and not cuda_graphs.is_recording():
+        if self._engine.steps < self._hashes.hash_until_step:
             self._run_guarded(lambda: self._verifier.record_loss(tensors), _Activity.STEP_HASHES)
 
     def before_step(self, invalid_steps: Sequence[int]) -> None:
@@ -360,8 +402,10 @@ class Checkpointer(ReleasedCheckpointer):
             if not (self._engine.is_followed or device_waits.has_device()):
                 self._schedule.user_saves.on_step()
         finally:  # the other ranks wait for this rank's verification result
-            self._verifier.after_step()
+            self._verifier.after_step(votes=not self._engine.is_passive)
         self.replays.on_step(step)
+        if step == (self._engine.started_at or 0) + 2 and INFERRED_FORWARDS_KEY in self._engine.learned:
+            self._run_guarded(self.numerics.report_missing_loss)
 
     def _hash_step(self, step: int) -> None:
         if step <= self._hashes.hash_until_step:
@@ -390,6 +434,11 @@ class Checkpointer(ReleasedCheckpointer):
         """
         if self._engine.is_protected and self._engine.phase == "live":
             self._run_numerics_check(lambda: self.numerics.check_at_end(when))
+
+    def check_last_losses(self) -> None:
+        """Report a numerical fault if the device has failed after a loss that is not finite. Call it after a crash."""
+        if self._engine.phase == "live":
+            self._run_numerics_check(self.numerics.check_failed_device)
 
     def _check_before_save(self, _: bool) -> None:
         """Check the model for non-finite values before the program saves a user checkpoint."""
@@ -464,7 +513,7 @@ class Checkpointer(ReleasedCheckpointer):
             return
 
         state = self._writer.state
-        is_size_uncertain = bool(self._probed_assumptions) or self._gradients.is_undecided
+        is_size_uncertain = bool(self._run_guarded(self._gradients.is_undecided) or self._probed_assumptions)
         is_ready = state is WriterState.IDLE or (state is WriterState.UNSIZED and not is_size_uncertain)
         if is_ready and self._engine.is_protected:
             self._schedule.clear_request()
@@ -611,7 +660,11 @@ class Checkpointer(ReleasedCheckpointer):
 
     def _check_gradients(self, capture_point: CapturePoint) -> None:
         """Withdraw the last snapshot and enlarge the buffers if it omitted gradients that the program has kept."""
-        if not self._gradients.confirm_omission():
+        result = self._gradients.confirm_omission()
+        if isinstance(result, DeviceAssumption):  # a forced snapshot is already sealed, so the result is needed now
+            is_pending = self._writer.add_assumption(self._engine.steps, result)
+            result = is_pending or self._writer.saved_step != self._engine.steps or result.verify()
+        if not result:
             self._writer.withdraw([self._engine.steps])
             if self._writer.state is not WriterState.UNSIZED:
                 state = self.collect_state(capture_point, [])
@@ -632,16 +685,22 @@ class Checkpointer(ReleasedCheckpointer):
         engine = self._engine
         step = 0
         is_loaded = user_checkpoints.variables_before_load is not None
-        if engine.resume_step:
+        if engine.resume_step or engine.is_passive:
             return
 
         if not ranks.is_primary():
             step = ranks.wait_for_start_step()
-            is_loaded = step > 0
-        elif is_loaded:
-            saved_step = self._hashes.step_saved_with(resolve_hash(self._contents.fingerprint()))
-            step = saved_step or optimizer_step_count(engine.objects, engine.objects.roots) or 0
+        is_undecided = step == ranks.UNDECIDED or self._has_left_start_undecided
+        if ranks.is_primary() or is_undecided:
+            step = self._loaded_step() if is_loaded else 0
+        if is_undecided:
+            step = ranks.propose_start_step(step)
 
         ranks.publish_start_step(step)
-        self._reporter.report_program_start(step, loaded=is_loaded and step > 0)
+        self._reporter.report_program_start(step, loaded=step > 0)
         engine.start_training(engine.steps + step)
+
+    def _loaded_step(self) -> int:
+        objects = self._engine.objects
+        saved_step = self._hashes.step_saved_with(resolve_hash(self._contents.fingerprint()))
+        return saved_step or optimizer_step_count(objects, objects.roots) or 0

@@ -48,6 +48,7 @@ from lmres.adapters.program.registry import REGISTRY_NAMES
 from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
 from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SetupMetadata, SnapshotMetadata
+from lmres.adapters.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.adapters.spi.registry import framework_of, managed_modules
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
@@ -75,8 +76,6 @@ PER_PROCESS_ENV_VARS = (
 )
 MAX_INPLACE_TENSOR_BYTES = 1 << 20
 _MAX_OPAQUE_NAMES = 3
-_DROPS_GRADIENTS_KEY = "the loop begins by dropping its gradients"
-"""The key in ``ProgramEngine.learned`` under which ``GradientDropTracker`` stores its result."""
 
 
 class ProgramContents:
@@ -97,6 +96,7 @@ class ProgramContents:
         self.inputs = SetupInputs()
         self.sources = SourceTracker(engine)
         self.structure = StructureTracker(engine)
+        self.graph_memory = GraphMemory()
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
         self.setup_metadata = SetupMetadata()
@@ -212,6 +212,7 @@ class ProgramContents:
         ]
         captured_separately = [*zip(model_tensors, itertools.repeat(None)), *optimizer_states]
         scratch = [obj for module in modules for obj in framework_of(module).scratch(module)]
+        scratch += overwritten_gradients()
 
         # Objects registered with ``add_state`` restore their byte buffers themselves.
         attributes = (
@@ -279,10 +280,14 @@ class ProgramContents:
         places.record_created_dirs(engine, self._expected_folders)
 
         stepped_positions = self._stepped_optimizer_positions()
+        graphs = find_graphs(walked)
+        changes = self.structure.record_changes(
+            walked, call_path, encoded_graph, self._encoded_baseline, graph_steps={step for _, step in graphs}
+        )
         metadata = SnapshotMetadata(
             route=call_path,
             is_in_loop=is_in_loop,
-            changes=self.structure.record_changes(walked, call_path, encoded_graph, self._encoded_baseline),
+            changes=changes,
             taken=source_counts,
             updated=self.track_inplace_tensors(walked),
             set_up=self.setup_metadata,
@@ -299,6 +304,8 @@ class ProgramContents:
             ],
             process=process_id,
             unsought=seek_problem,
+            graphs=graphs,
+            static=self.graph_memory.find_static(walked),
         )
 
         blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline, INITIAL_RNG: self.initial_rng}
@@ -483,49 +490,3 @@ def numeric_cli_options() -> dict[str, float]:
             if math.isfinite(number):
                 numbers[option] = int(number) if number.is_integer() else number
     return numbers
-
-
-class GradientDropTracker:
-    """Learns whether the training loop discards its gradients between the loop head and the first forward pass.
-
-    Many loops begin with ``zero_grad()``. At the loop head they still hold the previous gradients, which are as large
-    as the model and would be stored for every rank. Snapshots of such loops treat the gradients as zero.
-
-    Each omission must be confirmed: if ``is_check_pending`` is set, call ``confirm_omission`` at the next forward pass.
-    """
-
-    def __init__(self, engine: ProgramEngine) -> None:
-        self.is_check_pending = False
-        self._were_omitted = False
-        self._engine = engine
-
-    @property
-    def is_undecided(self) -> bool:
-        """Whether the first check is still pending, so that the size of a snapshot is not yet known."""
-        return self.is_check_pending and _DROPS_GRADIENTS_KEY not in self._engine.learned
-
-    def should_omit(self, *, if_unknown: bool) -> bool:
-        """Return whether a snapshot at this loop head should omit the gradients.
-
-        Args:
-            if_unknown: Whether to omit them if the loop's behavior has not been observed yet.
-        """
-        are_dropped = self._engine.learned.get(_DROPS_GRADIENTS_KEY)
-        self.is_check_pending = are_dropped is not False and self._has_gradients()
-        if are_dropped is None:
-            are_dropped = if_unknown
-        self._were_omitted = self.is_check_pending and are_dropped
-        return self._were_omitted
-
-    def confirm_omission(self) -> bool:
-        """Record whether the loop dropped its gradients. Return False if the last snapshot wrongly omitted them."""
-        self.is_check_pending = False
-        are_dropped = not self._has_gradients()
-        self._engine.learned[_DROPS_GRADIENTS_KEY] = are_dropped
-        return are_dropped or not self._were_omitted
-
-    def _has_gradients(self) -> bool:
-        objects = self._engine.objects
-        return any(
-            parameter.is_leaf and parameter.grad is not None for parameter in objects.parameters(objects.modules())
-        )

@@ -190,17 +190,20 @@ class DivergenceDetector:
             self._steps_left -= 1
         self._versions = self._read_versions()
 
-    def before_backward(self) -> None:
+    def before_backward(self, *, is_repeated: bool = False) -> None:
         """Check which parameters the forward pass modified. Call it only while ``is_observing``.
 
         A parameter that is modified in every observed step is a reason for replicas to differ.
+
+        Args:
+            is_repeated: Whether a CUDA graph repeats this forward pass in all later steps, unobserved.
         """
         before = self._versions
         if before is None:
             return
 
         self._versions = None
-        self._steps_left -= 1
+        self._steps_left = 0 if is_repeated else self._steps_left - 1
         written = {name for name, version in self._read_versions().items() if version != before.get(name, version)}
         if self._always_written is None:
             self._always_written = written

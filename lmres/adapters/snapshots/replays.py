@@ -65,6 +65,16 @@ class ReplayRunner:
             self._run_guarded(lambda: player.on_step_boundary(step, list(self._engine.objects.roots), arguments))
         return time.perf_counter() - start_s + player.take_device_s()
 
+    def before_recording(self) -> None:
+        """Record the inputs of the modules that a CUDA graph is about to call, unless they are known."""
+        if (player := self.player) is not None and self._engine.objects.roots:
+            self._run_guarded(lambda: player.record_missing_inputs(list(self._engine.objects.roots)))
+
+    def after_recording(self) -> None:
+        """Remove the hooks, because ``make_graphed_callables`` rejects a module that has any."""
+        if self.player is not None and self.player.is_recording_inputs:
+            self._run_guarded(self.player.stop_recording_inputs)
+
     def on_step(self, step: int) -> None:
         """Record the peak device memory at the end of the step in which a replay ran."""
         if step == self._replayed_step + 1 and self.player is not None and self.player.devices:

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from typing import Protocol
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy import Copier, PendingCopy
@@ -44,6 +45,14 @@ CollectFn = Callable[[list[DeviceAssumption]], CollectedState | None]
 """Collects the training state and appends its assumptions to the list. Returns None if the capture must be deferred."""
 
 
+class Assumption(Protocol):
+    """A condition for a capture to be valid that can only be checked later, such as a ``DeviceAssumption``."""
+
+    @property
+    def is_ready(self) -> bool: ...
+    def verify(self) -> bool: ...
+
+
 class WriterState(Enum):
     """The state of a ``SnapshotWriter``. The package's README lists the transitions."""
 
@@ -71,7 +80,7 @@ class _PendingCapture:
     comparison_key: str
     copy: PendingCopy
     blocked_s: float
-    assumptions: Sequence[DeviceAssumption]
+    assumptions: list[Assumption]
     changes: Callable[[], ProgramChanges]
     is_withdrawn: bool = False
 
@@ -124,6 +133,7 @@ class SnapshotWriter:
         divergence: Determines whether this rank's state can be compared with its replicas.
         topology: Describes the group's nodes and ranks. It is stored with each snapshot.
         on_sealed: Called after each sealed snapshot.
+        assumptions_at: Returns the assumptions of a step's capture, in addition to those about its contents.
     """
 
     def __init__(
@@ -138,6 +148,7 @@ class SnapshotWriter:
         *,
         topology: str,
         on_sealed: Callable[[], None],
+        assumptions_at: Callable[[int], Sequence[Assumption]],
     ) -> None:
         self.copier = Copier()
         self.nonfinite_step = -1
@@ -151,6 +162,7 @@ class SnapshotWriter:
         self._topology = topology
         self._divergence = divergence
         self._on_sealed = on_sealed
+        self._assumptions_at = assumptions_at
         self._reservation = _Reservation()
         self._capture: _PendingCapture | None = None
         self._sealed_steps: deque[int] = deque(maxlen=MAX_SEALED_HISTORY)
@@ -261,7 +273,15 @@ class SnapshotWriter:
             stores_shared=grant.stores_shared,
             wants_checksum=grant.wants_checksum,
         )
-        self._capture = _PendingCapture(grant, step, layout, comparison_key, copy, blocked_s, assumptions, changes)
+        conditions = [*assumptions, *self._assumptions_at(step)]
+        self._capture = _PendingCapture(grant, step, layout, comparison_key, copy, blocked_s, conditions, changes)
+        return True
+
+    def add_assumption(self, step: int, assumption: Assumption) -> bool:
+        """Make the pending capture of ``step`` depend on an assumption. Return False if there is no such capture."""
+        if self._capture is None or self._capture.step != step:
+            return False
+        self._capture.assumptions.append(assumption)
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
@@ -389,7 +409,7 @@ class SnapshotWriter:
         self._capture = None
 
 
-def verify_assumptions(assumptions: Sequence[DeviceAssumption]) -> bool:
+def verify_assumptions(assumptions: Sequence[Assumption]) -> bool:
     """Return whether all assumptions hold. Every assumption is checked, so that all violations are recorded."""
     results = [assumption.verify() for assumption in assumptions]
     return all(results)

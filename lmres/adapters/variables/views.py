@@ -650,6 +650,14 @@ def _queue_node(value: queue.Queue[object]) -> GraphNode:
     return _inert_node(value)
 
 
+def _dict_node(value: dict[object, object]) -> GraphNode:
+    """Build the view of a plain dict. A module's namespace, such as a function's globals, is inert like the module."""
+    name = value.get("__name__")
+    if type(name) is str and getattr(sys.modules.get(name), "__dict__", None) is value:
+        return _inert_node(value)
+    return GraphNode(Kind.OBJECT, "builtins:dict", (), (), list(value), list(value.values()))
+
+
 def _dict_view_node(view: object) -> GraphNode:
     """Build the node of a dict view. Its only referent is the dict, which the program may not hold anywhere else."""
     return GraphNode(Kind.TUPLE, type(view).__name__, items=gc.get_referents(view))
@@ -688,7 +696,7 @@ _FACTORIES: dict[str, Callable[..., object]] = {
 }
 _BY_TYPE: dict[type, Viewer] = {
     list: lambda value: GraphNode(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
-    dict: lambda value: GraphNode(Kind.OBJECT, "builtins:dict", (), (), list(value), list(value.values())),
+    dict: _dict_node,
     Scope: lambda scope: _frame_node(Kind.SCOPE, "", scope),
     slice: lambda value: GraphNode(Kind.TUPLE, "slice", items=[value.start, value.stop, value.step]),
     functools.partial: lambda value: GraphNode(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),

@@ -245,8 +245,8 @@ def strings_in(graph: Graph) -> set[str]:
     return found
 
 
-def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -> None:
-    """Replace placeholders in place with the strings that this process has.
+def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -> bool:
+    """Replace placeholders in place with the strings that this process has. Return whether there were any.
 
     Args:
         graphs: The stored graphs.
@@ -254,7 +254,7 @@ def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -
     """
     pending = list(filter(has_placeholders, graphs))
     if not pending:
-        return
+        return False
     known = {placeholder_of(text): text for text in find_strings()}
 
     def revealed(text: str) -> str:
@@ -265,3 +265,4 @@ def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -
     for graph in pending:
         for node in graph:
             _map_texts(node, revealed)
+    return True

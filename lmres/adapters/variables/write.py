@@ -7,7 +7,7 @@ the baseline of this process (the *new* baseline). A *location* is a variable, a
 2. A location that the training loop never changed keeps its value from the new setup, so changed settings take effect.
 3. An object that the loop created is restored into the live object at the same location, or is recreated without
    calling a constructor. Lists, dicts and tensors are recreated, because the live ones may be rows of a dataset. They
-   are only filled in place if a warm-up iteration has attached them to a model.
+   are only filled in place if a warm-up iteration has attached them to a model, or if a CUDA graph may use them.
 4. Built-in iterators are recreated. A generator is advanced to the captured ``yield`` and then gets its variables.
 5. Anything that cannot be restored, such as a withheld string, is left unchanged, and ``compare`` reports it.
 """
@@ -87,6 +87,7 @@ class WriteRules:
         is_edited: Called like ``forces_write``. Returns whether the user is known to have made this change.
         skipped_nodes: The indices of the nodes that are not restored. Their locations keep the live objects.
         in_place: The objects that a warm-up iteration has attached to a model, by id. They are filled in place.
+        static_nodes: The indices of the tensors that a CUDA graph may use. They are filled in place too.
         has_new_length: Whether the outermost loop keeps this process's end instead of the captured end.
         is_at_forward: Whether the program has already passed tensors to a forward pass.
         creates_library_objects: Whether to create a library's object even if the location has no live object of the
@@ -105,6 +106,7 @@ class WriteRules:
     is_edited: Callable[[Any, Any, Any], bool] = lambda name, saved, live: False
     skipped_nodes: Collection[int] = ()
     in_place: Mapping[int, object] = field(default_factory=dict)
+    static_nodes: Collection[int] = ()
     has_new_length: bool = False
     is_at_forward: bool = False
     creates_library_objects: bool = True
@@ -738,7 +740,8 @@ class GraphWriter:
             baseline: The object's nodes in both baselines.
         """
         view = _matching_node(template, node)
-        if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 stored Grain iterators as attributes
+        # Formats 5 and 6 stored Grain iterators as attributes, and those up to 12 the namespaces of modules as dicts.
+        if view is not None and view.kind in (Kind.STATE, Kind.INERT):
             return
         self._fill_attributes(node, target, view, baseline, is_new=target is not template)
         if not isinstance(target, views.CONTAINERS):
@@ -924,7 +927,8 @@ class GraphWriter:
             if tensor is not MISSING or live is MISSING:
                 return tensor
             self.lost.add(index)
-        if is_constant or (info.source == ValueSource.VIEW and is_from_setup):
+        is_static = index in self._rules.static_nodes and live is not MISSING and list(live.shape) == info.shape
+        if is_constant or (info.source == ValueSource.VIEW and (is_from_setup or is_static)):
             return live
 
         rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in baselines.ids
@@ -943,7 +947,9 @@ class GraphWriter:
             return self._tensors.restore_array(node, live, in_place=is_from_setup, keeps_shape=keeps_shape)
 
         is_from_warmup = id(live) in self._rules.in_place and not info.grad
-        in_place = live is not MISSING and (is_from_setup or is_member or info.is_parameter or is_from_warmup)
+        in_place = live is not MISSING and (
+            is_from_setup or is_member or info.is_parameter or is_from_warmup or is_static
+        )
         target = live if in_place or rebinds or info.is_sharded else template
         # The operations of a subclass may need its attributes, which a new tensor gets only afterwards.
         context = torch._C.DisableTorchFunctionSubclass() if info.subclass else contextlib.nullcontext()

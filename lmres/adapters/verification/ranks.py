@@ -2,7 +2,7 @@
 
 The ranks use these functions to vote during a resume, to announce events, and to agree on the start step. Rank 0
 decides that step: all ranks must count from the same step, and often only rank 0 loads the user checkpoint and sends
-the parameters to the other ranks.
+the parameters to the other ranks. A rank 0 that does not train leaves the decision to the first rank that does.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from typing import Any
 
 import torch
 
@@ -24,6 +25,11 @@ FETCHING_KEY = "lmres/fetching"
 BAD_LOSS_KEY = "lmres/bad loss"
 HAS_LOSS_KEY = "lmres/has loss"
 SWEEP_KEY = "lmres/sweep"
+PROPOSED_START_KEY = "lmres/first trainer begins"
+CUTS_KEY = "lmres/cuts"
+PASSIVE_RANK_KEY = "lmres/passive rank"
+UNDECIDED = -1
+"""The start step that rank 0 publishes to leave the decision to another rank."""
 MAX_REPORTED_RANKS = 16
 SLOW_STEP_FACTOR = 1.1
 VOTE_TIMEOUT = timedelta(seconds=20)
@@ -103,6 +109,11 @@ def wait_for_start_step() -> int:
         raise ResumeError(f"failed to get the program's starting step from rank 0: {error!r}") from error
 
 
+def propose_start_step(step: int) -> int:
+    """Return the start step that the first rank has proposed. Call this if rank 0 has published ``UNDECIDED``."""
+    return int(_store().compare_set(PROPOSED_START_KEY, "", str(step)))
+
+
 def rank0_output_names() -> list[str]:
     """Return the new output names that rank 0 has published. Call this after ``wait_for_start_step``."""
     return list(json.loads(_store().get(OUTPUT_NAMES_KEY)))
@@ -125,6 +136,15 @@ def first_nonempty(texts: Sequence[str], topic: str, *, long_timeout: bool = Fal
     if not has_peers():
         return list(texts)
 
+    submit(texts, topic)
+    if not long_timeout:
+        device_waits.wait_for_device()
+        _store().wait([f"lmres/{topic}"], VOTE_TIMEOUT)
+    return _wait_for_key(f"lmres/{topic}").decode().split("\0", len(texts) - 1)
+
+
+def submit(texts: Sequence[str], topic: str) -> None:
+    """Take part in ``first_nonempty`` without waiting for its result."""
     store = _store()
     result_key = f"lmres/{topic}"
     keys = [f"{result_key}/{index}" for index in range(len(texts))]
@@ -137,10 +157,12 @@ def first_nonempty(texts: Sequence[str], topic: str, *, long_timeout: bool = Fal
         results = [store.get(key).decode() if store.check([key]) else "" for key in keys]
         store.set(result_key, "\0".join(results))
 
-    if not long_timeout:
-        device_waits.wait_for_device()
-        store.wait([result_key], VOTE_TIMEOUT)
-    return list(_wait_for_key(result_key).decode().split("\0", len(texts) - 1))
+
+def poll(topic: str, count: int) -> list[str] | None:
+    """Return the ``count`` results of ``first_nonempty``, or None if a rank has yet to take part."""
+    if not _store().check([f"lmres/{topic}"]):
+        return None
+    return bytes(_store().get(f"lmres/{topic}")).decode().split("\0", count - 1)
 
 
 def reduce_any(flags: Sequence[bool], topic: str) -> list[bool]:
@@ -174,6 +196,31 @@ def has_sweep() -> bool:
         if has_peers():
             device_waits.wait_for_device()
             return bool(_store().check([SWEEP_KEY]))
+    return False
+
+
+def publish_cuts(cuts: Sequence[object]) -> None:
+    """Replace the cuts of this rank that passive ranks can read (see ``snapshots.passive_ranks``)."""
+    with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
+        _store().set(f"{CUTS_KEY}/{_rank()}", json.dumps(cuts))
+
+
+def read_cuts(rank: int) -> list[Any]:
+    """Return the cuts that a rank has published, oldest first, without waiting."""
+    with contextlib.suppress(RuntimeError):
+        if has_peers() and _store().check([f"{CUTS_KEY}/{rank}"]):
+            return list(json.loads(_store().get(f"{CUTS_KEY}/{rank}")))
+    return []
+
+
+def announce_passive_rank() -> None:
+    with contextlib.suppress(RuntimeError):
+        _store().set(PASSIVE_RANK_KEY, "yes")
+
+
+def has_passive_rank() -> bool:
+    with contextlib.suppress(RuntimeError):
+        return bool(_store().check([PASSIVE_RANK_KEY]))
     return False
 
 

@@ -21,6 +21,7 @@ every strategy. A resume from an ordinary checkpoint would deviate in both cases
 The steps after ``lmres update`` are expected to differ, and are not compared. With ``--same`` they must all match.
 """
 
+import contextlib
 import functools
 import math
 from collections import deque
@@ -147,6 +148,8 @@ class ResumeVerifier:
         self._verification: _Verification | None = None
         self._level: Literal["exact", "state"] | None = None
         self._step_callback: Callable[[], None] | None = None
+        self._next_followed_step = 0
+        """On a passive rank, the step whose vote is applied next. 0 until this rank has submitted its votes."""
         self._batches: deque[HashValue] = deque(maxlen=MAX_BATCHES)
         self._losses: list[AsyncRead] = []
         self._last_sample: tuple[int, int | AsyncFingerprint] = (0, 0)
@@ -280,18 +283,23 @@ class ResumeVerifier:
         if self._level == "exact":
             self._downgrade([reason])
 
-    def after_step(self) -> None:
-        """Vote on the step if a verification is running, then run the pending callback. Call this after each step."""
-        verification, self._verification = self._verification, None
-        if verification is not None:
+    def after_step(self, *, votes: bool = True) -> None:
+        """Vote on the step if a verification is running, then run the pending callback. Call this after each step.
+
+        Args:
+            votes: False on a passive rank, which calls ``follow_votes`` instead.
+        """
+        if votes and self._verification is not None:
+            verification, self._verification = self._verification, None
             self._hashes.poll(wait=True)
-            self._verify_step(verification)
+            self._vote_on_step(verification)
 
         after_step, self._step_callback = self._step_callback, None
         if after_step is not None:
             after_step()
 
-    def _local_vote(self, verification: _Verification, unverified: Sequence[str]) -> _Vote:
+    def _local_vote(self, verification: _Verification) -> _Vote:
+        unverified = self._unverified_findings()
         findings = self.findings
         outcome = verification.last_result
         data_may_differ = outcome.has_different_batch or any(
@@ -325,20 +333,10 @@ class ResumeVerifier:
             has_next=encode_flag(outcome.has_next),
         )
 
-    def _verify_step(self, verification: _Verification) -> None:
-        """Agree with all ranks on the result of a repeated step, or of the first new step.
-
-        This fails the attempt or reports the resume level. The verification continues if the level is ``exact`` and the
-        next step can also be compared.
-        """
-        learned = self._engine.learned
-        step = self._comparison.restored_step
-        verified_strategy, stored_findings = learned.get(VERIFIED_STRATEGY, ("", ()))
-        harmless = [upgrade_finding(finding) for finding in stored_findings]
-        unverified = [finding for finding in self.findings.unverified if finding not in harmless]
-        vote = self._local_vote(verification, unverified)
+    def _vote_on_step(self, verification: _Verification) -> None:
+        """Agree with all ranks on the result of a repeated step, or of the first new step."""
+        vote = self._local_vote(verification)
         verification.last_result = ComparedStep()
-
         if not self.is_local_only:
             try:
                 vote = _Vote(*ranks.first_nonempty(vote, f"level {self._engine.steps}"))
@@ -347,7 +345,44 @@ class ResumeVerifier:
                     f"lmres: failed to verify the resume with the other ranks: {error}; using only this rank's result"
                 )
                 vote = vote._replace(has_next="", explained=encode_flag(True))
+        self._apply_vote(verification, vote)
 
+    def follow_votes(self) -> None:
+        """Take part in the verification as a passive rank. Call this at each forward pass.
+
+        The other ranks need this rank's messages to finish a step, so neither side may wait for the other. This rank
+        submits the findings of its restore for all steps in advance, and applies each result once it exists.
+        """
+        if self._verification is None:
+            return
+        with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
+            if not self._next_followed_step:
+                self._next_followed_step = self._comparison.restored_step + 1
+                for step in range(self._next_followed_step, self._next_followed_step + step_hashes.HASHED_STEPS):
+                    ranks.submit(self._local_vote(self._verification), f"level {step}")
+            while self._verification and (vote := ranks.poll(f"level {self._next_followed_step}", len(_Vote._fields))):
+                self._next_followed_step += 1
+                verification, self._verification = self._verification, None
+                self._apply_vote(verification, _Vote(*vote))
+
+    def _unverified_findings(self) -> list[str]:
+        """Return the unverified findings that no earlier resume has shown to be harmless."""
+        harmless = self._harmless_findings()
+        return [finding for finding in self.findings.unverified if finding not in harmless]
+
+    def _harmless_findings(self) -> list[str]:
+        _, stored_findings = self._engine.learned.get(VERIFIED_STRATEGY, ("", ()))
+        return [upgrade_finding(finding) for finding in stored_findings]
+
+    def _apply_vote(self, verification: _Verification, vote: _Vote) -> None:
+        """Fail the attempt or report the resume level, given the result of all ranks for a step.
+
+        The verification continues if the level is ``exact`` and the next step can also be compared.
+        """
+        learned = self._engine.learned
+        step = self._comparison.restored_step
+        unverified = self._unverified_findings()
+        verified_strategy, _ = learned.get(VERIFIED_STRATEGY, ("", ()))
         if self._settings.must_repeat_results:
             self._require_same_results(verification, vote)
         if vote.deviation and not (vote.differences or vote.possible_differences or vote.explained):
@@ -377,7 +412,7 @@ class ResumeVerifier:
             self._reporter.report_resume_level("exact", step, "", verified)
         if is_verified and (verified_strategy != verification.strategy or unverified):
             verified_strategy = verification.strategy
-            learned[VERIFIED_STRATEGY] = verified_strategy, [*harmless, *unverified][-MAX_BATCHES:]
+            learned[VERIFIED_STRATEGY] = verified_strategy, [*self._harmless_findings(), *unverified][-MAX_BATCHES:]
 
         if vote.has_next:
             self._verification = verification

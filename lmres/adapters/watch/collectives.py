@@ -5,6 +5,7 @@ dispatch key that all calls pass through and that torch does not use for these o
 and redispatches it. Operations that a program launches directly on a backend, bypassing torch, are not recorded.
 
 An operation on CUDA tensors is only queued, so its launch and each wait also get a span on the ``DeviceTimeline``.
+The operations in a CUDA graph are recorded at each replay, by ``GraphedCollectives``.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ import torch
 from torch._ops import OpOverload
 
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.watch.groups import PageMemory, WatchedGroup, format_rank_ranges, global_ranks
+from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.watch.graphed_collectives import GraphedCollectives
+from lmres.adapters.watch.groups import PageMemory, WatchedGroup, global_ranks
 from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
 from lmres.adapters.watch.worker_watch import BACKWARD, COLLECTIVE, WorkerWatch
 from lmres.link import page as layout
@@ -41,7 +44,7 @@ class CollectiveRecorder:
     def __init__(self, watch: WorkerWatch, page: PageMemory) -> None:
         self._watch = watch
         self._groups: dict[tuple[str, int], WatchedGroup | None] = {}
-        self._members: dict[WatchedGroup, list[int]] = {}
+        self._graphed = GraphedCollectives(watch)
         self._unbox = torch.distributed.ProcessGroup.unbox
         self._key = getattr(torch._C.DispatchKey, _DISPATCH_KEY)
         self._function_mode_count = getattr(torch._C, "_len_torch_function_stack", lambda: 0)
@@ -196,8 +199,8 @@ class CollectiveRecorder:
             dtype_only: Record the tensor's dtype without its shape.
 
         Returns:
-            The group, the sequence number, and the tensor's device index. The group is None if it has a single rank or
-            if recording failed.
+            The group, the sequence number, and the tensor's device index. The group is None if it has a single rank,
+            if the operation is part of a CUDA graph, or if recording failed.
         """
         try:
             self._watch.pending_sync_op = None
@@ -208,26 +211,30 @@ class CollectiveRecorder:
             if key not in self._groups:
                 if len(self._groups) >= _MAX_GROUPS:
                     self._groups.clear()
-                    self._members.clear()
                 if size > 1:
-                    self._groups[key] = WatchedGroup(name, format_rank_ranges(global_ranks(process_group)))
+                    self._groups[key] = WatchedGroup(name, global_ranks(process_group))
                 else:
                     self._groups[key] = None
             group = self._groups[key]
             if group is None:
                 return None, 0, _OTHER_DEVICE
 
+            peer = None
             if op in _POINT_TO_POINT_OPS:
-                if group not in self._members:
-                    self._members[group] = global_ranks(process_group)
-                ranks = self._members[group]
+                ranks = group.members
                 group_rank = process_group.rank()
                 peer_rank = args[group_index + 1]
                 if 0 <= peer_rank < len(ranks) and 0 <= group_rank < len(ranks):
-                    self._neighbors.record(ranks[peer_rank] - ranks[group_rank], is_send=op == b"send")
+                    peer = ranks[peer_rank]
+                    self._neighbors.record(peer - ranks[group_rank], is_send=op == b"send")
 
             shape, device_index = self._describe_first(args[tensor_index], dtype_only)
-            return group, self._watch.record_op_entered(group, op, shape, is_counted=is_counted), device_index
+            if cuda_graphs.recording is not None and device_index >= 0:
+                self._graphed.add(cuda_graphs.recording, device_index, group, peer, is_counted=is_counted)
+                return None, 0, device_index
+            if peer is not None:
+                self._watch.transfers[peer] += 1
+            return group, self._watch.record_op_entered(group, op, shape, count=is_counted), device_index
         except Exception as error:
             self._watch.handle_error(error)
             return None, 0, _OTHER_DEVICE

@@ -2,6 +2,9 @@
 
 import mmap
 import zlib
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 
@@ -15,6 +18,7 @@ class WatchedGroup:
     """The operation counters of a process group that has more than one rank.
 
     Attributes:
+        members: The global ranks of the members, or an empty list if torch does not know them.
         ranks: The members as formatted by ``format_rank_ranges``, or empty if that text does not fit on the page.
         row: The group's row in the progress page's table, or -1 while it has none.
         written: The number of operations written to the row's ring buffer.
@@ -22,9 +26,11 @@ class WatchedGroup:
         completed: The sequence number of the last collective that is known to have completed.
     """
 
-    __slots__ = ("completed", "entered", "last_used_ns", "name", "ranks", "row", "started", "written")
+    __slots__ = ("completed", "entered", "last_used_ns", "members", "name", "ranks", "row", "started", "written")
 
-    def __init__(self, name: str, ranks: str) -> None:
+    def __init__(self, name: str, members: Sequence[int]) -> None:
+        ranks = format_rank_ranges(members)
+        self.members = members
         self.name = short_name(name)
         self.ranks = ranks.encode() if len(ranks) <= RANKS_BYTES else b""
         self.row = -1
@@ -34,6 +40,50 @@ class WatchedGroup:
         self.entered = 0
         self.completed = 0
         self.last_used_ns = 0
+
+
+class MessageCounts(NamedTuple):
+    """How many operations a rank has launched with other ranks.
+
+    Attributes:
+        rank: The rank that has counted.
+        collectives: The number of collectives, by the name and the members of their group.
+        transfers: The number of sends and receives, by the peer's rank as text.
+        neighbors: The members of its groups that are nearest to this rank.
+    """
+
+    rank: int
+    collectives: dict[str, int]
+    transfers: dict[str, int]
+    neighbors: Sequence[int] = ()
+
+    @staticmethod
+    def of(rank: int, groups: Sequence[WatchedGroup], transfers: Counter[int]) -> "MessageCounts":
+        """Copy the counters of a rank's groups, and those of its sends and receives by peer."""
+        neighbors: set[int] = set()
+        for group in groups:
+            if rank in group.members:
+                position = group.members.index(rank)
+                neighbors.update(group.members[max(0, position - 1) : position + 2], group.members[:1])
+        return MessageCounts(
+            rank,
+            {(group.name + b" " + group.ranks).decode(): group.entered for group in groups},
+            {str(peer): count for peer, count in transfers.items()},
+            sorted(neighbors - {rank}),
+        )
+
+    def peers(self, limit: int) -> list[int]:
+        """Return up to ``limit`` ranks with which this rank communicates, beginning with those of its transfers."""
+        return list(dict.fromkeys([*map(int, self.transfers), *self.neighbors]))[:limit]
+
+    def compare(self, other: "MessageCounts") -> int:
+        """Return a negative number if this rank has yet to launch an operation with ``other`` that it has launched.
+
+        Otherwise return the number of such operations by which this rank is ahead.
+        """
+        leads = [count - other.collectives[key] for key, count in self.collectives.items() if key in other.collectives]
+        leads.append(self.transfers.get(str(other.rank), 0) - other.transfers.get(str(self.rank), 0))
+        return min(leads) if min(leads) < 0 else sum(leads)
 
 
 def short_name(name: str) -> bytes:
@@ -46,7 +96,7 @@ def short_name(name: str) -> bytes:
     return prefix + suffix
 
 
-def format_rank_ranges(ranks: list[int]) -> str:
+def format_rank_ranges(ranks: Sequence[int]) -> str:
     """Format ranks as ranges such as ``0-3,8`` or ``0-12/4`` (every fourth)."""
     ranges = []
     start = 0

@@ -108,7 +108,6 @@ class DeviceTimeline:
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
         self._in_graph = False
-        self._has_replay_hook = False
 
     def add_listener(self, listener: Callable[[DeviceSpan], None]) -> None:
         """Call ``listener`` from the polling thread with each completed span, in the order of their launch."""
@@ -124,9 +123,6 @@ class DeviceTimeline:
         if not self.enabled:
             self._enqueue(None)  # count the launch, so that the page does not show the device as finished
             return None
-        if self._in_graph and not self._has_replay_hook:
-            # A graph replay launches the collective unobserved. This span at least shows that the device has work left.
-            self._has_replay_hook = cuda_graphs.defer_to_replays(lambda: self.close(self.open(WAIT)))
         return self.open(LAUNCH, group=group, seq=seq)
 
     def open(
@@ -205,7 +201,6 @@ class DeviceTimeline:
                 return
             self._thread = threading.Thread(target=self._run, name="lmres-device", daemon=True)
 
-        self._in_graph = cuda_graphs.is_recording()
         cuda_graphs.before_recording.append(self._on_capture_begin)
         cuda_graphs.after_recording.append(self._on_capture_end)
         atexit.register(self.stop)
@@ -221,9 +216,8 @@ class DeviceTimeline:
         if self._poll_lock.acquire(timeout=_POLLER_TIMEOUT_S):
             self._poll_lock.release()
 
-    def _on_capture_end(self) -> None:
+    def _on_capture_end(self, _: object) -> None:
         self._in_graph = False
-        self._has_replay_hook = False
 
     def _enqueue(self, span: DeviceSpan | None) -> None:
         """Increment the page's count of queued spans, and pass the span, if any, to the polling thread."""

@@ -18,6 +18,7 @@ import contextlib
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -27,9 +28,10 @@ from lmres.adapters.runtime import peer_errors
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch.call_site_profiler import CallSiteProfiler
 from lmres.adapters.watch.device_timing import DevicePhaseTimer
-from lmres.adapters.watch.groups import WatchedGroup
+from lmres.adapters.watch.groups import MessageCounts, WatchedGroup
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.link import page as layout
+from lmres.link.messages import ProtectionStatus
 from lmres.link.page import (
     COUNTERS,
     COUNTERS_OFFSET,
@@ -71,10 +73,13 @@ class WorkerWatch:
         """The group and sequence number of a synchronous operation just launched, which the next wait completes."""
         self.reductions = 0
         """The number of collectives that were launched during backward passes."""
+        self.transfers: Counter[int] = Counter()
+        """The number of sends and receives, by the peer's global rank."""
         self.timeline = DeviceTimeline(session.page, self.record_op_started)
         self.call_sites = CallSiteProfiler(session.send)
         self._device_timer = DevicePhaseTimer(session.page, self.timeline)
         self._page = session.page
+        self._send = session.send
         self._events = session.event_counter
         self._on_disabled = on_disabled
         self._code_folders = (_PACKAGE_FOLDER, torch_folder)
@@ -102,6 +107,10 @@ class WorkerWatch:
         if self.enabled:
             self.phase_stack[0] = END
             self.record_progress()
+
+    def report_limit(self, reason: str) -> None:
+        """Tell the agent why a slow or hung GPU cannot be named."""
+        self._send(ProtectionStatus(False, "detection", ("GPU localization",), reason))
 
     def detach(self) -> None:
         """Stop recording in a forked child."""
@@ -264,14 +273,19 @@ class WorkerWatch:
 
     # -- collectives --------------------------------------------------------------------------------------------------
 
-    def record_op_entered(self, group: WatchedGroup, op: bytes, shape: bytes, *, is_counted: bool) -> int:
+    def message_counts(self, rank: int) -> MessageCounts:
+        """Return the numbers of operations that this rank has launched."""
+        with self._lock:
+            return MessageCounts.of(rank, self._group_table, self.transfers)
+
+    def record_op_entered(self, group: WatchedGroup, op: bytes, shape: bytes, *, count: int) -> int:
         """Append an operation that the host is launching to its group's ring buffer. Thread-safe.
 
         Args:
             group: The operation's process group.
             op: The operator's name.
             shape: The dtype and shape of the operation's first tensor, as text.
-            is_counted: Whether the operation gets a sequence number. Sends and receives do not.
+            count: How many sequence numbers it takes: none for a send or receive, and several for a CUDA graph.
 
         Returns:
             The operation's sequence number in the group, or 0 if it is not counted.
@@ -281,8 +295,8 @@ class WorkerWatch:
                 self._assign_row(group)
             now_ns = time.monotonic_ns()
             seq = 0
-            if is_counted:
-                seq = group.entered + 1
+            if count:
+                seq = group.entered + count
                 group.entered = seq
             index = group.written + 1
             group.written = index
@@ -295,7 +309,7 @@ class WorkerWatch:
             OP.pack_into(page, entry_offset, index, seq, step, op, shape, index)
             layout.GROUP.pack_into(page, row_offset, index, group.entered, group.completed)
 
-            if is_counted:
+            if count:
                 self._last_collective = (now_ns, self._phase_times_ns[COLLECTIVE])
             if BACKWARD in self.phase_stack:
                 self.reductions += 1

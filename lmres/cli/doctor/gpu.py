@@ -1,4 +1,4 @@
-"""``lmres doctor --gpu``: test a recovery on all visible GPUs, with DDP and with FSDP2."""
+"""``lmres doctor --gpu``: test a recovery on all visible GPUs, with DDP, with FSDP2 and with a CUDA graph."""
 
 import platform
 import sys
@@ -43,8 +43,8 @@ def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
             return results
 
         ranks = len(machine.gpus)
-        for strategy in STRATEGIES:
-            print(f"lmres: trying a recovery with {strategy.upper()} on {pluralize(ranks, 'GPU')}", file=sys.stderr)
+        for strategy, description in STRATEGIES.items():
+            print(f"lmres: trying a recovery with {description} on {pluralize(ranks, 'GPU')}", file=sys.stderr)
             trial = GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
             results |= run_checks({f"{strategy}_resume": partial(check_strategy, trial)})
     return results
@@ -54,7 +54,7 @@ def check_strategy(trial: GpuTrial, before_kill: Callable[[Node], None] | None =
     """Test one parallelism strategy by comparing an unprotected baseline with a run in which a worker is killed.
 
     Args:
-        trial: The trial to run, for either DDP or FSDP2.
+        trial: The trial to run.
         before_kill: Called with the node just before its worker is killed.
 
     Returns:

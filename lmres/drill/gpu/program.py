@@ -74,6 +74,48 @@ def train_step(
     return loss.detach()
 
 
+class GraphedStep:
+    """Runs the forward and backward passes as a CUDA graph after two eager steps, as TorchTitan does."""
+
+    def __init__(self) -> None:
+        self.eager_steps = 2
+        self.stream = torch.cuda.Stream()
+        self.graph: torch.cuda.CUDAGraph | None = None
+
+    def __call__(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, inputs: torch.Tensor, targets: torch.Tensor
+    ) -> torch.Tensor:
+        """Run one optimizer step.
+
+        Args:
+            model: The parallelized model.
+            optimizer: The model's optimizer.
+            inputs: The input batch, on the model's device.
+            targets: The regression targets for the batch.
+        """
+        if self.eager_steps:
+            self.eager_steps -= 1
+            self.stream.wait_stream(torch.cuda.current_stream())
+            with torch.cuda.stream(self.stream):
+                loss = train_step(model, optimizer, inputs, targets)
+            torch.cuda.current_stream().wait_stream(self.stream)
+            return loss
+
+        optimizer.zero_grad(set_to_none=False)
+        if self.graph is None:
+            self.inputs, self.targets = inputs.clone(), targets.clone()
+            self.graph = torch.cuda.CUDAGraph()
+            with torch.cuda.graph(self.graph, stream=self.stream, capture_error_mode="thread_local"):
+                loss = nn.functional.mse_loss(model(self.inputs), self.targets)
+                loss.backward()
+            self.loss = loss.detach()
+        self.inputs.copy_(inputs)
+        self.targets.copy_(targets)
+        self.graph.replay()
+        optimizer.step()
+        return self.loss
+
+
 def local_values(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a tensor, flattened and in host memory."""
     if isinstance(tensor, DTensor):
@@ -135,13 +177,14 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, loader: DataLoader
     untimed_steps = config.kill_step // 3
     started_s = 0.0
     step = 0
+    run_step = GraphedStep() if config.strategy == "graph" else train_step
     for epoch in range(config.steps):
         loader.sampler.set_epoch(epoch)
         for batch in loader:
             inputs, targets = (tensor.to(config.device, non_blocking=True) for tensor in batch)
             if config.device == "cuda":
                 torch.cuda._sleep(config.spin_cycles)
-            loss = train_step(model, optimizer, inputs, targets)
+            loss = run_step(model, optimizer, inputs, targets)
             step += 1
             if step % LOG_EVERY == 0 and dist.get_rank() == 0:
                 print(f"step {step} loss {loss.item():.6f}\n", end="", flush=True)

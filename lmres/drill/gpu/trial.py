@@ -22,7 +22,8 @@ from lmres.observer.events import EventFields
 
 PROBE = Path(__file__).with_name("probe.py")
 PROGRAM = Path(__file__).with_name("program.py")
-STRATEGIES = ("ddp", "fsdp2")
+STRATEGIES = {"ddp": "DDP", "fsdp2": "FSDP2", "graph": "FSDP2 in a CUDA graph"}
+"""The name of each strategy, with its description for the user."""
 POLICY = "schema_version: 1\ndetection: {health: {checks: []}}\n"
 """The default policy, except that a full disk or a busy host does not quarantine the only node."""
 ENVIRONMENT = {

@@ -33,6 +33,16 @@ from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 _EVENT_POLL_S = 0.0002
 _LAUNCH_POLL_S = 0.02
+NO_GRAPHS = (
+    "in quorum mode, a reduction across replicas cannot be part of a CUDA graph, because it must be repeated when a"
+    " replica fails. Keep it out of the graph (in TorchTitan, set training.disable_cuda_graphs), or use mode: restart"
+)
+
+
+def reject_graph_capture() -> None:
+    """Raise RuntimeError if the current stream is recording a CUDA graph."""
+    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+        raise RuntimeError(NO_GRAPHS)
 
 
 @contextlib.contextmanager

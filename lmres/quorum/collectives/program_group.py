@@ -37,7 +37,7 @@ from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes
 from lmres.adapters.runtime.any_source import is_any_source_allowed
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ProgramError
-from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, writable
+from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, reject_graph_capture, writable
 from lmres.quorum.collectives.gloo import GlooGroup, allreduce_options
 from lmres.quorum.collectives.monitored_barrier import BarrierMonitor, BarrierTimeout
 from lmres.quorum.collectives.nccl import NcclAvailability, NcclGroup
@@ -260,6 +260,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     # -- collectives --------------------------------------------------------------------------------------------------
 
     def allreduce(self, tensors: Tensors, opts: dist.AllreduceOptions = None) -> Work:
+        reject_graph_capture()
         if isinstance(tensors, torch.Tensor):  # torch also accepts a single tensor
             tensors = [tensors]
         if not isinstance(opts, dist.AllreduceOptions):
@@ -451,6 +452,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             outputs: The tensors that the collective writes.
             before_attempt: Called at the start of each attempt, before anything waits for another replica.
         """
+        reject_graph_capture()
         tracker = self.tracker
         setup_results = self._setup_results
         tracker.begin(outputs)

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable
 
 import msgspec
+import torch
 
 from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.replica.engine import ReplicaEngine
@@ -17,6 +18,7 @@ from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import RESTART_EXIT_CODE
 from lmres.quorum.collectives.desync import DesyncDetector
+from lmres.quorum.collectives.device import NO_GRAPHS
 from lmres.quorum.collectives.nccl import NcclAvailability
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
 from lmres.quorum.collectives.replicas import QuorumSession
@@ -103,6 +105,8 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
 
     ProgramGroup.set_defaults(replicas, setup_results, desync.before_unit)
     interpose.install(engine, program_store, rank, world_size)
+    if rank == 0 and not is_joining:
+        torch.cuda._lazy_call(lambda: write_log_line(f"lmres: {NO_GRAPHS}", level="info"))
     atexit.register(leave_quorum, replicas)
 
 

@@ -4,6 +4,9 @@ The monitor checks one invariant: **while training advances, the newest safe ste
 when several snapshot intervals have passed without a new safe step and training has then continued for a grace period.
 Only time in which steps complete is counted, so setup, evaluation, pauses and the resume raise no alarm.
 
+A run without any restorable step gets less time, whatever the size of its state and its interval: the log must say so
+within twenty steps or one minute.
+
 The check does not depend on knowing the cause. A known cause only improves the message, or skips the wait if it is
 certain that no snapshot will be taken.
 """
@@ -24,6 +27,8 @@ GRACE_MS = 15_000
 MAX_GRACE_MS = 600_000
 MAX_COUNTED_STEP_MS = 5_000
 """The most that a single step counts toward the grace period, because its duration may include an evaluation."""
+FIRST_SNAPSHOT_STEPS = 16
+FIRST_SNAPSHOT_MS = 45_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +68,19 @@ class ProtectionMonitor:
         self._grace_ms = GRACE_MS
         self._captured_steps: dict[int, int] = {}
         self._problem = ""
+        self._start_step = -1  # the step before the first one that was seen
+        self._start_ms = 0
+        self._awaits_first_snapshot = not restored_step
+        self._stepped_ranks: set[int] = set()
+        self._notice = ""
+
+    def record_first_step(self, rank: int) -> None:
+        self._stepped_ranks.add(rank)
+
+    def pop_notice(self) -> str:
+        """Return a message about a lack of snapshots that the settings explain, once. Otherwise an empty string."""
+        notice, self._notice = self._notice, ""
+        return notice
 
     def record_capture(self, rank: int, step: int) -> None:
         self._captured_steps[rank] = step
@@ -123,6 +141,9 @@ class ProtectionMonitor:
 
         if step is None or step <= self._step:
             return None
+        if self._start_step < 0:
+            self._start_step = step - 1
+            self._start_ms = now_ms
         elapsed_ms = now_ms - self._last_step_ms
         self._step = step
         self._last_step_ms = now_ms
@@ -135,6 +156,14 @@ class ProtectionMonitor:
             interval = max(interval, summary.interval_steps)
             if summary.interval_choice and summary.interval_choice.step_s * interval > LONG_INTERVAL_S:
                 allowed_intervals = MAX_MISSED_LONG_INTERVALS
+        local_ranks = list(local_ranks)
+        if not self.reason and not peer_unprotected and self._is_first_snapshot_late(now_ms, step):
+            self._awaits_first_snapshot = False
+            without_snapshot = [rank for rank in local_ranks if rank not in self._captured_steps]
+            if step - self._start_step <= interval:
+                self._notice = f"no snapshot has been taken yet: the interval between snapshots is {interval} steps"
+            elif without_snapshot:
+                return self.mark_unprotected(self._describe_stall(step, summary, without_snapshot))
         if self.reason or step - since_step <= allowed_intervals * interval:
             return None
 
@@ -145,6 +174,10 @@ class ProtectionMonitor:
         self._grace_ms = min(2 * self._grace_ms, MAX_GRACE_MS)  # back off, in case snapshots are merely slow
         stalled_ranks = [rank for rank in local_ranks if self._captured_steps.get(rank, -1) <= since_step + interval]
         return self.mark_unprotected(self._describe_stall(step, summary, stalled_ranks))
+
+    def _is_first_snapshot_late(self, now_ms: int, step: int) -> bool:
+        has_trained = step - self._start_step >= FIRST_SNAPSHOT_STEPS and now_ms - self._start_ms >= FIRST_SNAPSHOT_MS
+        return self._awaits_first_snapshot and self._safe_step is None and has_trained
 
     def _describe_stall(self, step: int, summary: VaultSummary | None, stalled_ranks: list[int]) -> str:
         """Explain to the user why the newest restorable step stopped advancing."""
@@ -160,7 +193,12 @@ class ProtectionMonitor:
             symptom = "snapshots are not completing on all nodes"
             hint = "another node may not be taking snapshots, peer copies may not be arriving, or replicas may differ"
 
-        if self._problem:
+        without_steps = [rank for rank in stalled_ranks if rank not in self._stepped_ranks]
+        if self._stepped_ranks and without_steps:
+            cause = (
+                f"no optimizer step was seen on {format_ranks(without_steps)}, nor module calls that keep pace with one"
+            )
+        elif self._problem:
             cause = self._problem
         elif summary is not None and summary.problem:
             cause = summary.problem

@@ -203,8 +203,13 @@ def untracked_changes_are_found():
         lambda p: p.data[3].add_(1),
         lambda p: p.data.neg_(),
         lambda p: p.data.mul_(2),
-        lambda p: setattr(p, "data", p.data + 1),
     )
+    model = holder(torch.linspace(1, 2, 1024).cuda())
+    slot, expected = Slot(TrainingState(roots=(model,))), host(model[0])
+    pending = slot.start()
+    model[0].data = model[0].data + 1  # the copy keeps the memory that it started with
+    assert pending.finish().torn_reason == "" and torch.equal(view_as_bits(slot.image().tensors["r0.p.0"]), expected)
+
     for change in changes:
         model = holder(torch.linspace(1, 2, 1024).cuda())
         slot = Slot(TrainingState(roots=(model,)))

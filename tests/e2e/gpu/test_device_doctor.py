@@ -19,7 +19,7 @@ PLANTED_FAILURES = """
 import os, sys
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-if '"fsdp2"' in sys.argv[1]:
+if '"ddp"' not in sys.argv[1]:
     raise ValueError("planted in the setup")
 
 def raise_learning_rate(optimizer, args, kwargs):
@@ -57,12 +57,12 @@ def read_checks(process: subprocess.Popen[str]) -> dict[str, dict[str, str]]:
     return {check["check"]: check for check in json.loads(output)["checks"]}
 
 
-def test_ddp_and_fsdp2_recover(tmp_path: Path) -> None:
+def test_each_strategy_recovers(tmp_path: Path) -> None:
     with doctor(tmp_path) as process:
         checks = read_checks(process)
     assert process.returncode == 0
     assert checks["gpus"]["found"].startswith("2 x ")
-    for strategy in ("ddp", "fsdp2"):
+    for strategy in ("ddp", "fsdp2", "graph"):
         assert checks[f"{strategy}_resume"]["status"] == "ok"
         assert checks[f"{strategy}_memory"]["status"] in ("ok", "warn")  # a few KiB are much for this tiny model
         assert checks[f"{strategy}_overhead"]["status"] in ("ok", "warn")
@@ -73,7 +73,7 @@ def test_wrong_weights_extra_memory_and_a_crash_fail(tmp_path: Path) -> None:
         checks = read_checks(process)
     assert process.returncode == 1
     failed = {name: check["found"] for name, check in checks.items() if check["status"] == "fail"}
-    assert set(failed) == {"ddp_resume", "ddp_memory", "fsdp2_resume"}
+    assert set(failed) == {"ddp_resume", "ddp_memory", "fsdp2_resume", "graph_resume"}
     assert "final weights differ" in failed["ddp_resume"]
     assert "baseline" in failed["fsdp2_resume"]
     assert "planted in the setup" in failed["fsdp2_resume"]

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.program.graphed_steps import GraphedSteps
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
@@ -34,6 +35,7 @@ class Graph:
 def graph(monkeypatch: pytest.MonkeyPatch) -> Iterator[Graph]:
     kind: Any = type("CUDAGraph", (Graph,), {})
     monkeypatch.setattr(cuda_graphs, "before_recording", [])
+    monkeypatch.setattr(cuda_graphs, "after_recording", [])
     cuda_graphs.install(SimpleNamespace(CUDAGraph=kind))  # type: ignore[arg-type]
     yield kind()
     assert not cuda_graphs.is_recording()
@@ -59,26 +61,26 @@ def test_replays_count_as_steps(graph: Graph) -> None:
     assert graph.done == ["ours is over", "begin", "end", *["replay"] * 4]
 
 
-class Thing(torch.nn.Module):
-    """A model or an optimizer."""
-
-
-def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
-    """A recorded forward is not a step boundary. Recorded steps end the protection, but are still counted."""
+def test_a_replay_repeats_the_recorded_events_around_its_launch(graph: Graph) -> None:
+    """The snapshot must be complete before the launch changes the parameters, and the loss exists only after it."""
     steps: list[int] = []
-    problems: list[str] = []
-    engine = ProgramEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
-    engine.set_checkpointer(checkpointer := Mock(**{"needs_loop_head.return_value": False}))
-    model, optimizer = Thing(), Thing()
-    engine.on_forward(model, ((), {}))
-    engine.attempted(optimizer)
+    engine = ProgramEngine(resume_step=0, on_step=steps.append, on_problem=pytest.fail)
+    checkpointer = Mock(**{"needs_loop_head.return_value": False})
+    for name in ("on_forward", "before_step", "on_backward", "on_step"):
+        getattr(checkpointer, name).side_effect = lambda *_, name=name, **__: graph.done.append(name)
+    engine.set_checkpointer(checkpointer)
+    GraphedSteps(engine).install()
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+
     graph.capture_begin()
     engine.on_forward(model, ((), {}))
-    assert not checkpointer.on_boundary.called and problems == []
-    engine.before_step()
+    engine.on_backward([torch.ones(())], accumulates_grad=True)
+    engine.before_step(optimizer)
     engine.attempted(optimizer)
     graph.capture_end()
-    assert "CUDA graph" in problems[0] and engine.checkpointer is None
+    assert graph.done == ["begin", "end"] and steps == []
     graph.replay()
     graph.replay()
-    assert steps == [1, 2, 3]
+    assert graph.done[2:] == ["on_forward", "before_step", "replay", "on_backward", "on_step"] * 2
+    assert steps == [1, 2]

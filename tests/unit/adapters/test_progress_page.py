@@ -37,7 +37,7 @@ def pages() -> Iterator[Pages]:
 
 def noted(pages: Pages, group: WatchedGroup, count: int = 1, shape: str = "float32[2]") -> None:
     for _ in range(count):
-        pages.watch.record_op_entered(group, b"allreduce", shape.encode(), is_counted=True)
+        pages.watch.record_op_entered(group, b"allreduce", shape.encode(), count=1)
 
 
 def spend() -> None:
@@ -153,7 +153,7 @@ def test_time_counts_for_the_innermost_kind(pages: Pages) -> None:
 
 
 def test_the_end_of_a_backward_is_waiting(pages: Pages) -> None:
-    group = WatchedGroup("0", "0-1")
+    group = WatchedGroup("0", range(2))
     pages.watch.run_in_phase(BACKWARD, spend, (), {})
     assert pages.view().collective_ns == 0, "no collective in it"
 
@@ -179,7 +179,7 @@ def test_a_step_is_an_event(pages: Pages) -> None:
 
 
 def test_operations_are_numbered_and_the_newest_kept(pages: Pages) -> None:
-    group = WatchedGroup("0", "0-3")
+    group = WatchedGroup("0", range(4))
     page.COUNTERS.pack_into(pages.memory, page.COUNTERS_OFFSET, 9, 0)
     noted(pages, group, 70)
     pages.watch.record_op_completed(group, 69)
@@ -190,16 +190,16 @@ def test_operations_are_numbered_and_the_newest_kept(pages: Pages) -> None:
 
 
 def test_sends_are_recorded_without_a_number(pages: Pages) -> None:
-    group = WatchedGroup("0", "0-3")
+    group = WatchedGroup("0", range(4))
     noted(pages, group)
-    assert pages.watch.record_op_entered(group, b"send", b"int64[1]", is_counted=False) == 0
+    assert pages.watch.record_op_entered(group, b"send", b"int64[1]", count=0) == 0
     noted(pages, group)
     assert [m.number for m in pages.view().groups[0].recent] == [1, 0, 2]
     assert pages.view().groups[0].entered == 2
 
 
 def test_the_group_unused_for_longest_is_replaced(pages: Pages) -> None:
-    groups = [WatchedGroup(f"g{i}", "0-1") for i in range(page.MAX_GROUPS + 2)]
+    groups = [WatchedGroup(f"g{i}", range(2)) for i in range(page.MAX_GROUPS + 2)]
     for group in groups:
         noted(pages, group, 3)
     names = {g.name for g in pages.view().groups}
@@ -210,7 +210,7 @@ def test_the_group_unused_for_longest_is_replaced(pages: Pages) -> None:
 
 
 def test_waiting_for_an_operation_of_a_replaced_group(pages: Pages) -> None:
-    groups = [WatchedGroup(f"g{i}", "0-1") for i in range(page.MAX_GROUPS + 1)]
+    groups = [WatchedGroup(f"g{i}", range(2)) for i in range(page.MAX_GROUPS + 1)]
     for group in groups:
         noted(pages, group)
     pages.watch.record_op_completed(groups[0], 1)
@@ -220,7 +220,7 @@ def test_waiting_for_an_operation_of_a_replaced_group(pages: Pages) -> None:
 @pytest.mark.parametrize("torn", range(0, page.OP.size, 8))
 def test_an_incomplete_operation_is_ignored(pages: Pages, torn: int) -> None:
     """The writer was stopped while it wrote the entry."""
-    group = WatchedGroup("0", "0-1")
+    group = WatchedGroup("0", range(2))
     noted(pages, group, page.RING_CAPACITY)
     at = page.GROUP_TABLE_OFFSET + page.RING_OFFSET
     before = bytes(pages.memory[at : at + page.OP.size])
@@ -233,7 +233,7 @@ def test_an_incomplete_operation_is_ignored(pages: Pages, torn: int) -> None:
 
 
 def test_an_entry_that_changed_between_two_reads_is_ignored(pages: Pages) -> None:
-    group = WatchedGroup("0", "0-1")
+    group = WatchedGroup("0", range(2))
     noted(pages, group, 5)
     before = bytes(pages.memory)
     noted(pages, group, 2)
@@ -271,7 +271,7 @@ def test_a_truncated_page() -> None:
 
 
 def test_garbage_never_raises(pages: Pages) -> None:
-    noted(pages, WatchedGroup("0", "0-1"), 40)
+    noted(pages, WatchedGroup("0", range(2)), 40)
     good = bytes(pages.memory)
     chance = random.Random(5)
     seen = 0
@@ -322,6 +322,6 @@ def test_a_forked_child_does_not_write_to_the_page(pages: Pages) -> None:
     before = bytes(pages.memory)
     pages.watch.detach()
     pages.watch.run_in_phase(BACKWARD, lambda: None, (), {})
-    pages.watch.record_op_completed(WatchedGroup("0", "0-1"), 1)
+    pages.watch.record_op_completed(WatchedGroup("0", range(2)), 1)
     assert bytes(pages.memory) == before
     assert not pages.watch.enabled

@@ -157,3 +157,19 @@ def test_a_long_interval_is_missed_only_once_before_the_alarm():
     assert run.train(5 * 64, 9000).told == []
     run.is_copied = False
     assert run.train(96, 9000).told == [False]
+
+
+@pytest.mark.parametrize("step_ms", [100, 3_000, 60_000])
+def test_a_run_without_any_snapshot_is_reported_within_twenty_steps_or_a_minute(step_ms):
+    run = Training(memory=1 << 40)
+    run.capturing = ()
+    run.exposure.record_first_step(1)
+    run.train(max(20, 60_000 // step_ms), step_ms)
+    assert run.told == [False]
+    assert "no optimizer step was seen on rank 0" in run.changes[0].reason
+
+
+def test_a_long_interval_is_mentioned_once_and_is_no_alarm():
+    run = Training(1000).train(30, 3_000)
+    assert "1000 steps" in run.exposure.pop_notice()
+    assert run.train(30, 3_000).told == [] and run.exposure.pop_notice() == ""

@@ -97,6 +97,7 @@ class ProtectionReporter:
             match message:
                 case FirstStep():
                     self._has_stepped = True
+                    monitor.record_first_step(rank)
                 case SnapshotTaken(step=step):
                     monitor.record_capture(rank, step)
                     self._captured_steps[rank] = step
@@ -161,6 +162,8 @@ class ProtectionReporter:
             expects_snapshots = self._has_stepped and self._context.agent.view.open_trial() is None
             step = worker_group.step if expects_snapshots else None
             self._report(monitor.check(now_ms, step, summary, local_ranks, peer_unprotected=peer_unprotected))
+            if notice := monitor.pop_notice():
+                log.info("%s", notice)
             self._publish()
 
             if summary is None or summary is self._last_summary or step is None or monitor.reason:

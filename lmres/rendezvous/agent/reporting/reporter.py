@@ -315,6 +315,12 @@ class AgentReporter:
                 emit("checkpoint_restored", generation, **asdict(message), rank=rank)
             case messages.ProtectionStatus(armed=True, adapter=adapter, reason=reason):
                 emit("protection_armed", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
+            case messages.ProtectionStatus(adapter="detection", reason=reason) if is_current:
+                emit(
+                    "protection_off", generation, adapter="detection", parts=[*message.parts], reason=reason, rank=rank
+                )
+                if self.is_first_time(reason):
+                    log.info("%s", reason, extra=extra)
             case messages.ProtectionStatus(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
                 # Warn only about a failed check. Missing coverage is inherent to the program; see 'lmres status'.

@@ -1,0 +1,73 @@
+"""TorchTitan is protected on the simulated device with its default CUDA graphs."""
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests import environments
+from tests.device import kit
+from tests.e2e.kit import frameworks
+from tests.e2e.kit.cluster import wait_until
+from tests.e2e.kit.running import PROGRAMS, Run
+
+pytestmark = pytest.mark.timeout(2 * environments.INSTALL_S)
+
+PROGRAM = PROGRAMS / "device" / "graphed_torchtitan.py"
+NAN_AT = 7
+
+
+def python_0_4() -> Path:
+    try:
+        return environments.build("current_frameworks")
+    except environments.Missing as error:
+        pytest.skip(str(error))
+
+
+@contextmanager
+def training(folder: Path, python: Path, ranks: int, *options: str, **env: str) -> Iterator[Run]:
+    arguments = ("FOLDER/outputs", "--steps=12", *options)
+    settings = {"nnodes": "1:1", "nproc": ranks, "python": str(python), "policy": frameworks.COLD, "preload": False}
+    with kit.running(folder, PROGRAM, *arguments, env=env, **settings) as run:
+        run.cluster.start("a")
+        yield run
+
+
+def assert_resumes_exactly(folder: Path, python: Path, *options: str) -> None:
+    with training(folder, python, 2, *options, HOLD_AT="8") as run:
+        node = run.cluster.nodes["a"]
+        run.wait_step(8)
+        wait_until("a safe step", lambda: "the run is protected" in node.log)
+        run.kill_worker(random.Random(1))
+        run.assert_bitwise()
+
+        assert [(event["generation"], event["exact"]) for event in node.events("recovery_completed")] == [(2, True)]
+        assert not node.events("resume_degraded") and run.plan(2)["recovery_step"] > 3, node.log
+        assert node.events("checkpoint_captured")[0]["step"] <= 5
+        assert "REPLAYS rank 0 0" not in node.log
+
+
+def assert_nan_is_undone(folder: Path, python: Path, *options: str) -> None:
+    with training(folder, python, 1, *options, NAN_AT=str(NAN_AT)) as run:
+        run.assert_bitwise()
+        assert run.plan(2)["failure_class"] == "bad_numbers", run.logs()
+        assert 0 < run.plan(2)["recovery_step"] < NAN_AT
+
+
+def test_0_3_resumes_exactly(tmp_path: Path) -> None:
+    assert_resumes_exactly(tmp_path, frameworks.PYTHON)
+
+
+def test_0_3_has_its_nan_undone(tmp_path: Path) -> None:
+    assert_nan_is_undone(tmp_path, frameworks.PYTHON)
+
+
+@pytest.mark.parametrize("options", [(), ("--optimizer-graph",)], ids=["one_graph", "two_graphs"])
+def test_0_4_resumes_exactly(tmp_path: Path, options: tuple[str, ...]) -> None:
+    assert_resumes_exactly(tmp_path, python_0_4(), *options)
+
+
+def test_0_4_has_its_assertion_on_the_device_taken_for_a_nan(tmp_path: Path) -> None:
+    assert_nan_is_undone(tmp_path, python_0_4())
