@@ -163,7 +163,9 @@ def to_local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         is_plain = function in _PLAIN_FUNCTION and cls.__torch_dispatch__ is _PLAIN_DISPATCH
         _is_plain_class[cls] = is_plain
 
-    if not is_plain:
+    # A frozen parameter without its own dispatch has ordinary storage. An example is bitsandbytes' Params4bit.
+    is_frozen = issubclass(cls, torch.nn.Parameter) and not tensor.requires_grad
+    if not is_plain and not (is_frozen and cls.__torch_dispatch__ is _PLAIN_DISPATCH):
         raise UnsupportedState(
             f"{where} is a {cls.__module__}.{cls.__qualname__}, a tensor class with its own operations; only "
             "plain tensors, DTensor and classes with __tensor_flatten__ can be captured"
