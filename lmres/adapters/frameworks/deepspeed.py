@@ -7,7 +7,8 @@ With bf16 and fp16, the optimizer holds float32 master parameters, which are als
 
 With ZeRO stage 3, a parameter may be partitioned or gathered between steps, and its storage can change at any time. The
 adapter therefore captures this rank's partition (``ds_tensor``). The optimizer's parameter groups are only populated
-during a step, so the adapter populates them while a snapshot is taken.
+during a step, so the adapter populates them while a snapshot is taken. Replay gathers nothing, and generates
+parameters with the full shapes instead.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.program import call_path
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
 from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.forms import TensorSpec
 from lmres.adapters.spi.framework import Counters, Framework, Running, objects_on_stack, shield
+from lmres.adapters.spi.layers import PlainLinear
 from lmres.adapters.variables import names, views
 
 _ENGINE_MODULE = "deepspeed.runtime.engine"
@@ -49,6 +52,11 @@ class DeepSpeed(Framework):
     packages: ClassVar = {"deepspeed": "deepspeed"}
     versions = ("0.18", "0.20")
     cost = "exactness"
+    added_attributes = (
+        *("ds_id", "ds_grads_remaining", "ds_recompute_parameters", "ds_model_granularity", "ds_external_parameters"),
+        *("pre_bwd_fn", "post_bwd_fn", "applied_pre_backward_ref_cnt", "_original_parameters", "_external_params"),
+        "all_parameters",
+    )
 
     def manages(self, module: Module) -> bool:
         return hasattr(type(module), "zero_optimization_stage")
@@ -137,21 +145,44 @@ class DeepSpeed(Framework):
     def inner(self, root: Module) -> Module:
         return root.module
 
+    def plain_layer_class(self, module: Module) -> type[Module] | None:
+        is_partitioned_linear = type(module) is torch.nn.Linear and "ds_id" in vars(module)
+        return PlainLinear if is_partitioned_linear else None
+
+    def gathered_forms(self, module: Module) -> Iterator[tuple[Module, str, TensorSpec]]:
+        """Yield the owner, name and full spec of each parameter, if ZeRO is enabled.
+
+        Stages 1 and 2 partition only the optimizer, and gather the parameters after its step. Their ranks are not
+        replicas either, so they too can only be compared with generated parameters.
+        """
+        if not module.zero_optimization_stage():
+            return
+        for owner in module.modules():
+            for name, parameter in owner.named_parameters(recurse=False):
+                shape = tuple(getattr(parameter, "ds_shape", parameter.shape))
+                yield owner, name, TensorSpec(shape, parameter.dtype, module.device, parameter.is_floating_point())
+
 
 def _unsupported_reason(engine: Any) -> str:
     """Return why a DeepSpeed engine's state cannot be captured, or an empty string if it can."""
     if any(getattr(engine.optimizer, name, False) for name in ("swap_optimizer", "params_in_nvme_and_cpu")):
-        return "DeepSpeed keeps part of the training state on disk (NVMe offload), where it cannot be captured"
+        return (
+            "DeepSpeed keeps part of the training state on disk (NVMe offload), where it cannot be captured;"
+            ' set the device of offload_optimizer and offload_param to "cpu"'
+        )
 
     config = engine._config.zero_config
     async_features = {
-        "ZenFlow": getattr(config, "zenflow", None),  # not every version has these options
-        "Reflow": getattr(config, "reflow", None),
-        "SuperOffload": getattr(getattr(config, "offload_optimizer", None), "super_offload", None),
+        "zenflow": getattr(config, "zenflow", None),  # not every version has these options
+        "reflow": getattr(config, "reflow", None),
+        "offload_optimizer.super_offload": getattr(getattr(config, "offload_optimizer", None), "super_offload", None),
     }
     for name, is_enabled in async_features.items():
         if is_enabled:
-            return f"DeepSpeed's {name} changes the state in the background, so the state cannot be captured"
+            return (
+                "DeepSpeed changes the state in the background, so the state cannot be captured;"
+                f" remove zero_optimization.{name} from its configuration"
+            )
     return ""
 
 

@@ -152,6 +152,11 @@ def _wrap_step(
 
     def step(self: object, *args: object, **kwargs: object) -> object:
         attempts_before = engine.attempts
+        if not attempts_before and engine.is_protected and any(map(_has_opaque_fp8_parameters, engine.roots)):
+            engine.refuse(
+                "the FP8 parameters of this version of Transformer Engine cannot be captured;"
+                " upgrade it, or remove --fp8-param-gather"
+            )
         result = original(self, *args, **kwargs)
 
         torch_optimizers = []
@@ -163,6 +168,14 @@ def _wrap_step(
         return result
 
     return step
+
+
+def _has_opaque_fp8_parameters(root: Module) -> bool:
+    """Return whether the model stores its parameters in FP8, in a tensor class that does not expose its data."""
+    if not getattr(getattr(root, "ddp_config", None), "fp8_param_gather", False):
+        return False
+    classes = set(map(type, root.parameters())) - {torch.nn.Parameter}
+    return not all(hasattr(cls, "__tensor_flatten__") for cls in classes)
 
 
 def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
@@ -180,7 +193,10 @@ def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
 
 def _wrap_fsdp_init(engine: Engine, original_init: Callable[..., object]) -> Callable[..., object]:
     def __init__(self: object, *args: object, **kwargs: object) -> None:
-        engine.refuse("the state of Megatron's own FSDP cannot be captured")
+        engine.refuse(
+            "the state of Megatron's own FSDP cannot be captured;"
+            " use --use-distributed-optimizer without --use-megatron-fsdp"
+        )
         original_init(self, *args, **kwargs)
 
     return __init__

@@ -4,16 +4,26 @@ Before loading a checkpoint, TorchTitan runs a no-op optimizer step, which must 
 
 TorchTitan 0.3 uses torchdata's ``StatefulDataLoader``. If the dataset has no state, that loader resumes by skipping
 batches, and counts them twice. The next resume would then skip too many, so the adapter corrects the count.
+
+TorchTitan wraps the ``forward`` of its layers in code that redistributes tensors between ranks. Replay therefore runs
+its linear, embedding and normalization layers as torch's own layers, with this rank's shapes.
 """
 
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, ClassVar
 
+from torch import nn
+
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Counters, Framework, Running, shield
+from lmres.adapters.spi.layers import PlainLinear
+from lmres.adapters.spi.registry import framework_of
+
+_LAYER_PACKAGE = "torchtitan.models.common."
+"""The package of the standard layers. Quantized layers are defined elsewhere, and compute with other kernels."""
 
 
 class TorchTitan(Framework):
@@ -37,6 +47,13 @@ class TorchTitan(Framework):
             completed_steps = trainer.step - 1
             trainer.step = step + 1
         return Counters(is_of_loop=True, steps=step - completed_steps, lost="the state lacks TorchTitan's token count")
+
+    def plain_layer_class(self, module: nn.Module) -> type[nn.Module] | None:
+        if module._modules or not isinstance(module, (nn.Linear, nn.Embedding, nn.RMSNorm, nn.LayerNorm)):
+            return None
+        if not framework_of(module).class_of(module).__module__.startswith(_LAYER_PACKAGE):
+            return None
+        return next((cls for cls in (nn.Embedding, nn.RMSNorm, nn.LayerNorm) if isinstance(module, cls)), PlainLinear)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         optimizer_modules = (

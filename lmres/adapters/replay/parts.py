@@ -34,7 +34,7 @@ from lmres.adapters.replay.stand_ins import (
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.forms import SHARDED_REASON, TensorSpec, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of
+from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of, plain_layer_class
 from lmres.adapters.spi.side_effects import is_compiled
 
 MAX_PARAMETER_FRACTION = 0.25
@@ -48,6 +48,8 @@ _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "
 # The torch packages whose modules are replayed. Torch's other module classes are wrappers that act on their children.
 _TORCH_LAYER_PACKAGES = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
+_PIPELINE_STAGES = frozenset({"PipelineModule"})
+"""The classes of parallelism libraries that only call their layers in order, so that the layers can be replayed."""
 _PARALLELISM_LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
 _DISTRIBUTED_TENSOR_CLASSES = frozenset({"DTensor", "AsyncCollectiveTensor"})
 """The tensor classes that tensor parallelism passes between modules."""
@@ -223,7 +225,7 @@ class ReplayCatalog:
 
     def assign_parameter_fractions(self, roots: list[Module]) -> None:
         """Set each covered part's ``parameter_fraction``. A parameter counts for the smallest part that contains it."""
-        sizes = {id(parameter): parameter.numel() for root in roots for parameter in root.parameters()}
+        sizes = {id(parameter): _size(parameter) for root in roots for parameter in root.parameters()}
         total = sum(sizes.values()) or 1
         smallest_first = sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules()))
         for part in smallest_first:
@@ -383,6 +385,8 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
         if not is_layer:
             if id(module) in skipped_ids or unwrap_module(module) is not module:
                 continue
+            if type(module).__name__ in _PIPELINE_STAGES:
+                continue
             if reason := _check_wrapper(module):
                 skipped_ids.update(map(id, module.modules()))
                 yield ReplayPart(label, module, reason)
@@ -395,6 +399,7 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
         part = ReplayPart(label, module, framework=framework, is_compiled=in_compiled_code)
         source = _stand_in_source(framework, module)
         needs_stand_in = framework is not PLAIN_PYTORCH or in_compiled_code or stand_ins.is_sharded
+        needs_stand_in |= plain_layer_class(module) is not None
         if source is None or not needs_stand_in:
             if is_layer:
                 problem = root_framework.replay_problem(module)
@@ -428,7 +433,12 @@ def _attach_stand_in(part: ReplayPart, stand_ins: StandInFactory, source: Module
 
 
 def _count_parameters(module: Module) -> int:
-    return sum(parameter.numel() for parameter in module.parameters())
+    return sum(map(_size, module.parameters()))
+
+
+def _size(parameter: torch.Tensor) -> int:
+    """Return the number of a parameter's elements, even while ZeRO stage 3 has emptied the parameter."""
+    return int(getattr(parameter, "ds_numel", parameter.numel()))
 
 
 def _stand_in_source(framework: Framework, module: Module) -> Module | None:
@@ -492,6 +502,9 @@ def _check_module(framework: Framework, module: Module) -> str:
 
 def _check_wrapper(module: Module) -> str:
     """Return why a module and all its descendants must be skipped, or an empty string if they need not be."""
+    if plain_layer_class(module) is not None:
+        return ""
+
     attributes = vars(module)
     cls = framework_of(module).class_of(module)
     if any(name in attributes or name in module._parameters or name in module._modules for name in _FSDP_ATTRIBUTES):

@@ -18,7 +18,7 @@ from lmres.adapters.capture.rng import preserve_rng
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.forms import TensorSpec, is_sharded
-from lmres.adapters.spi.registry import framework_of, managed_modules
+from lmres.adapters.spi.registry import framework_of, managed_modules, plain_layer_class
 from lmres.adapters.spi.side_effects import is_compiled
 from lmres.system.torch_support import explain_error
 
@@ -47,6 +47,7 @@ class StandInFactory:
             for framework, module in managed_modules(root)
             for owner, name, spec in framework.gathered_forms(module)
         }
+        self._ignored_prefixes = (*_WRAPPER_ATTRIBUTES, *framework_of(unwrap_module(root)).added_attributes)
         self.is_sharded = bool(self._gathered_specs) or any(map(is_sharded, root.parameters()))
         tensors = [*self._gathered_specs.values(), *root.parameters()]
         self.device = next((tensor.device for tensor in tensors if tensor.device.type != "cpu"), torch.device("cpu"))
@@ -66,13 +67,17 @@ class StandInFactory:
         if id(module) in memo:
             return memo[id(module)]
 
-        stand_in: nn.Module = object.__new__(framework_of(module).class_of(module))
+        layer_class = plain_layer_class(module)
+        stand_in: nn.Module = object.__new__(layer_class or framework_of(module).class_of(module))
         memo[id(module)] = stand_in
         nn.Module.__init__(stand_in)
         attributes = vars(stand_in)
-        attributes |= {
-            name: value for name, value in _custom_attributes(module) if not name.startswith(_WRAPPER_ATTRIBUTES)
-        }
+        if layer_class is None:
+            attributes |= {
+                name: value for name, value in _custom_attributes(module) if not name.startswith(self._ignored_prefixes)
+            }
+        else:
+            attributes |= {name: getattr(module, name) for name in layer_class.__constants__}
         if is_compiled(attributes.get("forward")):
             del attributes["forward"]
         attributes |= {"training": module.training, "_buffers": dict(module._buffers)}
@@ -107,7 +112,7 @@ class StandInFactory:
 
         shape: tuple[int, ...]
         if isinstance(module, nn.Linear):
-            shape = INPUT_ROWS, weight.shape[1]
+            shape = INPUT_ROWS, weight.shape[-1]
         elif isinstance(module, (nn.LayerNorm, nn.RMSNorm)):
             shape = INPUT_ROWS, *weight.shape
         elif isinstance(module, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):

@@ -93,6 +93,8 @@ class Framework(ReleasedFramework):
     """The oldest and newest tested framework versions, such as ``"2.4"``. The adapter also tries other versions."""
     cost: Cost = "protection"
     """The default cost of a patch: the guarantee that is lost if the patch is incompatible with the framework."""
+    added_attributes: tuple[str, ...] = ()
+    """The attributes that the framework adds to the modules of the program's model. Replay ignores them."""
 
     @functools.cached_property
     def fit(self) -> AdapterCompatibility:

@@ -30,6 +30,11 @@ def managed_modules(root: Module) -> list[tuple[Framework, Module]]:
     return [(framework, module) for framework, module in pairs if framework is not PLAIN_PYTORCH]
 
 
+def plain_layer_class(module: Module) -> type[Module] | None:
+    """Return the torch layer class that replay runs in place of a framework's own layer, or None."""
+    return next(filter(None, (framework.plain_layer_class(module) for framework in _frameworks)), None)
+
+
 def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
     """Return the models in ``root`` that need auxiliary files, each with the file contents by name."""
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]

@@ -3,12 +3,12 @@
 import re
 import sys
 from importlib import metadata
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
-from lmres.adapters.frameworks.deepspeed import DeepSpeed
+from lmres.adapters.frameworks.deepspeed import DeepSpeed, _unsupported_reason
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.program.engine import ProgramEngine
@@ -61,6 +61,23 @@ def test_only_a_framework_that_runs_the_forward_is_in_use(monkeypatch: pytest.Mo
 
     assert used_in("transformers.models") == used_in("torch.nn") == []
     assert used_in("transformers.trainer") == [Transformers]
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "zero", "setting"),
+    [
+        ({"swap_optimizer": True}, {}, "offload_optimizer"),
+        ({"params_in_nvme_and_cpu": True}, {}, "offload_param"),
+        ({}, {"zenflow": object()}, "zero_optimization.zenflow"),
+        ({}, {"reflow": object()}, "zero_optimization.reflow"),
+        ({}, {"offload_optimizer": SimpleNamespace(super_offload=True)}, "offload_optimizer.super_offload"),
+    ],
+)
+def test_deepspeed_is_refused_with_the_setting_to_change(
+    optimizer: dict[str, bool], zero: dict[str, object], setting: str
+) -> None:
+    config = SimpleNamespace(zero_config=SimpleNamespace(**zero))
+    assert setting in _unsupported_reason(SimpleNamespace(optimizer=SimpleNamespace(**optimizer), _config=config))
 
 
 def engine_at(step: int) -> ProgramEngine:
