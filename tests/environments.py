@@ -1,6 +1,6 @@
 """The environments that tests need beside the present one. All lie in its folder.
 
-*Layers* add packages to it: the frameworks, torchao, the trackers, and the libraries and the trainers of the corpus.
+*Layers* add packages to it: the frameworks, PEFT, torchao, the trackers, and the corpus's libraries and trainers.
 
 The others have other versions of torch and of Python, the Python of conda-forge, or current frameworks. They lie in the
 folder ``matrix``, and are brought up to date each time they are used. uv
@@ -63,6 +63,7 @@ OTHERS = {"current_frameworks": Environment("3.12", "2.16", more="frameworks_cur
 
 LAYERS = {
     "frameworks": ("", {"agents", "corpus", "frameworks", "modes", "slurm", "trainers"}),
+    "lora": ("frameworks", {"modes"}),
     "torchao": ("", {"agents"}),
     "trackers": ("", {"agents"}),
     "libraries": ("frameworks", {"corpus", "trainers"}),

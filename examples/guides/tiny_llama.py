@@ -47,17 +47,10 @@ def two_layers() -> Trainer.Config:
     config = llama3_debugmodel()
     config.model_spec.model.layers = config.model_spec.model.layers[:2]
     config.loss.num_chunks = 2
-    config.activation_checkpoint = None
     config.tokenizer = Words.Config()
     config.dataloader = Loader.Config()
-    config.training = TrainingConfig(
-        local_batch_size=ROWS,
-        seq_len=LENGTH,
-        steps=1_000_000,
-        mixed_precision_param="float32",
-        disable_cuda_graphs=True,
-    )
-    config.parallelism = ParallelismConfig(spmd_backend="partial_dtensor")
+    config.training = TrainingConfig(local_batch_size=ROWS, seq_len=LENGTH, steps=1_000_000)
+    config.parallelism = ParallelismConfig(spmd_backend="partial_dtensor")  # the default fails with torch 2.13
     config.metrics.log_freq = 10
     config.debug.seed = 0
     return config

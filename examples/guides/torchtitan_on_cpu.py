@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch.distributed.fsdp import FSDPModule
+from torch.nn.attention.flex_attention import create_mask
 
 torch._utils._get_available_device_type = lambda: "cpu"
 torch.cpu.device_count, torch.cpu.current_device = lambda: 1, lambda: 0
@@ -39,9 +40,13 @@ ROWS, LENGTH = 2, 32
 IS_0_3 = not hasattr(torchtitan.trainer, "TrainingEngine")
 
 
-def causal(q, k, v, *, scale, enable_gqa, **_):
-    """FlexAttention has no backward on a processor. Each row here is one document, so the mask is this simple."""
-    return F.scaled_dot_product_attention(q, k, v, is_causal=True, scale=scale, enable_gqa=enable_gqa), None
+def causal(q, k, v, *, block_mask, scale, enable_gqa, **_):
+    """FlexAttention has no backward on a processor. Each row here is one document, so the mask is simply causal, unless
+    context parallelism has split the queries."""
+    if q.shape[2] == k.shape[2]:
+        return F.scaled_dot_product_attention(q, k, v, is_causal=True, scale=scale, enable_gqa=enable_gqa), None
+    mask = create_mask(block_mask.mask_mod, len(q), 1, q.shape[2], k.shape[2], q.device)
+    return F.scaled_dot_product_attention(q, k, v, mask, scale=scale, enable_gqa=enable_gqa), None
 
 
 (attention.FlexAttention if IS_0_3 else attention.FlexInnerAttention).compiled_flex_attn = staticmethod(causal)

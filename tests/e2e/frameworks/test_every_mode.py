@@ -18,7 +18,7 @@ import pytest
 
 from tests.contract.resume_kit import Nursery
 from tests.e2e.kit.corruption import REPLAY_POLICY, corruptions
-from tests.e2e.kit.frameworks import IMPORTED, nursery_with, with_agents
+from tests.e2e.kit.frameworks import IMPORTED, assert_b_is_replaced, nursery_with, with_agents
 from tests.e2e.kit.running import Run
 
 HOLDS = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "11"}
@@ -76,8 +76,7 @@ def test_replay_finds_a_wrong_node_of_megatron(
         run.assert_bitwise()
         faults = sorted(corruptions(run), key=lambda fault: fault["time"])
         assert "LinearProduct" in faults[0]["detail"], faults
-        named = [fault["suspects"] for fault in faults if fault["verdict"] == "attributed"]
-        assert named == [[{"node_id": "b", "rank": 1}]], faults
+        assert_b_is_replaced(run)
 
 
 def lose_both(run: Run, program: str, early: int = 2) -> None:

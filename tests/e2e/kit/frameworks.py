@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.contract.resume_kit import Life, Nursery, Trial
+from tests.e2e.kit.corruption import REPLAY_POLICY, corruptions
 from tests.e2e.kit.running import Run, running
 
 PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
@@ -21,6 +22,7 @@ IMPORTED = {
     "with_lightning.py": ("lightning.pytorch",),
     "with_fabric.py": ("lightning.pytorch",),
     "with_transformers.py": ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2"),
+    "with_lora.py": ("transformers.trainer", "transformers.models.llama.modeling_llama"),
     "with_accelerate.py": ("accelerate",),
     "with_deepspeed.py": ("deepspeed.runtime.zero.muon.muon_optimizer",),  # needs torch's compiler
     "with_megatron.py": ("megatron.core.models.gpt.gpt_layer_specs", "megatron.core.optimizer"),
@@ -89,6 +91,34 @@ def assert_comes_back_exactly(nursery: Nursery, folder: Path, words: str) -> Non
         run.assert_bitwise()
         run.assert_lost_at_most(2)
         assert run.cluster.all_events("resume_degraded") == []
+
+
+def assert_resumes_exactly(nursery: Nursery, folder: Path, words: str) -> None:
+    """Like ``assert_comes_back_exactly``, but with forked workers, and with the kill after a fixed step."""
+    with with_agents(nursery, folder, tuple(words.split()), is_forked=True, env={"HOLD_AT": "7"}) as run:
+        run.kill_when_held("a", "b")
+        run.assert_bitwise()
+        assert {event["level"] for event in run.cluster.all_events("recovery_completed")} == {"exact"}, run.logs()
+        assert len(run.cluster.all_events("checkpoint_restored", generation=2)) == 2
+        assert corruptions(run) == []
+
+
+def assert_wrong_node_is_replaced(nursery: Nursery, folder: Path, words: str, nodes: str) -> None:
+    """Let node b multiply matrices wrongly. Check that it is named and replaced, and that its steps are undone."""
+    env = {"WRONG_NODE": "b", "WRONG_AT": "24"}
+    settings = {"nnodes": f"{len(nodes)}:{len(nodes) + 1}", "policy": REPLAY_POLICY, "env": env}
+    with with_agents(nursery, folder, tuple(words.split()), is_forked=True, **settings) as run:
+        run.cluster.form(*nodes, "s")
+        run.assert_bitwise()
+        assert_b_is_replaced(run)
+
+
+def assert_b_is_replaced(run: Run) -> None:
+    """Check that only node b was blamed for silent corruption, and that the standby has taken its slot."""
+    faults = corruptions(run)
+    named = [fault["suspects"] for fault in faults if fault["verdict"] == "attributed"]
+    assert named == [[{"node_id": "b", "rank": 1}]], faults
+    assert run.plan(run.generation())["active"]["1"] == "s"
 
 
 def assert_megatron_is_replayed(nursery: Nursery, folder: Path) -> None:

@@ -47,5 +47,21 @@ def test_repeats_a_step(nursery: Nursery, tmp_path: Path, words: str, ranks: int
     frameworks.repeat_a_step(Trial(nursery, tmp_path, *words.split(), ranks=ranks, env=frameworks.TORCHRUN), files=6)
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "with_torchtitan.py --pipeline=2 --chunks=2 --steps=10",
+        "with_torchtitan.py --experts=2 --muon --steps=10",
+        "with_torchtitan.py --context=2 --recipe --folder=FOLDER/outputs",
+    ],
+)
+def test_a_recipe_resumes_exactly(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    frameworks.assert_resumes_exactly(nursery, tmp_path, words)
+
+
+def test_a_wrong_node_of_torchtitan_is_replaced(nursery: Nursery, tmp_path: Path) -> None:
+    frameworks.assert_wrong_node_is_replaced(nursery, tmp_path, "with_torchtitan.py --steps=50", "abc")
+
+
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     frameworks.assert_megatron_is_replayed(nursery, tmp_path)

@@ -53,6 +53,15 @@ def pace(step):
             time.sleep(3600)
 
 
+def plant_wrong_kernel(step):
+    """From step WRONG_AT on, matrix products are slightly wrong on the node WRONG_NODE, below all Python code."""
+    is_due = "WRONG_AT" in os.environ and step >= int(os.environ["WRONG_AT"])
+    if is_due and os.environ.get("LMRES_NODE_ID") == os.environ["WRONG_NODE"] and not hasattr(torch, "wrong_kernels"):
+        torch.wrong_kernels = torch.library.Library("aten", "IMPL")  # a property of the machine, not program state
+        torch.wrong_kernels.impl("mm", lambda a, b: torch.bmm(a[None], b[None])[0] * (1 + 2**-6), "CPU")
+        torch.wrong_kernels.impl("mm.out", lambda a, b, *, out: out.copy_(torch.mm(a, b)), "CPU")
+
+
 def bits(tensor):
     """The bytes of a tensor, also of a type that NumPy does not have. Of a sharded one, those of this rank."""
     tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor

@@ -34,8 +34,8 @@ class NotingTrainer(version.PacedTrainer):
         return not self.is_told_to_stop
 
 
-options = ["--replicas=2", "--steps=100000", f"--folder={out / 'outputs'}", *os.environ["OPTIONS"].split()]
-trainer = version.build(parse(options))
+options = ["--replicas=2", "--no-cuda-graphs", "--steps=100000", f"--folder={out / 'outputs'}"]
+trainer = version.build(parse([*options, *os.environ["OPTIONS"].split()]))
 trainer.__class__ = NotingTrainer
 trainer.train()
 trainer.close()

@@ -4,18 +4,48 @@ import sys
 from dataclasses import dataclass
 
 import numpy as np
-from common import pace
+import torch
+import torch.distributed as dist
+from common import pace, plant_wrong_kernel
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data import ConcatThenSplitPackingConfig, GrainDataLoader, SingleDatasetConfig
 from torchtitan.components.data.dataset import TextSequence
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
-from torchtitan.components.optim import AdamW, LRSchedulersContainer, Optim, OptimizersContainer
+from torchtitan.components.optim import AdamW, DistMuon, LRSchedulersContainer, Optim, OptimizersContainer
 from torchtitan.components.optim.ema import EMA
 from torchtitan.config import TrainingConfig
 from torchtitan.config.parallelism import ParallelismConfig
-from torchtitan.models.llama3 import build_model_config
+from torchtitan.config.transform import ContextParallelTransform
+from torchtitan.distributed.activation_remat import FullActivationRematConfig
+from torchtitan.distributed.flex_shard import BucketConfig, ComputeLayout, Owned
+from torchtitan.models import deepseek_v3, llama3
+from torchtitan.models.common.attention import FlexInnerAttention
+from torchtitan.models.common.attention.cp_attention import AllGatherKVFlexInnerAttention
 from torchtitan.trainer import Trainer
 from torchtitan_on_cpu import LENGTH, ROWS, Words
+
+CONTEXT_LENGTH = 256
+"""Context parallelism needs a whole block of FlexAttention on each of two ranks."""
+
+
+def all_to_all(outputs, inputs, group):
+    """Gloo exchanges chunks of different sizes only within one tensor."""
+    sizes = [len(chunk) for chunk in outputs]
+    received = torch.cat(outputs)
+    dist.all_to_all_single(received, torch.cat(inputs), sizes, [len(chunk) for chunk in inputs], group=group)
+    for output, chunk in zip(outputs, received.split(sizes), strict=True):
+        output.copy_(chunk)
+
+
+def widen(*arguments):
+    *operands, dtype = arguments
+    return [operand.to(dtype) for operand in operands]
+
+
+dist.all_to_all = all_to_all
+KERNELS = torch.library.Library("aten", "IMPL")  # the CPU cannot multiply bf16 matrices into a float32 result
+KERNELS.impl("mm.dtype", lambda *arguments: torch.mm(*widen(*arguments)), "CPU")
+KERNELS.impl("addmm.dtype_out", lambda *arguments, **options: torch.addmm(*widen(*arguments), **options), "CPU")
 
 
 class Text:
@@ -39,22 +69,49 @@ class PacedTrainer(Trainer):
         super().train_step(batches)
         if "--count" in sys.argv:
             self.count = getattr(self, "count", 0) + 1
+        plant_wrong_kernel(self.engine.num_completed_steps)
         pace(self.engine.num_completed_steps)
 
 
+def muon(layers):
+    """Muon for the attention's output projections."""
+    torch.Tensor.record_stream = lambda *_: None  # only implemented for CUDA
+    names = tuple(f"layers.{layer}.attention.wo.weight" for layer in range(layers))
+    layout = ComputeLayout(shardings_by_mesh_axis={"dp_shard": Owned()}, compute_dtype=torch.bfloat16)
+    return DistMuon.Config(
+        pattern=r"wo\.weight",
+        bucket_configs=[BucketConfig(patterns=names)],
+        compute_sharding_by_fqn=dict.fromkeys(names, layout),
+    )
+
+
 def build(args):
-    parallelism = ParallelismConfig(data_parallel_replicate_degree=args.replicas, tensor_parallel_degree=args.tensor)
-    model = build_model_config("debugmodel", seq_len=LENGTH, attn_backend="flex", parallelism=parallelism)
-    model.layers = model.layers[:2]
+    microbatches = ROWS if args.pipeline > 1 else 1
+    parallelism = ParallelismConfig(
+        data_parallel_replicate_degree=args.replicas,
+        tensor_parallel_degree=args.tensor,
+        context_parallel_degree=args.context,
+        expert_parallel_degree=args.experts,
+        pipeline_parallel_degree=args.pipeline,
+        pipeline_parallel_schedule="Interleaved1F1B" if args.chunks > 1 else "1F1B",
+        num_pp_microbatches=microbatches,
+    )
+    family, layers = deepseek_v3 if args.experts > 1 else llama3, max(2, args.pipeline * args.chunks)
+    model = family.build_model_config("debugmodel", seq_len=LENGTH, attn_backend="flex", parallelism=parallelism)
+    model.layers = model.layers[:layers]
+    if args.context > 1:
+        ContextParallelTransform(inner_attention_map={FlexInnerAttention: AllGatherKVFlexInnerAttention}).transform(
+            model
+        )
+    adamw = AdamW.Config(pattern=".*")
     config = PacedTrainer.Config(
         model=model,
         loss=ChunkedLossWrapper.Config(num_chunks=2, loss_fn=CrossEntropyLoss.Config(global_vocab_size=2048)),
         optim=Optim.Config(
-            optimizer=OptimizersContainer.Config(optimizers=[AdamW.Config(pattern=".*")]),
+            optimizer=OptimizersContainer.Config(optimizers=[muon(layers), adamw] if args.muon else [adamw]),
             lr_scheduler=LRSchedulersContainer.Config(warmup_steps=2, decay_ratio=0.8),
             ema=EMA.Config(decays=[0.9]) if args.ema else None,
         ),
-        activation_remat=None,
         tokenizer=Words.Config(),
         dataloader=GrainDataLoader.Config(
             dataset=ConcatThenSplitPackingConfig(dataset=SingleDatasetConfig(source=Text()))
@@ -62,15 +119,19 @@ def build(args):
         dump_folder=args.folder or "outputs",
         checkpointer=CheckpointManager.Config(interval=4) if args.folder else None,
         training=TrainingConfig(
-            num_tokens_per_microbatch_per_dp_rank=ROWS * LENGTH,
+            num_tokens_per_microbatch_per_dp_rank=CONTEXT_LENGTH if args.context > 1 else ROWS * LENGTH // microbatches,
             max_context_length=LENGTH,
             steps=args.steps,
-            mixed_precision_param="float32",
-            disable_cuda_graphs=True,
+            disable_cuda_graphs=args.no_cuda_graphs,
         ),
         parallelism=parallelism,
     )
     config.debug.seed = 1
+    if args.recipe:
+        config.activation_remat = FullActivationRematConfig()
+        config.checkpointer.async_mode = "async"
+        config.metrics.enable_tensorboard = config.profiler.enable_profiling = True
+        config.metrics.log_freq, config.profiler.profile_freq = 2, 5
     return config.build()
 
 

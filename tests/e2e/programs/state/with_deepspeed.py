@@ -2,7 +2,8 @@
 Accumulation, clipping, a schedule. ``--precision``: ``bf16``, or ``fp16`` with a scale that overflows again and again.
 
 ``--offload``: the optimizer is on the CPU, and it is that of ``torch``, or that of ``deepspeed``, which a C++ compiler
-builds for a minute or two. ``--load``: it begins at its newest checkpoint."""
+builds for a minute or two. ``--load``: it begins at its newest checkpoint.
+``--recipe``: overlapped communication, offloaded parameters, and several subgroups of them."""
 
 import argparse
 import os
@@ -12,17 +13,17 @@ import deepspeed
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from common import Rows, finish, net, pace, written
+from common import Rows, finish, net, pace, plant_wrong_kernel, written
 from deepspeed.accelerator import get_accelerator
 from deepspeed.pipe import PipelineModule
-
-STEPS = 14
 
 
 def settings(args):
     zero = {"stage": args.stage, "stage3_param_persistence_threshold": 100}  # smaller ones stay complete: the biases
     if args.offload:
         zero["offload_optimizer"] = {"device": "cpu"}
+    if args.recipe:
+        zero |= {"overlap_comm": True, "offload_param": {"device": "cpu"}, "sub_group_size": 100}
     scale = {"initial_scale_power": 18, "loss_scale_window": 2, "hysteresis": 1} if args.precision == "fp16" else {}
     return {
         "train_micro_batch_size_per_gpu": 4,
@@ -39,9 +40,11 @@ def main():
     options = argparse.ArgumentParser()
     options.add_argument("folder")
     options.add_argument("--stage", type=int, default=1)
+    options.add_argument("--steps", type=int, default=14)
     options.add_argument("--pipe", type=int, default=0)
     options.add_argument("--precision", default="fp32")
     options.add_argument("--offload", choices=["torch", "deepspeed"])
+    options.add_argument("--recipe", action="store_true")
     options.add_argument("--load", action="store_true")
     args = options.parse_args()
     get_accelerator().is_fp16_supported = lambda: True  # torch computes it on any processor, though slowly
@@ -66,9 +69,10 @@ def main():
     def stepped():
         if engine.global_steps % 3 == 0:
             engine.save_checkpoint(folder, client_state={"rank": rank})
+        plant_wrong_kernel(engine.global_steps)
         pace(engine.global_steps)
 
-    while engine.global_steps < STEPS:
+    while engine.global_steps < args.steps:
         if args.pipe:
             engine.train_batch()
             stepped()

@@ -1,8 +1,10 @@
 """A small GPT with Megatron Core: data parallel, ``--tensor 2``, ``--pipeline 2`` (interleaved with ``--chunks 2``) or
 ``--experts 4``. Two micro-batches, clipping, a schedule, dropout. In half precision the optimizer has its own float32
-copies of the parameters. ``--wrong NODE``: from step 20 on, matrix products are a little wrong on this node."""
+copies of the parameters. ``--wrong NODE``: from step 20 on, matrix products are a little wrong on this node.
+``--recipe``: the options of Megatron-LM's recipes for Llama and Mixtral that need no Transformer Engine."""
 
 import argparse
+import contextlib
 import logging
 import os
 from functools import partial
@@ -20,11 +22,21 @@ from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.transformer.module import Float16Module
-from megatron.core.transformer.moe import moe_utils
+from megatron.core.transformer.moe import moe_utils, token_dispatcher
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 BATCHES, ROWS, LENGTH, WORDS = 2, 4, 16, 32
+
+
+class Stream:
+    """Stands for a CUDA stream and its events."""
+
+    def record_event(self):
+        return self
+
+    def synchronize(self):
+        pass
 
 
 def without_cuda():
@@ -38,8 +50,14 @@ def without_cuda():
     kind = torch.Tensor.type
     torch.Tensor.type = lambda self, *to: kind(self, *to) if to else kind(self).replace("torch.", "torch.cuda.")
     torch.cuda.current_device, torch.cuda.synchronize = lambda: "cpu", lambda *_: None
-    torch.cuda.current_stream, torch.cuda.is_current_stream_capturing = lambda *_: None, lambda: False
+    stream = Stream()
+    torch.cuda.current_stream = torch.cuda.Stream = lambda *_: stream
+    torch.cuda.stream, torch.cuda.is_current_stream_capturing = contextlib.nullcontext, lambda: False
     moe_utils.te_general_gemm = None  # it looks for it even where Transformer Engine is not installed
+    move = token_dispatcher.maybe_move_tensor_to_cpu  # it converts only CUDA tensors to NumPy
+    token_dispatcher.maybe_move_tensor_to_cpu = lambda value, as_numpy=False, **options: (
+        value.cpu().numpy() if as_numpy and torch.is_tensor(value) else move(value, **options)
+    )
     torch.cuda.manual_seed = torch.manual_seed
     torch.cuda.get_rng_state = torch.get_rng_state
     logging.getLogger(tensor_parallel.random.__name__).setLevel(logging.ERROR)  # it has only one generator here
@@ -81,11 +99,24 @@ def settings(args):
         given |= {
             "num_moe_experts": args.experts,
             "expert_model_parallel_size": 2,
-            "moe_token_dispatcher_type": "allgather",  # the others need streams of CUDA
             "moe_aux_loss_coeff": 0.01,
             "moe_router_score_function": "sigmoid",
             "moe_router_enable_expert_bias": True,
             "add_bias_linear": False,
+        }
+    if args.recipe:
+        given |= {
+            "normalization": "RMSNorm",
+            "gated_linear_unit": True,
+            "activation_func": torch.nn.functional.silu,
+            "bias_activation_fusion": True,
+            "add_bias_linear": False,
+            "num_query_groups": 2,
+            "cross_entropy_loss_fusion": True,
+            "recompute_granularity": "full",
+            "recompute_method": "uniform",
+            "recompute_num_layers": 1,
+            "moe_token_dispatcher_type": "alltoall",
         }
     return TransformerConfig(
         num_layers=max(2, args.pipeline * args.chunks),
@@ -97,8 +128,7 @@ def settings(args):
         tensor_model_parallel_size=args.tensor,
         pipeline_model_parallel_size=args.pipeline,
         virtual_pipeline_model_parallel_size=args.chunks if args.chunks > 1 else None,
-        gradient_accumulation_fusion=False,
-        bias_dropout_fusion=False,
+        bias_dropout_fusion=True,  # the default of Megatron-LM's command line
         **given,
     )
 
@@ -107,7 +137,8 @@ def chunk(args, config, number):
     """One of the parts of the model that this rank computes."""
     model = GPTModel(
         config=config,
-        transformer_layer_spec=get_gpt_layer_local_spec(args.experts or None),
+        transformer_layer_spec=get_gpt_layer_local_spec(args.experts or None, normalization=config.normalization),
+        position_embedding_type="rope" if args.recipe else "learned_absolute",
         vocab_size=WORDS,
         max_sequence_length=LENGTH,
         pre_process=parallel_state.is_pipeline_first_stage(ignore_virtual=False, vp_stage=number),
@@ -115,7 +146,7 @@ def chunk(args, config, number):
         vp_stage=number,
     )
     buckets = DistributedDataParallelConfig(
-        grad_reduce_in_fp32=bool(args.half),
+        grad_reduce_in_fp32=bool(args.half) and not args.recipe,
         use_distributed_optimizer=args.distributed_optimizer,
         overlap_grad_reduce=args.overlap,
         overlap_param_gather=args.overlap and args.distributed_optimizer,
@@ -150,6 +181,7 @@ def main():
     options.add_argument("--half", choices=["bf16", "fp16"])
     options.add_argument("--distributed-optimizer", action="store_true")
     options.add_argument("--overlap", action="store_true")
+    options.add_argument("--recipe", action="store_true")
     options.add_argument("--wrong", default="")
     args = options.parse_args()
     without_cuda()

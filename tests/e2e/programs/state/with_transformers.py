@@ -2,7 +2,8 @@
 after each epoch, workers of the loader unless ``--no-workers``. With ``--bf16`` in mixed precision, with
 ``--deepspeed`` through DeepSpeed. ``--bare``: neither evaluation nor checkpoints. ``--stock``: early stopping instead
 of a callback of its own. ``--count``: its callback counts the steps. ``--wide``: two epochs of 11 steps.
-``--subclass``: a Trainer with a loss of its own. With NAN set, the loss of step 5 is NaN in rank 1's first life."""
+``--subclass``: a Trainer with a loss of its own. With NAN set, the loss of step 5 is NaN in rank 1's first life.
+``--fsdp``: FSDP2 through Accelerate, which needs a GPU; with ``--offload`` the shards are in host memory."""
 
 import os
 import sys
@@ -20,6 +21,7 @@ from transformers import (
     set_seed,
 )
 
+FSDP = {"version": 2, "activation_checkpointing": True}
 DEEPSPEED = {
     "zero_optimization": {"stage": 2},
     "zero_allow_untested_optimizer": True,
@@ -85,6 +87,11 @@ def main():
         use_cpu=not through_deepspeed,
         deepspeed=DEEPSPEED if through_deepspeed else None,
         bf16="--bf16" in sys.argv,
+        **(
+            {"fsdp": True, "fsdp_config": FSDP | {"cpu_offload": "--offload" in sys.argv}}
+            if "--fsdp" in sys.argv
+            else {}
+        ),
         ddp_backend="gloo",
         report_to=[],
         disable_tqdm=True,

@@ -23,9 +23,9 @@ def after_step(step):
 
 
 torchtitan_0_3.pace = after_step
-options = SimpleNamespace(
-    data="whole", workers=0, folder=f"{sys.argv[1]}/outputs", steps=settings.STEPS, replicas=1, tensor=1
-)
+options = SimpleNamespace(data="whole", workers=0, folder=f"{sys.argv[1]}/outputs", steps=settings.STEPS)
+vars(options).update(dict.fromkeys(["replicas", "tensor", "context", "experts"], 1))
+vars(options).update(dict.fromkeys(["muon", "recipe", "no_cuda_graphs"], False))
 trainer = torchtitan_0_3.build(options, default_adamw(lr=settings.LEARNING_RATE))
 trainer.loss_fn.loss_fn.fn = own_loss
 trainer.train()
