@@ -109,6 +109,7 @@ def assert_wrong_node_is_replaced(nursery: Nursery, folder: Path, words: str, no
     settings = {"nnodes": f"{len(nodes)}:{len(nodes) + 1}", "policy": REPLAY_POLICY, "env": env}
     with with_agents(nursery, folder, tuple(words.split()), is_forked=True, **settings) as run:
         run.cluster.form(*nodes, "s")
+        run.wait_generation(2)
         run.assert_bitwise()
         assert_b_is_replaced(run)
 

@@ -60,7 +60,7 @@ def test_a_recipe_resumes_exactly(nursery: Nursery, tmp_path: Path, words: str) 
 
 
 def test_a_wrong_node_of_torchtitan_is_replaced(nursery: Nursery, tmp_path: Path) -> None:
-    frameworks.assert_wrong_node_is_replaced(nursery, tmp_path, "with_torchtitan.py --steps=50", "abc")
+    frameworks.assert_wrong_node_is_replaced(nursery, tmp_path, "with_torchtitan.py --steps=36", "abc")
 
 
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
