@@ -10,12 +10,12 @@ offset    content
 24        completed steps, time of the last step, time of the first step
 48        number of recorded events, time of the last event
 64        the main thread's phase (an index into ``lmres.scout.hangs.report.PHASES``) and its start time
-80        time spent waiting for other ranks, for input, and for file I/O
+80        unused
 104       1 while phases and collectives are being recorded
 112       number of process groups in the table at offset 512
 120       written by the agent: the step after which the worker must pause, or 0
 128       1 once setup is over, from the first forward pass on
-136       unused
+136       the device's state according to the flight recorder, as an index into ``DEVICE_STATES``
 144       number of checkpoint saves in progress in any thread, time at which the last save ended
 160       once the main module has returned: the number of steps completed by then, plus 1
 168       number of spans queued on the device (``lmres.adapters.watch.timeline``), or 0 without a device
@@ -23,11 +23,16 @@ offset    content
           poll, duration of the device's recent stall
 208       written by the agent: a number that increases when deferred signals should be delivered, then 1 once
           the agent stops the worker
-224       a step, then the lowest and highest pipeline neighbor in the previous step, relative to this rank
+224       a timed step, then the lowest and highest pipeline neighbor in the previous one, relative to this rank
           (``lmres.adapters.watch.collectives.PipelineNeighborTracker``); 0 without a pipeline
 248       written by the agent: the extra steps to run between capturing the step at offset 120 and pausing
 256       device timing (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device),
           waiting time, kernel time, then stream time, host time and blocked host time, each for 5 phases
+400       host timing: the timed steps, their duration, and the time in them that was spent waiting for other
+          ranks, for input, and for file I/O
+440       1 once the table at offset 512 comes from torch's flight recorder
+448       the event count plus 1, and the time, at which that table was last found to be current
+464       the event count plus 1, and the time, at which the main thread was last seen to wait for other ranks
 512       16 process groups, each with: the operations written to its ring buffer, entered and completed; its
           name and ranks; a ring buffer of 32 operations; the operations that the device has started, plus 1
           (0 if the group has no device operations)
@@ -51,8 +56,6 @@ FIRST_STEP_TIME_OFFSET = 40
 EVENT = struct.Struct("@QQ")  # event count, time of the last event
 EVENT_OFFSET = 48
 EVENT_PHASE = struct.Struct("@QQQQ")  # the fields of EVENT, then the current phase and its start time
-WAIT_TIMES = struct.Struct("@QQQ")  # collective, loader, io
-WAIT_TIMES_OFFSET = 80
 RECORDING = struct.Struct("@Q")
 RECORDING_OFFSET = 104
 GROUP_COUNT = struct.Struct("@Q")
@@ -76,6 +79,15 @@ PIPELINE_MAX_IDLE_STEPS = 2
 """Ranks count as neighboring pipeline stages only if they exchange tensors at least once in this many steps."""
 DEVICE_TIMES = struct.Struct("@18Q")
 DEVICE_TIMES_OFFSET = 256
+DEVICE_STATES = (None, "works", "waits")
+DEVICE_STATE_OFFSET = 136
+HOST_TIMES = struct.Struct("@5Q")  # timed steps, their duration, then the waits: collective, loader, io
+HOST_TIMES_OFFSET = 400
+FROM_RECORDER_OFFSET = 440
+SIGHTING = struct.Struct("@QQ")  # the event count plus 1, and the time, at which something was seen
+TABLE_READ_OFFSET = 448
+WAIT_SEEN_OFFSET = 464
+SIGHTING_LIFETIME_NS = 2_000_000_000
 
 MAX_GROUPS = 16
 GROUP_TABLE_OFFSET = 512

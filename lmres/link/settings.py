@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal
 
-from lmres.link.environment import CHECKPOINT_VARIABLE
+from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 
 ResumeMode = Literal["auto", "env", "none"]
 
@@ -132,3 +132,30 @@ class ResumeSettings:
             return cls(**json.loads(text))
         except TypeError as error:
             raise ValueError(f"{CHECKPOINT_VARIABLE}: {error}") from None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WatchSettings:
+    """The settings that control in which steps a worker records each collective."""
+
+    counts_always: bool = False
+    """Whether the policy's ``detection.record_collectives`` is ``always``."""
+    counts_until_step: int = 0
+    """A step up to which collectives are counted, because a hang that named no rank may recur there."""
+    straggler_windows: int = 3
+    """The policy's ``detection.straggler.windows``."""
+    overhead_budget: float = 0.01
+    """The fraction of the step time that protection may cost."""
+    is_of_replica: bool = False
+    """Whether the worker belongs to a replica group in quorum mode."""
+
+    def encode(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def decode(cls, text: str) -> WatchSettings:
+        """Parse the output of ``encode``. Raises ValueError if the text is invalid."""
+        try:
+            return cls(**json.loads(text))
+        except TypeError as error:
+            raise ValueError(f"{WATCH_VARIABLE}: {error}") from None

@@ -262,6 +262,11 @@ class Detection(Section):
         "Time without progress that counts as a hang. auto: at least 1 minute for an idle worker and 10 minutes for a"
         " busy one; longer during startup, and if the run has had long pauses.",
     )
+    record_collectives: Literal["sampled", "always"] = setting(
+        "sampled",
+        "When each collective is recorded in Python, which takes 0.1 to 0.3 ms. sampled: in the first steps, and after"
+        " steps have become slower.",
+    )
     straggler: Straggler = Straggler()
     corruption: Corruption = Corruption()
     health: HealthPolicy = HealthPolicy()

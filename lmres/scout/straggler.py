@@ -33,7 +33,9 @@ A node is also slow if its network link is slow (``find_slow_links``) while the 
 ms and 20% of their work. Rule 3 applies here too. Such a verdict is never certain, because the collectives may use a
 different network.
 
-The ``RankTiming`` counters are cumulative since the workers started. If a counter decreases, a new window begins.
+The ``RankTiming`` counters are cumulative since the workers started. If a counter decreases, a new window begins. They
+cover only the steps that the workers have timed (``lmres.adapters.watch.sampling``). Two windows are not consecutive if
+timing was off for ``MAX_GAP_MS`` between them.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ from lmres.system.formatting import pluralize
 
 WINDOW_STEPS = 10
 WINDOW_MS = 1_000
+MAX_GAP_MS = 30_000
 MIN_DELAY_US = 5_000
 MIN_DELAY_FRACTION = 0.2
 REPORT_COOLDOWN_MS = 60_000
@@ -236,6 +239,13 @@ class StragglerDetector:
             return None
 
         times = {rank: _per_step(self._window_start[rank], sample) for rank, sample in latest.items()}
+        timed_us = max(
+            (timing.work + timing.waiting) * (latest[rank].steps - self._window_start[rank].steps)
+            for rank, timing in times.items()
+        )
+        if now_ms - self._window_start_ms > MAX_GAP_MS + 2 * timed_us / 1000:
+            for track in (*self._rank_streaks.values(), *self._link_streaks.values()):
+                track.reset()
         self._window_start = latest
         self._window_start_ms = now_ms
         if self._skips_window:

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin
-from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program.engine import ProgramEngine, ResumeListener
 from lmres.adapters.program.graphed_steps import GraphedSteps
@@ -118,15 +117,14 @@ def build(
     """
     builtin.register()
 
-    def after_step(step: int) -> None:
-        patches.remove_setup_patches()
+    def after_last_protected_step(step: int) -> None:
         on_step(step)
-        if on_protection_stopped is not None and restored is not None:
+        if on_protection_stopped is not None:
             engine.disable_at_next_forward(on_protection_stopped)
 
     engine = ProgramEngine(
         resume_step=settings.resume_step if restored is not None else 0,
-        on_step=after_step,
+        on_step=on_step if on_protection_stopped is None or restored is None else after_last_protected_step,
         on_problem=reporter.report_protection_off,
         limit=InternalTimeLimit(INTERNAL_CALL_TIMEOUT_S, lambda: SNAPSHOTS_PER_PAUSE * vault.snapshot_timeout_s),
         skipped_ranges=settings.skipped,

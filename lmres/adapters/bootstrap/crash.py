@@ -44,14 +44,14 @@ MAX_TRACEBACK_LINES = 20
 MAX_LINE_CHARS = 512
 LOADER_EXIT_S = 2.0
 """How long to wait for the exit of a DataLoader worker whose connection has broken."""
-_installed_hook: ExceptHook | None = None
+installed_hook: ExceptHook | None = None
 
 
 def install(session: WorkerSession) -> None:
     """Wrap ``sys.excepthook`` with the crash handler, unless the handler is already the current hook."""
-    global _installed_hook
+    global installed_hook
     previous_hook = sys.excepthook
-    if previous_hook is _installed_hook:
+    if previous_hook is installed_hook:
         return
 
     def excepthook(exc_type: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
@@ -60,7 +60,7 @@ def install(session: WorkerSession) -> None:
         else:
             _handle_crash(session, previous_hook, _with_loader_failure(value, trace), trace)
 
-    _installed_hook = excepthook
+    installed_hook = excepthook
     patches.remove(table.CRASHES)  # only drops the record of the hook that the program replaced
     patches.set_attribute(table.CRASHES, sys, "excepthook", excepthook)
 

@@ -33,7 +33,7 @@ from lmres.errors import StateError
 from lmres.link.environment import ALONE_VARIABLE
 from lmres.link.files import LOCAL_BUNDLES_DIR
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
-from lmres.link.settings import ResumeSettings
+from lmres.link.settings import ResumeSettings, WatchSettings
 from lmres.system import python_support
 from lmres.system.log_output import set_agent_log_sink, write_log_line
 from lmres.system.torch_support import missing_torch_api_message
@@ -54,7 +54,7 @@ def install(
     Args:
         session: The worker's connection to its agent.
         checkpoint_config: The encoded ``ResumeSettings`` from ``CHECKPOINT_VARIABLE``, or None to take no snapshots.
-        watch_config: The value of ``WATCH_VARIABLE``. Any value other than None enables ``adapters.watch``.
+        watch_config: The encoded ``WatchSettings`` from ``WATCH_VARIABLE``, or None to record no progress.
         replica_config: In quorum mode, the value of ``REPLICA_VARIABLE``: a ``module:function`` entry point, a space,
             and the entry point's settings. None otherwise.
     """
@@ -63,21 +63,7 @@ def install(
     if "LMRES_NODE_ID" in session.environment:  # only a node's agent keeps a log
         set_agent_log_sink(lambda text, level: session.send(LogLine(text, level)))
 
-    step_callbacks: list[Callable[[], None]] = []
-    if session.environment.get("LMRES_GENERATION", "1") != "1":
-        step_callbacks.append(startup_profiler.StartupProfiler(session).on_step)
-    state_dir = session.environment.get("LMRES_STATE_DIR")
-    if state_dir and os.path.isdir(f"{state_dir}/{LOCAL_BUNDLES_DIR}"):  # noqa: PTH112
-        step_callbacks.append(compile_cache.CompileCacheBundler(session, state_dir).on_step)
-
-    def on_step() -> None:
-        crash.install(session)
-        session.on_step()
-        patches.remove_setup_patches()
-        pinned_code.on_step()
-        for callback in step_callbacks:
-            callback()
-
+    on_step = _make_step_callback(session)
     _warn_about_python(session)
     compiler.exclude_from_compilation()
     gloo_threads.install()
@@ -102,14 +88,44 @@ def install(
     elif checkpoint_config is not None:
         session.requested_modules.append("torch._dynamo")  # the first replay imports it, if no optimizer has
         _start_protection(checkpoint_config, session, counter)
+    if session.attachment is None:
+        counter.wrap_optimizers()
 
     if watch_config is not None:  # installed last, so that it records the program's calls and not those of lmres
         try:
             from lmres.adapters.watch.install import build
 
-            session.set_watch(build(session))
+            session.set_watch(*build(session, WatchSettings.decode(watch_config)))
         except Exception as error:  # training continues without progress recording
             session.send(WatchStatus(armed=False, reason=_failure_reason(error)))
+
+
+def _make_step_callback(session: WorkerSession) -> Callable[[int], None]:
+    """Build the function that passes each completed step to the components of the worker."""
+    after_first_step: list[Callable[[], None]] = [pinned_code.on_step]
+    if session.environment.get("LMRES_GENERATION", "1") != "1":
+        after_first_step.append(startup_profiler.StartupProfiler(session).on_step)
+    state_dir = session.environment.get("LMRES_STATE_DIR")
+    bundler = None
+    if state_dir and os.path.isdir(f"{state_dir}/{LOCAL_BUNDLES_DIR}"):  # noqa: PTH112
+        bundler = compile_cache.CompileCacheBundler(session, state_dir)
+
+    def on_step(step: int) -> None:
+        if sys.excepthook is not crash.installed_hook:
+            crash.install(session)
+        session.may_be_helper = False
+        if session.signals is not None:
+            session.signals.on_step()
+        if session.sampler is not None:
+            session.sampler.on_step(step)
+        if patches.setup_only_patches:
+            patches.remove_setup_patches()
+        while after_first_step:
+            after_first_step.pop(0)()
+        if bundler is not None and bundler.has_compiled:
+            bundler.on_step()
+
+    return on_step
 
 
 def _warn_about_python(session: WorkerSession) -> None:

@@ -32,7 +32,7 @@ class AsyncRead:
     """
 
     def __init__(self, tensor: torch.Tensor, *more: torch.Tensor) -> None:
-        device_waits.register_device(tensor.device)
+        device_waits.devices.add(tensor.device)
         with cuda.device(tensor.device):
             self._host_tensors = []
             for source in (tensor, *more):

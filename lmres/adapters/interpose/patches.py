@@ -14,7 +14,7 @@ _ABSENT = object()
 _installed: list[tuple[Patch, object, str, object, object]] = []
 """The patched attributes, as (patch, owner, name, original, replacement)."""
 _PATCH_INDEX = 0
-_setup_only_patches: set[Patch] = set()
+setup_only_patches: set[Patch] = set()
 
 
 def set_attribute(patch: Patch, owner: object, name: str, value: object) -> None:
@@ -33,7 +33,7 @@ def set_attribute(patch: Patch, owner: object, name: str, value: object) -> None
         raise LookupError(f"{name} is not among the targets of this patch: add it to interpose/table.py")
     _installed.append((patch, owner, name, vars(owner).get(name, _ABSENT), value))
     if patch.when == DURING_SETUP:
-        _setup_only_patches.add(patch)
+        setup_only_patches.add(patch)
     setattr(owner, name, value)
 
 
@@ -116,8 +116,8 @@ def remove(patch: Patch) -> None:
 
 def remove_setup_patches() -> None:
     """Remove the patches that are needed only until the first step."""
-    while _setup_only_patches:
-        remove(_setup_only_patches.pop())
+    while setup_only_patches:
+        remove(setup_only_patches.pop())
 
 
 class TemporaryPatch:
@@ -134,3 +134,30 @@ class TemporaryPatch:
 
     def __exit__(self, *error: object) -> None:
         remove(self._patch)
+
+
+class SwitchedWrapper:
+    """A wrapper that can be installed and removed repeatedly. ``remove(patch)`` removes it.
+
+    If the program has replaced the function meanwhile, its replacement is left alone. The wrapper may then still be
+    called while it counts as removed.
+
+    Args:
+        patch: The entry of ``table`` that declares the replacement.
+        owner: The module or class that has the function.
+        name: The name of the function.
+        make_wrapper: Builds the wrapper, given the original function.
+    """
+
+    def __init__(
+        self, patch: Patch, owner: object, name: str, make_wrapper: Callable[[Any], Callable[..., object]]
+    ) -> None:
+        original = getattr(owner, name)
+        self._target = patch, owner, name
+        self._original = vars(owner).get(name, _ABSENT)
+        self._wrapper = as_wrapper(original, make_wrapper(original))
+
+    def install(self) -> None:
+        patch, owner, name = self._target
+        if vars(owner).get(name, _ABSENT) is self._original:
+            set_attribute(patch, owner, name, self._wrapper)

@@ -126,21 +126,39 @@ class NumericsMonitor:
         self.readings.drop_references()
         self._damage.recovery.release_parameter()
 
+    def is_calm(self, step: int) -> bool:
+        """Return whether the steps after ``step`` need only ``on_quiet_backward`` and ``on_quiet_update``."""
+        is_known = self.is_model_inspected and self._known_optimizer_ids is not None
+        is_suspected = self._damage.is_suspected or self._damage.recovery.is_pending
+        return is_known and not is_suspected and step >= self._repeated_steps.stop - 1
+
     def on_backward(self, tensors: Sequence[torch.Tensor]) -> None:
         """Read the loss at the start of a backward pass, and use it to decide whether suspect values are harmless."""
+        self.on_quiet_backward(tensors)
+        self.review_loss()
+
+    def on_quiet_backward(self, tensors: Sequence[torch.Tensor]) -> bool:
+        """Begin to read the loss. Return False if it is known not to be finite, and so needs ``review_loss`` now."""
         steps = self._engine.steps
         self._has_backward = True
         self._has_seen_backward = True
+        is_finite = True
         for tensor in tensors:
             if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
                 if not self._has_announced_loss:
                     self._has_announced_loss = True
                     ranks.announce_loss()
                 reading = self.readings.read_loss(tensor, functools.partial(self._on_loss, steps))
-                if reading is not None:
+                if isinstance(reading, AsyncRead):
                     self._device_losses.append((steps + 1, reading))
+                elif reading is not None:
+                    is_finite &= math.isfinite(reading[0])
+        return is_finite
 
-        if self._needs_inspection(steps + 1) or (self._damage.first_bad_step and not self.report_only):
+    def review_loss(self) -> None:
+        """Evaluate the readings that have arrived. If the model is suspect, wait for the loss and judge the model."""
+        self.readings.poll()
+        if self._needs_inspection(self._engine.steps + 1) or (self._damage.first_bad_step and not self.report_only):
             self.readings.poll(block=True)  # also announces a non-finite loss before the other ranks update
             self._damage.review_after_loss()
             if not self._damage.is_suspected:
@@ -154,21 +172,36 @@ class NumericsMonitor:
             optimizer: The optimizer that stepped, or None if the step was counted without an optimizer.
             is_new_step: Whether this is the first update of the training step.
         """
-        applied_step = step if optimizer is not None else step - 1  # without an optimizer, the update is yet to come
-        if is_new_step or self._has_backward:
-            if not is_new_step:
-                self._losses.on_second_update(step)
-            learning_rate = _learning_rate(optimizer)
-            self.readings.read_update(
-                functools.partial(self._on_update, step, applied_step, learning_rate, is_new_step)
-            )
-
-        self._has_backward = False
+        self.on_quiet_update(step, optimizer, is_new_step=is_new_step)
+        self.readings.poll()
         if self._known_optimizer_ids is None:
             self._known_optimizer_ids = self._optimizer_ids()
+        applied_step = step if optimizer is not None else step - 1
         if self._needs_inspection(applied_step):
             self.readings.poll(block=True)
             self._damage.inspect_update(applied_step)
+
+    def on_quiet_update(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> bool:
+        """Begin to read the parameter sample. Return False if it is known not to be finite, and so needs a poll now.
+
+        Args:
+            step: The number of the training step.
+            optimizer: The optimizer that stepped, or None if the step was counted without an optimizer.
+            is_new_step: Whether this is the first update of the training step.
+        """
+        had_backward, self._has_backward = self._has_backward, False
+        if not (is_new_step or had_backward):
+            return True
+        if not is_new_step:
+            self._losses.on_second_update(step)
+
+        applied_step = step if optimizer is not None else step - 1  # without an optimizer, the update is yet to come
+        rate = optimizer.param_groups[0].get("lr") if optimizer is not None and optimizer.param_groups else None
+        learning_rate = float(rate) if isinstance(rate, (int, float)) else 0.0
+        reading = self.readings.read_update(
+            functools.partial(self._on_update, step, applied_step, learning_rate, is_new_step)
+        )
+        return isinstance(reading, AsyncRead) or math.isfinite(sum(reading))
 
     def before_save(self) -> None:
         """Scan all tensors for damage before the program saves a user checkpoint.
@@ -266,13 +299,3 @@ class NumericsMonitor:
     def _on_accepted_changed(self) -> None:
         self.readings.drop_references()
         self._on_masks_changed()
-
-
-def _learning_rate(optimizer: torch.optim.Optimizer | None) -> float:
-    """Return the learning rate of the first parameter group, or 0 if it is not a Python number."""
-    if optimizer is None or not optimizer.param_groups:
-        return 0.0
-    rate = optimizer.param_groups[0].get("lr")
-    if isinstance(rate, (int, float)):
-        return float(rate)
-    return 0.0

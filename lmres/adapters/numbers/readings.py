@@ -1,6 +1,7 @@
 """Read each loss, and a parameter sample after each update, without synchronizing with the device."""
 
 import functools
+import itertools
 import math
 from collections import deque
 from collections.abc import Callable
@@ -18,10 +19,12 @@ from lmres.errors import CaptureError
 SAMPLED_TENSORS = 4
 SAMPLED_ELEMENTS = 64
 """The number of elements per sampled tensor. Contiguous slices of a few tensors are gathered in one fast operation."""
+_function_modes = torch._C._len_torch_function_stack
+_dispatch_modes = torch._C._len_torch_dispatch_stack
 
 
 class _ParameterSample:
-    """The elements that are read after each update. Use it only inside ``plain_tensor_ops``.
+    """The elements that are read after each update. Use ``plain_tensor_ops`` to create it, and to hide it from modes.
 
     Args:
         shards: The local shards of the sampled parameters, all on one device.
@@ -35,22 +38,18 @@ class _ParameterSample:
         self._views = list(variances)
         for shard in shards:
             middle = shard.numel() // 2
-            self._views.append(shard.view(-1)[middle : middle + SAMPLED_ELEMENTS])
+            self._views.append(shard.detach().view(-1)[middle : middle + SAMPLED_ELEMENTS])
 
-    def is_current(self) -> bool:
-        """Return whether the sample has parameters, and none of them has moved to other memory."""
-        return bool(self._shards) and [shard.data_ptr() for shard in self._shards] == self._addresses
+    def read(self) -> AsyncRead | list[float] | None:
+        """Return the variances followed by the parameters' elements, or their pending copy from the GPU.
 
-    def read(self) -> AsyncRead | list[float]:
-        """Return the variances followed by the parameters' elements, or their pending copy from the GPU."""
-        if not self._shards:
-            return [0.0]
+        Returns None if the sample has no parameters, or if one of them has moved to other memory.
+        """
+        if not self._shards or list(map(torch.Tensor.data_ptr, self._shards)) != self._addresses:
+            return None
         if self._shards[0].is_cuda:
             return AsyncRead(torch.cat(self._views))
-        values: list[float] = []
-        for view in self._views:
-            values += view.tolist()
-        return values
+        return list(itertools.chain.from_iterable(map(torch.Tensor.tolist, self._views)))
 
 
 class AsyncMetricReader:
@@ -70,40 +69,53 @@ class AsyncMetricReader:
         self._may_scale_loss = True
         """False once the frameworks of all models are known to have no loss scale."""
 
-    def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> AsyncRead | None:
-        """Read a scalar loss asynchronously, and pass it to ``callback`` with any loss scaling removed.
+    def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> AsyncRead | list[float] | None:
+        """Begin to read a scalar loss. ``poll`` passes it to ``callback``, with any loss scaling removed.
 
         Returns:
-            The read if the loss is on a GPU. Its first value is the loss.
+            The values, or their pending copy from the GPU. The first is the loss. None if it cannot be read.
         """
+        reading: AsyncRead | list[float]
+        is_scaled = self._may_scale_loss or self._objects.scalers.count
+        is_plain = type(tensor) is torch.Tensor and (tensor.is_cpu or tensor.is_cuda) and tensor.layout is torch.strided
+        if is_plain and not (is_scaled or _function_modes() or _dispatch_modes()):
+            reading = AsyncRead(tensor) if tensor.is_cuda else [torch._C.TensorBase.item(tensor)]
+            self._pending.append((reading, functools.partial(_pass_loss, callback, 1.0)))
+            return reading
+
         with plain_tensor_ops():
             try:
                 loss = to_local(tensor, "the loss")
             except CaptureError:  # a tensor without values, or of an unknown class
                 return None
 
-            scale = self._find_scale(loss)
-            reading: AsyncRead | list[float]
+            scale = self._find_scale(loss) if is_scaled else 1.0
             if isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
                 reading = AsyncRead(loss, scale)
-                self._enqueue(reading, lambda values: callback(_unscale(*values)))
+                self._pending.append((reading, lambda values: _pass_loss(callback, values[1], values)))
             else:
-                factor = float(scale)
                 reading = AsyncRead(loss) if loss.is_cuda else [scalar(loss)]
-                self._enqueue(reading, lambda values: callback(_unscale(values[0], factor)))
-        return reading if isinstance(reading, AsyncRead) else None
+                self._pending.append((reading, functools.partial(_pass_loss, callback, float(scale))))
+        return reading
 
-    def read_update(self, callback: Callable[[float], None]) -> None:
-        """Read the RMS change of the sampled parameters since the previous call, and pass it to ``callback``.
+    def read_update(self, callback: Callable[[float], None]) -> AsyncRead | list[float]:
+        """Begin to read the sampled parameters. ``poll`` passes their RMS change since the last call to ``callback``.
 
-        The value is 0 if the change is unknown, and NaN if the sample is not finite.
+        The change is 0 if it is unknown, and NaN if the sample is not finite.
+
+        Returns:
+            The sampled values, or their pending copy from the GPU.
         """
-        with plain_tensor_ops():
-            sample = self._sample
-            if sample is None or not sample.is_current():
-                sample = self._choose_sample()
-                self._sample = sample
-            self._enqueue(sample.read(), functools.partial(self._on_sample, callback, len(sample.variances)))
+        sample = self._sample
+        reading = sample.read() if sample is not None and not (_function_modes() or _dispatch_modes()) else None
+        if sample is None or reading is None:
+            with plain_tensor_ops():
+                reading = sample.read() if sample is not None else None
+                if sample is None or reading is None:
+                    sample = self._sample = self._choose_sample()
+                    reading = sample.read() or [0.0]
+        self._pending.append((reading, functools.partial(self._on_sample, callback, len(sample.variances))))
+        return reading
 
     def poll(self, *, block: bool = False) -> None:
         """Run the callbacks of the finished reads. If ``block`` is true, wait for all pending reads."""
@@ -141,14 +153,6 @@ class AsyncMetricReader:
                     return scale
         return 1.0
 
-    def _enqueue(self, reading: AsyncRead | list[float], callback: Callable[[list[float]], None]) -> None:
-        """Pass values to ``callback`` once they and the values of all earlier reads are on the host."""
-        if self._pending or isinstance(reading, AsyncRead):
-            self._pending.append((reading, callback))
-            self.poll()
-        else:
-            callback(reading)
-
     def _on_sample(self, callback: Callable[[float], None], variance_count: int, elements: list[float]) -> None:
         """Compute the update size from a sample whose first ``variance_count`` values are running variances."""
         previous = self._previous_values
@@ -181,6 +185,6 @@ class AsyncMetricReader:
         return _ParameterSample(chosen, variances)
 
 
-def _unscale(loss: float, scale: float) -> float:
-    """Divide a loss by its scale, which a gradient scaler may have reduced to zero."""
-    return loss / scale if scale else math.nan
+def _pass_loss(callback: Callable[[float], None], scale: float, values: list[float]) -> None:
+    """Call ``callback`` with the first value divided by its scale, which a gradient scaler may have reduced to zero."""
+    callback(values[0] / scale if scale else math.nan)

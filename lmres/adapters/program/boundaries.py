@@ -52,12 +52,13 @@ class BoundaryTracker:
 
     Attributes:
         latest_index: The sequence number of the newest boundary.
+        invalid_steps: The steps whose snapshots a backward pass has invalidated, until ``pop_invalid_steps``.
     """
 
     def __init__(self) -> None:
         self.latest_index = 0
         self._history: deque[_BoundaryRecord] = deque(maxlen=HISTORY_LENGTH)
-        self._invalid_steps: list[int] = []
+        self.invalid_steps: list[int] = []
         self._unsafe_optimizers: set[int] = set()
         self._num_skipped = 0
         self._num_discarded = 0
@@ -132,7 +133,7 @@ class BoundaryTracker:
             self._unsafe_optimizers.add(boundary.optimizer)
             if boundary.captured_step is not None:
                 self._num_discarded += 1
-                self._invalid_steps.append(boundary.captured_step)
+                self.invalid_steps.append(boundary.captured_step)
                 boundary.captured_step = None
                 self._last_captured_step = -1
 
@@ -143,5 +144,5 @@ class BoundaryTracker:
 
     def pop_invalid_steps(self) -> list[int]:
         """Return the steps whose snapshots were invalidated since the last call."""
-        steps, self._invalid_steps = self._invalid_steps, []
+        steps, self.invalid_steps = self.invalid_steps, []
         return steps

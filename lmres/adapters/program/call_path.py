@@ -19,12 +19,12 @@ import torch
 
 from lmres.adapters.interpose.tracing import TraceHandler, Tracing
 from lmres.adapters.program.loop_end import LoopExit, LoopExitWatcher
-from lmres.adapters.program.setup_loops import SetupLoopDetector, read_loop_variables
+from lmres.adapters.program.setup_loops import SetupLoopDetector
 from lmres.adapters.program.source import SourceLoop, Statement, StatementId, function_for_frame
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import NUMBERS
-from lmres.adapters.variables.scopes import is_user_file, program_stack, setup_depth
+from lmres.adapters.variables.scopes import is_user_file, program_stack, scope_of, setup_depth
 
 MAX_CACHED_STACKS = 1024
 NO_LOOP_REASON = "the training steps do not run in a for or while loop"
@@ -101,6 +101,27 @@ class StackInfo:
     loops: Sequence[ActiveLoop]
     problem: str
     setup_loops: Sequence[LoopSite] = ()
+
+
+class _StepLoop(NamedTuple):
+    """A training loop around an optimizer step, with what is needed to read its variables in every step.
+
+    Attributes:
+        assigned: The variables that the running loops of its function assign.
+        namespace: The dictionary of a module's variables, or None in a function.
+    """
+
+    active: ActiveLoop
+    assigned: frozenset[str]
+    namespace: Mapping[str, object] | None
+
+
+def _stack_key(frame: FrameType | None) -> tuple[int, ...]:
+    key: list[int] = []
+    while frame is not None:
+        key += id(frame.f_code), frame.f_lasti
+        frame = frame.f_back
+    return tuple(key)
 
 
 def calling_statements(frame: FrameType) -> list[tuple[FrameType, Statement]]:
@@ -235,29 +256,32 @@ class LoopTracker:
         self._innermost_loops: dict[LoopSite, ActiveLoop] = {}
         self._scalars_by_site: dict[LoopSite, Mapping[str, object]] = {}
         self._seen_stack_ids: set[int] = set()
+        self._step_loops: dict[tuple[int, ...], list[_StepLoop]] = {}
+        """The current training loops, innermost first, by the key of each stack on which a step has run in them."""
         self._on_head: Callable[[FrameType], None] = lambda frame: None
         self._head_offsets: dict[int, set[int]] = {}
         self._tracing = Tracing()
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the last step ran in a training loop whose exit is watched, and no stop at its head is pending."""
+        return not self.problem and self.exit_watcher.is_watching and not self._tracing.is_active
+
     def inspect_stack(self, frame: FrameType) -> StackInfo:
         """Return the running loops on the stack that ends at ``frame``. Results are cached."""
-        key: list[int] = []
-        caller: FrameType | None = frame
-        while caller is not None:
-            key += id(caller.f_code), caller.f_lasti
-            caller = caller.f_back
-
-        stack_info = self._stack_cache.get(tuple(key))
+        key = _stack_key(frame)
+        stack_info = self._stack_cache.get(key)
         if stack_info is None:
             if len(self._stack_cache) >= MAX_CACHED_STACKS:
                 self._clear_stack_cache()
             stack_info = _analyze_stack(frame)
-            self._stack_cache[tuple(key)] = stack_info
+            self._stack_cache[key] = stack_info
         return stack_info
 
     def _clear_stack_cache(self) -> None:
         self._stack_cache.clear()
         self._seen_stack_ids.clear()
+        self._step_loops.clear()
 
     def check_setup_loops(self, frame: FrameType, *, is_at_step: bool = False) -> None:
         """Reclassify setup loops that have repeated. Do not call this while a resume is restoring variables."""
@@ -297,6 +321,42 @@ class LoopTracker:
             self._sites_with_forward.update(stack_info.setup_loops)
         return bool(stack_info.loops)
 
+    def is_repeated_forward(self, frame: FrameType) -> bool:
+        """Return whether a forward runs in a loop, on a stack that ``on_forward`` has already seen."""
+        stack_info = self._stack_cache.get(_stack_key(frame))
+        return stack_info is not None and id(stack_info) in self._seen_stack_ids and bool(stack_info.loops)
+
+    def on_repeated_step(self, frame: FrameType) -> bool:
+        """Record an optimizer step in the loops of the previous step. Return False if it needs ``on_step`` instead."""
+        step_loops = self._step_loops.get(_stack_key(frame))
+        return step_loops is not None and self._record_scalars(frame, step_loops) == self.exit_watcher.watched_key
+
+    def _record_scalars(self, frame: Any, step_loops: Sequence[_StepLoop]) -> list[tuple[int, SourceLoop]]:
+        """Keep the numbers and scalar tensors that the loops have assigned. No other value is kept alive.
+
+        Returns:
+            The id of each loop's frame with the loop, outermost first.
+        """
+        running = []
+        scalars: dict[str, object] = {}
+        depth = -1
+        for active, assigned, namespace in step_loops:
+            if active.depth != depth:  # the loops of one function share its variables
+                for _ in range(active.depth - max(0, depth)):
+                    frame = frame.f_back
+                depth = active.depth
+                variables = frames.variables(frame, assigned) if namespace is None else namespace
+                scalars = {}
+                for name in assigned:
+                    value: Any = variables.get(name)
+                    if type(value) in NUMBERS:
+                        scalars[name] = value
+                    elif type(value) is torch.Tensor and value.dim() == 0 and value._base is None:
+                        scalars[name] = value.data
+            self._scalars_by_site[active.site] = scalars
+            running.append((id(frame), active.loop))
+        return running[::-1]
+
     def on_step(self, frame: FrameType, watch_exit: bool = False) -> bool:
         """Record an optimizer step, and return whether it runs in a loop that contains training forwards.
 
@@ -321,23 +381,25 @@ class LoopTracker:
         if training_loops:
             self._innermost_loops[training_loops[-1].site] = training_loops[-1]
 
-        scalars: Mapping[str, object] = {}
-        depth = 0
-        previous_code = None
+        step_loops = []
         frames_and_loops = []
+        loop_frame: Any = frame
+        depth = 0
         for active in reversed(training_loops):
             for _ in range(active.depth - depth):
-                frame = frame.f_back  # type: ignore[assignment]
-            if active.code is not previous_code:  # the loops of one function share its variables
-                scalars = _read_loop_scalars(frame)
-            self._scalars_by_site[active.site] = scalars
+                loop_frame = loop_frame.f_back
             depth = active.depth
-            previous_code = active.code
-            frames_and_loops.append((frame, active.loop))
+            assigned, _ = control_flow(active.code).assigned_and_dead(loop_frame.f_lasti)
+            step_loops.append(_StepLoop(active, assigned, scope_of(loop_frame).names))
+            frames_and_loops.append((loop_frame, active.loop))
+        self._record_scalars(frame, step_loops)
 
+        if [active.site for active in training_loops] != [active.site for active in self.training_loops]:
+            self._step_loops.clear()
         self.training_loops = training_loops
         if training_loops and watch_exit and not self.problem:
             self.exit_watcher.watch(frames_and_loops[::-1])
+            self._step_loops[_stack_key(frame)] = step_loops
         return bool(training_loops)
 
     def ignore_setup_step(self) -> None:
@@ -436,14 +498,3 @@ class LoopTracker:
         if is_at_head and innermost.site in self._innermost_loops:
             self.stop_tracing()
             self._on_head(frame)
-
-
-def _read_loop_scalars(frame: FrameType) -> dict[str, object]:
-    """Return the numbers and scalar tensors that a frame's running loops assigned. No other value is kept alive."""
-    scalars = {}
-    for name, value in read_loop_variables(frame).items():
-        if type(value) in NUMBERS:
-            scalars[name] = value
-        elif type(value) is torch.Tensor and value.dim() == 0 and value._base is None:
-            scalars[name] = value.data
-    return scalars

@@ -10,6 +10,9 @@ A step that a gradient scaler skips is counted, because the program counts it to
 begins when an optimizer steps for the second time. Each step is followed by one *step boundary*. The boundary is
 handled at the loop head if work is due there, and otherwise at the next training forward.
 
+Most steps are *quiet*: nothing is due in them but reading the loss and a parameter sample. The checkpointer computes in
+advance how long that lasts. The engine takes a short path until then, or until anything runs that is not part of it.
+
 Three kinds of programs do not produce these events by themselves:
 
 * A CUDA graph runs no Python code. ``graphed_steps`` repeats the recorded events at each replay.
@@ -22,6 +25,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -31,7 +35,7 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch.autograd import profiler
 
-from lmres.adapters.interpose import training_thread
+from lmres.adapters.interpose import patches, training_thread
 from lmres.adapters.program.boundaries import (
     CROSSED_BOUNDARY_REASON,
     MAX_BACKWARDS_WITHOUT_STEP,
@@ -45,7 +49,7 @@ from lmres.adapters.program.registry import ProgramObjects, RootModuleRegistry, 
 from lmres.adapters.program.setup_loops import would_handle_errors
 from lmres.adapters.program.skips import SkippedSteps
 from lmres.adapters.program.source import StatementId
-from lmres.adapters.runtime import device_waits, peer_errors
+from lmres.adapters.runtime import device_waits, peer_errors, step_hooks
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.steps import MultiOptimizerCounter
 from lmres.adapters.spi.engine import Phase
@@ -67,6 +71,7 @@ MULTIPLE_THREADS_REASON = (
     " loop in one thread, or let the program save checkpoints"
 )
 _LOOP_INSPECTION_FAILED = "failed to inspect the training loop"
+_PLANNING_FAILED = "failed to plan the next steps"
 _NO_OPTIMIZER = -1
 DISABLED_DEPTH = 1 << 30  # a value of ``inside`` that no real nesting depth reaches
 ForwardArguments = tuple[Sequence[object], Mapping[str, object]]
@@ -95,6 +100,10 @@ class SnapshotListener(Protocol):
     def needs_loop_head(self, step: int) -> bool: ...
     def on_boundary(self, step: int, capture_point: CapturePoint | None) -> None: ...
     def before_step(self, invalid_steps: Sequence[int]) -> None: ...
+    def begin_quiet_steps(self, step: int) -> bool: ...
+    def stays_quiet(self, step: int) -> bool: ...
+    def on_quiet_forward(self) -> bool: ...
+    def on_quiet_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None: ...
     def drop_references(self) -> None: ...
     def release(self) -> None: ...
 
@@ -137,11 +146,11 @@ class ReplicaListener(Protocol):
 class TrainingEndListener(Protocol):
     """The engine's interface to the ``TrainingEndHandler``, which observes training forwards and loop exits."""
 
+    on_forward: Callable[[FrameType], None]
+
     def set_empty_loop_callback(self, callback: Callable[[], None]) -> None: ...
 
     def notify_empty_loop(self) -> None: ...
-
-    def on_forward(self, frame: FrameType) -> None: ...
 
     def on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None: ...
 
@@ -256,6 +265,9 @@ class ProgramEngine(ReleasedEngine):
         self.inside = 0
         self.ours = _InternalScope(self, limit if limit is not None else nullcontext())
         self.phase: Phase = "setup"
+        self.is_quiet = False
+        """Whether the current step takes the short path."""
+        self._submodule_code = step_hooks.WRAPPER_CODE
         self.steps = 0
         self.step_state = EngineStepState()
         self.objects = ProgramObjects()
@@ -373,6 +385,7 @@ class ProgramEngine(ReleasedEngine):
 
     def set_graph_listener(self, listener: GraphListener | None) -> None:
         self._graphs = listener
+        self.is_quiet = False
 
     def watch_other_forwards(self, callback: Callable[[torch.nn.Module, ForwardArguments], None]) -> None:
         self.on_other_forward = callback
@@ -423,8 +436,23 @@ class ProgramEngine(ReleasedEngine):
         if self._graphs is not None:
             self._graphs.record_forward(module, arguments)
             return
-        self.step_state.steps_since_forward = 0
-        self._handle_forward(module, arguments)
+        state = self.step_state
+        state.steps_since_forward = 0
+        frame = sys._getframe(1)
+        checkpointer = self.checkpointer
+        if (
+            self.is_quiet
+            and checkpointer is not None
+            and self.objects.roots.record_known_use(module, self.steps)
+            and (state.has_forward or (self.loops.is_repeated_forward(frame) and checkpointer.on_quiet_forward()))
+        ):
+            if self.end_listener is not None:
+                self.end_listener.on_forward(frame)
+            if self.is_quiet:
+                state.has_forward = True
+                state.last_optimizer = None
+                return
+        self._handle_forward(frame, module, arguments)
 
     def infer_forward(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         """Report a forward of the optimizers' models if this step and the previous one have had no visible forward.
@@ -454,14 +482,14 @@ class ProgramEngine(ReleasedEngine):
             self._inferred_models = self.objects.optimizers.count, model_refs
         self.learned[INFERRED_FORWARDS_KEY] = True
         for model in [model_ref() for model_ref in model_refs] or [None]:
-            self._handle_forward(model, ((), {}))
+            self._handle_forward(sys._getframe(), model, ((), {}))
 
     def _begins_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a step of this optimizer would begin a new training step."""
         stepped = self.step_state.stepped_optimizers
         return not stepped or self.objects.optimizers.record_use(optimizer, self.steps) in stepped
 
-    def _handle_forward(self, module: torch.nn.Module | None, arguments: ForwardArguments) -> None:
+    def _handle_forward(self, frame: FrameType, module: torch.nn.Module | None, arguments: ForwardArguments) -> None:
         if not self.is_passive:
             self.on_other_forward = None
         if self._on_disabled is not None:
@@ -469,12 +497,12 @@ class ProgramEngine(ReleasedEngine):
             self._on_disabled()
             return
         if self.end_listener is not None:
-            self.end_listener.on_forward(sys._getframe(1))
+            self.end_listener.on_forward(frame)
 
         if module is not None:
             self._register_model(module)
         if not self.step_state.has_forward:
-            self._on_first_forward(sys._getframe(1), arguments)
+            self._on_first_forward(frame, arguments)
         if self.checkpointer is not None:
             self.checkpointer.poll_capture()
         if self.skips and self.phase == "live":
@@ -505,7 +533,7 @@ class ProgramEngine(ReleasedEngine):
             return
         if accumulates_grad and not self.step_state.has_forward:
             self.infer_forward()
-        is_before_steps = accumulates_grad and self.is_protected and not self.step_state.attempts
+        is_before_steps = accumulates_grad and not self.step_state.attempts and self.is_protected
         if is_before_steps and self.boundaries.count_backward_without_step() >= MAX_BACKWARDS_WITHOUT_STEP:
             self.give_up(NO_STEP_REASON)
         if self.checkpointer is not None:
@@ -557,6 +585,7 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.on_boundary(self.steps, None)
 
     def _on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None:
+        self.is_quiet = False
         if self.end_listener is not None and self.is_protected:
             self.end_listener.on_loop_exit(frame, loop_exit)
 
@@ -580,7 +609,18 @@ class ProgramEngine(ReleasedEngine):
             self.on_other_forward = None
 
         self.step_state.attempts += 1
-        is_in_loop = self.run_or_give_up(_LOOP_INSPECTION_FAILED, self._locate_step, sys._getframe(1))
+        frame = sys._getframe(1)
+        checkpointer = self.checkpointer
+        self.is_quiet = is_in_loop = (
+            self.is_quiet
+            and self.refusal_reason is None
+            and (self.step_state.has_forward or self.objects.optimizers.count > 1)
+            and checkpointer is not None
+            and checkpointer.stays_quiet(self.steps + 1)
+            and self.loops.on_repeated_step(frame)
+        )
+        if not self.is_quiet:
+            is_in_loop = bool(self.run_or_give_up(_LOOP_INSPECTION_FAILED, self._locate_step, frame))
         if self.resumer is not None:
             if is_in_loop:
                 self.step_state.record_step(id(optimizer))
@@ -596,12 +636,24 @@ class ProgramEngine(ReleasedEngine):
             self.step_state.last_optimizer = _NO_OPTIMIZER
         else:
             self.step_state.last_optimizer = self.objects.optimizers.record_use(optimizer, self.steps)
-        self.boundaries.record_step(self.step_state.last_optimizer, had_forward=had_forward)
+        if not self.is_quiet or self.objects.optimizers.count > 1:
+            self.boundaries.record_step(self.step_state.last_optimizer, had_forward=had_forward)
         is_new_step = self.step_state.record_step(self.step_state.last_optimizer)
         if is_new_step:
             self.steps = self.step_state.count
             self.step_state.steps_since_forward += 1
 
+        if self.is_quiet and checkpointer is not None:
+            checkpointer.on_quiet_update(optimizer, is_new_step=is_new_step)
+        else:
+            self._handle_update(optimizer, is_new_step=is_new_step, had_forward=had_forward)
+        if is_new_step:
+            self._on_step(self.steps)
+        if not self.is_quiet:
+            self._plan_boundary()
+        self.loops.exit_watcher.rearm()
+
+    def _handle_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool, had_forward: bool) -> None:
         if self.skips:
             self.run_or_give_up(
                 "failed to restore the module buffers after a skipped step", self.skips.on_step, self.steps
@@ -615,13 +667,18 @@ class ProgramEngine(ReleasedEngine):
             if self.checkpointer is not None and self.phase == "live":
                 self.run_or_give_up(f"failed to record step {self.steps}", self.checkpointer.on_step, self.steps)
                 self._give_up_if_refused()
-            self._on_step(self.steps)
+            patches.remove_setup_patches()
 
-        if self.replica is not None or (
-            self.checkpointer is not None and self.checkpointer.needs_loop_head(self.steps)
-        ):
+    def _plan_boundary(self) -> None:
+        """Stop at the loop head if work is due there. Otherwise begin quiet steps if nothing else is due."""
+        checkpointer = self.checkpointer
+        if self.replica is not None or (checkpointer is not None and checkpointer.needs_loop_head(self.steps)):
             self.stop_at_head()
-        self.loops.exit_watcher.rearm()
+        elif checkpointer is not None and self.phase == "live" and not self.is_passive:
+            is_ordinary = self.loops.is_settled and self.steps > self.skips.last_step + 1
+            if is_ordinary and self.run_or_give_up(_PLANNING_FAILED, checkpointer.begin_quiet_steps, self.steps):
+                self.is_quiet = True
+                self._submodule_code = step_hooks.code_for_submodules()
 
     def _locate_step(self, frame: FrameType) -> bool:
         """Update the loop tracker after an optimizer step, and return whether the step is in a training loop."""
@@ -648,7 +705,12 @@ class ProgramEngine(ReleasedEngine):
         Args:
             optimizer: The optimizer that is about to step, or None if the update is nested in a framework's step.
         """
-        if not self.skips or self.resumer is not None or self.inside >= DISABLED_DEPTH or self._graphs is not None:
+        if (
+            not self.skips.last_step
+            or self.resumer is not None
+            or self.inside >= DISABLED_DEPTH
+            or self._graphs is not None
+        ):
             return False
         if optimizer is None and self.phase != "live":  # a framework is initializing the optimizer state
             return False
@@ -660,8 +722,13 @@ class ProgramEngine(ReleasedEngine):
             step += 1
         return step in self.skips
 
+    def end_quiet_steps(self) -> None:
+        """Take the long path from the next event on. Any thread may call this."""
+        self.is_quiet = False
+
     def stop_at_head(self) -> None:
         """Handle the pending step boundary, if any, at the loop head instead of at the next forward."""
+        self.is_quiet = False
         if (
             self.step_state.last_optimizer is not None
             and self.phase == "live"
@@ -680,7 +747,7 @@ class ProgramEngine(ReleasedEngine):
         if optimizer is not None and not self.step_state.has_forward:
             self.infer_forward(optimizer)
 
-        if counted is not None and self.skips:
+        if counted is not None and self.skips.last_step:
             self._counted_optimizer = weakref.ref(counted)
         else:
             self._counted_optimizer = None
@@ -688,12 +755,14 @@ class ProgramEngine(ReleasedEngine):
         if self.replica is not None and self.phase == "live":
             self.replica.before_update(optimizer)
         if self.checkpointer is not None:
-            self.checkpointer.before_step(self.boundaries.pop_invalid_steps())
+            boundaries = self.boundaries
+            self.checkpointer.before_step(boundaries.pop_invalid_steps() if boundaries.invalid_steps else ())
 
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
-        """Run a function as internal code, under the time limit."""
+        """Run a function as internal code, under the time limit. This ends the quiet steps."""
+        self.is_quiet = False
         with self.ours.limit, self.ours:
-            if not profiler._is_profiler_enabled:  # saves three calls, eight times in each step
+            if not profiler._is_profiler_enabled:
                 return call(*arguments)
             with profiler.record_function("lmres"):
                 return call(*arguments)
@@ -710,6 +779,43 @@ class ProgramEngine(ReleasedEngine):
                 self.give_up(f"{failure_message}: {explain_error(error)}")
             return None
 
+    def call_torch(
+        self,
+        phase: int,
+        function: Callable[..., _R],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        *,
+        may_hide_modules: bool = False,
+    ) -> _R:
+        """Call the original of a wrapped function, like internal code. Call it only from the training thread.
+
+        Args:
+            phase: The phase to record, or 0 if the caller has recorded it.
+            function: The original function. Its time does not count as the cost of the hooks.
+            args: The positional arguments for ``function``.
+            kwargs: The keyword arguments for ``function``.
+            may_hide_modules: Whether a quiet step may bypass the wrapper of module calls meanwhile.
+        """
+        code = step_hooks.call_module.__code__
+        hides_modules = may_hide_modules and self.is_quiet and not profiler._is_profiler_enabled
+        start_ns = time.perf_counter_ns()
+        self.inside += 1
+        try:
+            if self.ours.on_change is not None:
+                self.ours.on_change()
+            if hides_modules:
+                step_hooks.call_module.__code__ = self._submodule_code
+            result: _R = step_hooks.run_phase(phase, function, args, kwargs) if phase else function(*args, **kwargs)
+            return result
+        finally:
+            self.inside -= 1
+            if hides_modules:
+                step_hooks.call_module.__code__ = code
+            if self.ours.on_change is not None:
+                self.ours.on_change()
+            step_hooks.cost.steps_ns -= time.perf_counter_ns() - start_ns
+
     def as_program(self, call: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Call back into the program from internal code, so that the callee's forwards and steps count."""
         saved_depth = self.inside
@@ -724,6 +830,7 @@ class ProgramEngine(ReleasedEngine):
     def disable(self) -> None:
         """Deactivate all patches for the rest of this process."""
         self.inside = DISABLED_DEPTH
+        self.is_quiet = False
         self.checkpointer = None
         self.resumer = None
         self.loops.exit_watcher.stop()
@@ -732,6 +839,7 @@ class ProgramEngine(ReleasedEngine):
     def disable_at_next_forward(self, callback: Callable[[], None]) -> None:
         """Stop taking snapshots. At the next training forward, deactivate all patches and call ``callback``."""
         self.checkpointer = None
+        self.is_quiet = False
         self._on_disabled = callback
 
     def on_program_end(self) -> None:
@@ -757,6 +865,7 @@ class ProgramEngine(ReleasedEngine):
             self.refusal_reason = reason
             return
         self.checkpointer = None
+        self.is_quiet = False
         self._on_problem(reason)
 
 
@@ -768,3 +877,6 @@ def _lacks_gradients(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether an optimizer has trainable parameters, none of which has a gradient."""
     trainable = [tensor for group in optimizer.param_groups for tensor in group["params"] if tensor.requires_grad]
     return bool(trainable) and all(tensor.grad is None for tensor in trainable)
+
+
+patches.skip_compilation(ProgramEngine.call_torch.__code__)

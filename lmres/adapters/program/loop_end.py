@@ -93,7 +93,7 @@ class LoopExitWatcher:
         self._on_header = on_header
         self._line_watcher = LineWatcher(self._on_line)
         self._watched: list[_WatchedLoop] = []
-        self._watched_key: list[tuple[int, SourceLoop]] = []
+        self.watched_key: list[tuple[int, SourceLoop]] = []
         """The frame ids and loops from which ``_watched`` was built."""
         self.rearm = self._line_watcher.rearm
 
@@ -109,8 +109,8 @@ class LoopExitWatcher:
             return
 
         key = [(id(frame), loop) for frame, loop in loops]
-        if key != self._watched_key:
-            self._watched_key = key
+        if key != self.watched_key:
+            self.watched_key = key
             self._watched = []
             for level, (frame, loop) in enumerate(loops):
                 exits = _find_exits(function_for_frame(frame), loop)
@@ -132,7 +132,7 @@ class LoopExitWatcher:
         return bool(self._watched)
 
     def stop(self) -> None:
-        self._watched_key = []
+        self.watched_key = []
         self._watched = []
         self._line_watcher.stop()
 
@@ -167,7 +167,7 @@ class LoopExitWatcher:
                 self._handle_exit(frame, watched, loop_exit)
 
     def _handle_exit(self, frame: FrameType, watched: _WatchedLoop, loop_exit: LoopExit | None) -> None:
-        self._watched_key = []
+        self.watched_key = []
         self._watched = [other for other in self._watched if other is not watched]
         if watched.level == 0:
             self.stop()

@@ -12,10 +12,12 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from threading import get_ident
+from time import perf_counter_ns
 from typing import Any, TypeVar
 
 import torch
-from torch.compiler import is_compiling, is_dynamo_compiling
+from torch.compiler import is_compiling
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -27,7 +29,8 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import DISABLED_DEPTH, ProgramEngine
 from lmres.adapters.program.hyperparameters import read_hyperparameters
 from lmres.adapters.program.registry import WeakRegistry
-from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.runtime import cuda_graphs, step_hooks
+from lmres.adapters.runtime.step_hooks import BACKWARD, OPTIMIZER, cost
 from lmres.adapters.runtime.steps import wrap_optimizer_steps
 from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.side_effects import nested_code
@@ -52,38 +55,50 @@ class ForwardPatch:
     """Patches ``Module.__call__`` to report the forwards of models, but not of their submodules, to the engine."""
 
     def __init__(self, engine: ProgramEngine) -> None:
-        original = torch.nn.Module.__call__
-        active_transform = torch._C._functorch.peek_interpreter_stack
-        jit_tracing_state = torch._C._get_tracing_state
         self._engine = engine
         self._is_in_forward = False
         self._outer_call: _OuterCall | None = None
         self._submodule_ids: dict[int, frozenset[int]] = {}
-        self._trainable_owners: dict[int, weakref.ref[torch.nn.Module]] = {}
-        self._self_contained = WeakRegistry()
-        """Models that called no other model in their first forward. Calls inside them are not inspected."""
-        patch = self
+        self._trainable_owners: dict[int, tuple[weakref.ref[torch.nn.Module], str]] = {}
+        """For each model, the owner and the name of the trainable parameter that the last search has found."""
+        self._self_contained_ids: set[int] = set()
+        """The models that called no other model in their first forward. Calls inside them are not inspected."""
+        step_hooks.wrap_module_calls(self._make_handler)
 
-        # When it records stacks, torch.profiler assumes without checking that this function's ``self`` is the module.
-        @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
-        def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-            # Most calls are of submodules, so only the cheapest check that hides the state from Dynamo precedes theirs.
-            if is_dynamo_compiling() or (engine.inside and patch._outer_call is None) or is_compiling():
-                return original(self, *args, **kwargs)
-            if active_transform() is not None or not patch._is_outermost(self):
-                return original(self, *args, **kwargs)
+    def _make_handler(self, original: Callable[..., object]) -> Callable[..., object]:
+        engine = self._engine
+        active_transform = torch._C._functorch.peek_interpreter_stack
+        jit_tracing_state = torch._C._get_tracing_state
 
-            enclosing_call = patch._outer_call
-            patch._outer_call = None
+        def forward(module: torch.nn.Module, /, *args: object, **kwargs: object) -> object:
+            if (engine.inside and self._outer_call is None) or is_compiling() or active_transform() is not None:
+                return original(module, *args, **kwargs)
+            is_direct = not engine.inside and get_ident() == training_thread.ident
+            if not (is_direct or self._is_outermost(module)):
+                return original(module, *args, **kwargs)
+
+            start_ns = perf_counter_ns()
+            enclosing_call = self._outer_call
+            outer = self._outer_call = None
             try:
                 if jit_tracing_state() is None:
-                    patch._before_call(self, args, kwargs)
-                with engine.ours:
-                    result = original(self, *args, **kwargs)
-                patch._after_call(self, result)
+                    if engine.inside:
+                        engine.as_program(self.begin, module, args, kwargs)
+                    else:
+                        self.begin(module, args, kwargs)
+                    if id(module) not in self._self_contained_ids:
+                        outer = self._outer_call = self._track_nested_models(module)
+                result = engine.call_torch(0, original, (module, *args), kwargs, may_hide_modules=outer is None)
+                if outer is not None:
+                    self._note_self_contained(outer)
+                if not engine.is_quiet or engine.objects.optimizers.count != 1:
+                    self.end(module, result)
             finally:
-                patch._outer_call = enclosing_call
+                self._outer_call = enclosing_call
+                cost.steps_ns += perf_counter_ns() - start_ns
             return result
+
+        return forward
 
     def _is_outermost(self, module: torch.nn.Module) -> bool:
         """Return whether a module call is a top-level forward in the training thread.
@@ -122,20 +137,15 @@ class ForwardPatch:
             return True
         return not trainable_ids.isdisjoint(map(id, self._engine.objects.parameters(())))
 
-    def _before_call(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        if self._engine.inside:
-            self._engine.as_program(self.begin, module, args, kwargs)
-        else:
-            self.begin(module, args, kwargs)
-        should_track = torch.is_grad_enabled() or self._engine.resumer is not None
-        if should_track and not self._is_in_forward and module not in self._self_contained:
-            self._outer_call = _OuterCall(module, self._submodule_ids.get(id(module)))
+    def _track_nested_models(self, module: torch.nn.Module) -> _OuterCall | None:
+        if (torch.is_grad_enabled() or self._engine.resumer is not None) and not self._is_in_forward:
+            return _OuterCall(module, self._submodule_ids.get(id(module)))
+        return None
 
-    def _after_call(self, module: torch.nn.Module, result: object) -> None:
-        outer = self._outer_call
-        if outer is not None and not outer.has_called_model and module in self._engine.roots:
-            self._self_contained.record_use(module, 0)
-        self.end(module, result)
+    def _note_self_contained(self, outer: _OuterCall) -> None:
+        if not outer.has_called_model and outer.module in self._engine.objects.roots:
+            self._self_contained_ids.add(id(outer.module))
+            weakref.finalize(outer.module, self._self_contained_ids.discard, id(outer.module))
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Report the start of a forward to the engine, if it is a training forward."""
@@ -156,19 +166,27 @@ class ForwardPatch:
     def _has_trainable(self, module: torch.nn.Module) -> bool:
         """Return whether a module has a trainable parameter.
 
-        The submodule that had one in the last call is checked first. A search takes time in every step, and more if
+        The parameter that was found in the last call is checked first. A search takes time in every step, and more if
         the model begins with frozen layers.
         """
-        owner_ref = self._trainable_owners.get(id(module))
-        owner = owner_ref() if owner_ref is not None else None
-        if owner is not None and _owns_trainable(owner):
-            return True
+        known = self._trainable_owners.get(id(module))
+        if known is not None and (owner := known[0]()) is not None:
+            parameter = owner._parameters.get(known[1])
+            if type(parameter) is torch.nn.Parameter and parameter.requires_grad and not parameter.is_meta:
+                return True
+            if parameter is not None and _is_trainable(parameter):
+                return True
         if not any(map(_is_trainable, module.parameters())):
             return False
 
-        owner = next((submodule for _, submodule in walk_modules(module) if _owns_trainable(submodule)), module)
-        self._trainable_owners[id(module)] = weakref.ref(owner)
-        if owner_ref is None:
+        trainable = (
+            (weakref.ref(submodule), name)
+            for _, submodule in walk_modules(module)
+            for name, parameter in submodule._parameters.items()
+            if parameter is not None and _is_trainable(parameter)
+        )
+        self._trainable_owners[id(module)] = next(trainable, (weakref.ref(module), ""))
+        if known is None:
             weakref.finalize(module, self._trainable_owners.pop, id(module), None)
         return True
 
@@ -202,14 +220,6 @@ def _is_trainable(parameter: torch.Tensor) -> bool:
     Programs also run models on meta or fake tensors, to count operations or estimate memory.
     """
     return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
-
-
-def _owns_trainable(module: torch.nn.Module) -> bool:
-    """Return whether a module has a trainable parameter outside its submodules."""
-    for parameter in module._parameters.values():  # noqa: SIM110 (a generator is slower)
-        if parameter is not None and _is_trainable(parameter):
-            return True
-    return False
 
 
 def _output_tensors(output: object) -> Iterator[torch.Tensor]:
@@ -331,32 +341,38 @@ def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None
 
     @patches.replacing(table.BACKWARDS, torch.autograd, "_engine_run_backward")
     def call(*args: Any, **kwargs: object) -> object:
-        if is_compiling() or not engine.outside():
+        if is_compiling():
             return original(*args, **kwargs)
+        if engine.inside or get_ident() != training_thread.ident:
+            return step_hooks.run_phase(BACKWARD, original, args, kwargs)
 
-        if sites_with_step and _calling_site() in sites_with_step:
-            engine.before_step()
+        start_ns = perf_counter_ns()
+        try:
+            if sites_with_step and _calling_site() in sites_with_step:
+                engine.before_step()
 
-        engine.on_backward(args[0], accumulates_grad=bool(kwargs.get("accumulate_grad")))
-        step_state.optimizer = None
-        with engine.ours:
-            result = original(*args, **kwargs)
-        stepped_optimizer = step_state.optimizer
-        step_state.optimizer = None
+            engine.on_backward(args[0], accumulates_grad=bool(kwargs.get("accumulate_grad")))
+            step_state.optimizer = None
+            result = engine.call_torch(BACKWARD, original, args, kwargs, may_hide_modules=True)
+            stepped_optimizer = step_state.optimizer
+            step_state.optimizer = None
 
-        if stepped_optimizer is not None:
-            sites_with_step.add(_calling_site())
-        if stepped_optimizer is not None or not (engine.objects.optimizers or args[_CREATE_GRAPH_INDEX]):
-            engine.before_step()
-            engine.attempted(stepped_optimizer)
+            if stepped_optimizer is not None:
+                sites_with_step.add(_calling_site())
+            has_optimizers = (engine.is_quiet and engine.objects.optimizers.count) or engine.objects.optimizers
+            if stepped_optimizer is not None or not (has_optimizers or args[_CREATE_GRAPH_INDEX]):
+                engine.before_step()
+                engine.attempted(stepped_optimizer)
+                return result
+
+            step_state.skips_compiled = not engine.is_quiet and engine.is_skipped(None)
+            if engine.checkpointer is not None and not engine.is_quiet:
+                engine.checkpointer.poll_capture()
+            if step_state.is_compiled:
+                engine.before_step()
             return result
-
-        step_state.skips_compiled = engine.is_skipped(None)
-        if engine.checkpointer is not None:
-            engine.checkpointer.poll_capture()
-        if step_state.is_compiled:
-            engine.before_step()
-        return result
+        finally:
+            cost.steps_ns += perf_counter_ns() - start_ns
 
 
 def _calling_site() -> tuple[int, int]:
@@ -381,18 +397,24 @@ def _breaks_graph(step: Callable[..., object]) -> bool:
     return is_decorator(inspect.unwrap(step, stop=is_decorator))
 
 
+def _classify_step(step: Callable[..., object]) -> tuple[bool, bool]:
+    """Return whether the user's code in ``step`` calls another ``step``, and whether its forwards are the program's.
+
+    They are inside a custom step that delegates, and inside a user's wrapper of ``step``.
+    """
+    user_step = inspect.unwrap(step, stop=_is_user_function)
+    if not _is_user_function(user_step):
+        return False, False
+    step_code = user_step.__code__
+    delegates_step = any("step" in code.co_names for code in (step_code, *nested_code(step_code)))
+    return delegates_step, delegates_step or step_code.co_name != "step"
+
+
 def _wrap_step(
     engine: ProgramEngine, step_state: _NestedStepState, original: Callable[..., Any]
 ) -> Callable[..., object]:
     # Wrap an optimizer's ``step`` to notify the engine before and after the update, and to omit skipped updates.
-    user_step = inspect.unwrap(original, stop=_is_user_function)
-    delegates_step = False
-    is_user_wrapper = False
-    if _is_user_function(user_step):
-        step_code = user_step.__code__
-        delegates_step = any("step" in code.co_names for code in (step_code, *nested_code(step_code)))
-        # Forwards count as the program's inside a custom step that delegates, and inside a user's wrapper of ``step``.
-        is_user_wrapper = delegates_step or step_code.co_name != "step"
+    delegates_step, is_user_wrapper = _classify_step(original)
     is_traced_whole = not _breaks_graph(original)
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
@@ -404,12 +426,10 @@ def _wrap_step(
             compiled_steps.record_traced_step(self)
             return result
 
-        if not engine.outside():
-            step_state.optimizer = self
-            if not step_state.is_in_outer_step and engine.is_skipped(None):
-                return None
-            return original(self, *args, **kwargs)
+        if engine.inside or get_ident() != training_thread.ident:
+            return _step_inside(engine, step_state, original, (self, *args), kwargs)
 
+        start_ns = perf_counter_ns()
         updating_optimizer = None if delegates_step else self
         closure = None
         if "closure" in kwargs:
@@ -430,24 +450,53 @@ def _wrap_step(
                 args = (closure, *args[1:])
 
         attempts_before = engine.step_state.attempts
-        if is_user_wrapper:
-            result = original(self, *args, **kwargs)
-        elif engine.is_skipped(self):
-            with torch.enable_grad():
-                result = closure() if closure else closure
-        else:
-            with engine.ours:
+        try:
+            if is_user_wrapper:
+                cost.steps_ns += perf_counter_ns() - start_ns
+                result = step_hooks.run_phase(OPTIMIZER, original, (self, *args), kwargs)
+                start_ns = perf_counter_ns()
+            elif not engine.is_quiet and engine.is_skipped(self):
+                with torch.enable_grad():
+                    result = closure() if closure else closure
+            else:
                 step_state.is_in_outer_step = True
                 try:
-                    result = original(self, *args, **kwargs)
+                    result = engine.call_torch(OPTIMIZER, original, (self, *args), kwargs)
                 finally:
                     step_state.is_in_outer_step = False
 
-        if not is_user_wrapper or engine.step_state.attempts == attempts_before:
-            engine.attempted(self)
-        return result
+            if not is_user_wrapper or engine.step_state.attempts == attempts_before:
+                engine.attempted(self)
+            return result
+        finally:
+            cost.steps_ns += perf_counter_ns() - start_ns
 
     return step
+
+
+def _step_inside(
+    engine: ProgramEngine,
+    step_state: _NestedStepState,
+    original: Callable[..., object],
+    args: tuple[object, ...],
+    kwargs: dict[str, object],
+) -> object:
+    """Run an optimizer's step that is nested in another call, runs in another thread, or follows the engine's end.
+
+    Args:
+        engine: The engine, which is not told about the step.
+        step_state: Notes the optimizer for the enclosing call.
+        original: The optimizer's ``step`` method.
+        args: The optimizer, followed by the positional arguments.
+        kwargs: The keyword arguments.
+    """
+    step_state.optimizer = args[0]
+    if not step_state.is_in_outer_step and engine.is_skipped(None):
+        return None
+    result = step_hooks.run_phase(OPTIMIZER, original, args, kwargs)
+    if engine.inside >= DISABLED_DEPTH and step_hooks.count_step is not None:
+        step_hooks.count_step(args[0])
+    return result
 
 
 def _call_closure(
@@ -479,11 +528,12 @@ def _wrap_scaler_step(engine: ProgramEngine, original: Callable[..., object]) ->
 # These methods call no program code, so Dynamo can also skip the torch functions that they call.
 for _method in (
     ForwardPatch._is_outermost,
-    ForwardPatch._before_call,
-    ForwardPatch._after_call,
+    ForwardPatch._track_nested_models,
+    ForwardPatch._note_self_contained,
     ForwardPatch.begin,
     ForwardPatch.end,
     ProgramEngine.on_backward,
     ProgramEngine.infer_forward,
 ):
     patches.skip_compilation(_method.__code__, recursive=True)
+patches.skip_compilation(_step_inside.__code__)

@@ -47,6 +47,13 @@ class WeakRegistry:
         self._last_used_steps[number] = step
         return number
 
+    def record_known_use(self, instance: object, step: int) -> bool:
+        """Record that an object was used at ``step``, if it is registered. Return whether it is."""
+        number = self._number_by_id.get(id(instance))
+        if number is not None:
+            self._last_used_steps[number] = step
+        return number is not None
+
     def reset(self, instances: Sequence[object], last_used_steps: Sequence[int]) -> None:
         """Replace the contents with ``instances``, in order, each with the step of its last use."""
         self._number_by_id = {}

@@ -22,6 +22,8 @@ class SkippedSteps:
 
     def __init__(self, ranges: Iterable[Sequence[int]], objects: ProgramObjects) -> None:
         self._ranges = [range(first, last + 1) for first, last in ranges]
+        self.last_step = max((step_range.stop - 1 for step_range in self._ranges), default=0)
+        """The last step that is skipped, or 0."""
         self._objects = objects
         self._buffer_backups: dict[tuple[torch.nn.Module, str], torch.Tensor] = {}
 

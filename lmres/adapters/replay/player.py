@@ -154,6 +154,15 @@ class Replayer:
         is_scheduled = self._scheduled_index(step) is not None or self._scheduled_index(step + 1) is not None
         return self._stage != "playing" or is_scheduled or bool(self._pending)
 
+    def next_due_step(self, step: int) -> int:
+        """Return a step from ``step`` on, before which the replayer has no work to do."""
+        if self.is_recording_inputs or self.is_due(step):
+            return step
+        next_replay = self.pace.next_step(step)
+        if step < self._calibration_steps.start:
+            next_replay = min(next_replay, self._calibration_steps.start)
+        return next_replay - 1
+
     def stop_recording_inputs(self) -> None:
         """Remove the hooks after the step whose inputs they recorded."""
         self._hooks.clear()

@@ -291,7 +291,7 @@ class ManagerSnapshots:
         self._reporter.report_snapshot(step, layout.own_bytes, blocking_ms)
 
         meter.capture_s += blocking_ms / 1000
-        span = meter.end_span(steps=max(1, step - self._last_measured_step), step_overhead_s=0.0)
+        span = meter.end_span(steps=max(1, step - self._last_measured_step))
         if not self._last_sealed_step:
             self._reporter.report_protection_on("manager", ["state_dict"], "")
         elif not self._is_due:

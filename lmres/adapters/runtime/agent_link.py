@@ -59,6 +59,7 @@ class WorkerSession:
         self.requested_modules: list[str] = []
         """The lmres modules that this worker imported at its agent's request."""
         self.watch: Any = None
+        self.sampler: Any = None
         self.signals: Any = None
         self.environment = dict(os.environ)
         """The environment variables at the start of the program."""
@@ -99,18 +100,12 @@ class WorkerSession:
         """Store the objects that a quorum ``Manager`` needs, or None once a manager has taken them."""
         self.manager_handoff = handoff
 
-    def set_watch(self, watch: object) -> None:
+    def set_watch(self, watch: object, sampler: object) -> None:
         self.watch = watch
+        self.sampler = sampler
 
     def set_signals(self, signals: object) -> None:
         self.signals = signals
-
-    def on_step(self) -> None:
-        self.may_be_helper = False
-        if self.signals is not None:
-            self.signals.on_step()
-        if self.watch is not None:
-            self.watch.call_sites.on_step_end()
 
     def mark_crashing(self) -> None:
         self.crashing = True

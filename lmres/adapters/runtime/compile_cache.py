@@ -44,7 +44,7 @@ class CompileCacheBundler:
         self._session = session
         self._state_dir = state_dir
         self._has_unpacked = False
-        self._has_compiled = False
+        self.has_compiled = False
         self._remaining_bundles = MAX_BUNDLES
         self._bundled: set[Hashable] = set()
         """The artifacts and libraries that this worker has already written to a bundle."""
@@ -55,15 +55,15 @@ class CompileCacheBundler:
         when_imported("torch._dynamo.callback", register, _EXPORT_FAILED)
 
     def _before_compiling(self, _: object) -> None:
-        self._has_compiled = True
+        self.has_compiled = True
         if not self._has_unpacked:
             self._has_unpacked = True
             self._run_or_warn(self._unpack, "cannot load the torch.compile caches of other hosts, compiling locally")
 
     def on_step(self) -> None:
         """Write a bundle if anything was compiled since the previous step."""
-        if self._has_compiled:
-            self._has_compiled = False
+        if self.has_compiled:
+            self.has_compiled = False
             patches.remove(table.PRECOMPILED_HEADERS)
             if self._remaining_bundles and self._session.attached:
                 self._run_or_warn(self._pack, _EXPORT_FAILED)

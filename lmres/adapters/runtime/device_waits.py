@@ -12,18 +12,18 @@ import torch
 
 from lmres.adapters.runtime import cuda_graphs
 
-_devices: set[torch.device] = set()
+devices: set[torch.device] = set()
 """The GPUs that the program trains on. Accessing any other GPU would create a CUDA context on it."""
 
 
 def register_device(device: torch.device) -> None:
     """Record that the program trains on a device. Devices other than GPUs are ignored."""
     if device.type == "cuda":
-        _devices.add(device)
+        devices.add(device)
 
 
 def has_device() -> bool:
-    return bool(_devices)
+    return bool(devices)
 
 
 def is_device_busy() -> bool:
@@ -31,7 +31,7 @@ def is_device_busy() -> bool:
     if cuda_graphs.is_recording():
         return False
     try:
-        return not all(torch.cuda.current_stream(device).query() for device in tuple(_devices))
+        return not all(torch.cuda.current_stream(device).query() for device in tuple(devices))
     except RuntimeError:  # CUDA errors are sticky, so the program's next call raises this error too
         return False
 
@@ -39,7 +39,7 @@ def is_device_busy() -> bool:
 def has_failed() -> bool:
     """Return whether a device has a sticky error, such as a failed assertion in a kernel."""
     try:
-        for device in tuple(_devices):
+        for device in tuple(devices):
             torch.cuda.current_stream(device).query()
     except RuntimeError:
         return True
@@ -53,7 +53,7 @@ def wait_for_device() -> float:
     """
     start_s = time.monotonic()
     if is_device_busy():
-        for device in tuple(_devices):
+        for device in tuple(devices):
             # Unlike Stream.synchronize, this does not trigger the program's torch.cuda.set_sync_debug_mode.
             torch.cuda.current_stream(device).record_event().synchronize()
     return time.monotonic() - start_s
@@ -61,7 +61,7 @@ def wait_for_device() -> float:
 
 def wait_for_all_streams() -> None:
     """Wait for all streams of the program's GPUs, including those of prefetchers and overlapped collectives."""
-    for device in tuple(_devices):
+    for device in tuple(devices):
         torch.cuda.synchronize(device)
 
 

@@ -20,6 +20,10 @@ def delay_next() -> None:
     _should_delay = True
 
 
+def is_delay_due() -> bool:
+    return _should_delay
+
+
 def delay_if_peer_lost(error: RuntimeError) -> None:
     """Sleep for ``DELAY_S`` if a gloo peer closed its connection, at most once per call to ``delay_next``."""
     global _should_delay

@@ -192,13 +192,16 @@ class SignalDeferrer:
     def on_step(self) -> None:
         """Expire old signals, and intercept any handlers that a protected program has newly installed."""
         self.has_finished_training = False
-        if self._read_page(SIGNAL_DELIVERY_OFFSET) != self._cleared_delivery_id:
+        (delivery_id,) = WORD.unpack_from(self._session.page, SIGNAL_DELIVERY_OFFSET)
+        if delivery_id != self._cleared_delivery_id:
             self._steps_since_delivery += 1
         else:
             self._steps_since_delivery = 0
         if self._steps_since_delivery > SIGNAL_EXPIRY_STEPS:
-            self._cleared_delivery_id = self._read_page(SIGNAL_DELIVERY_OFFSET)
+            self._cleared_delivery_id = delivery_id
 
+        if not self._received and list(map(_getsignal, WATCHED_SIGNALS)) == self._settled_actions:
+            return
         if self._program is None or not self._program.is_protected:
             if self.has_expired:
                 self.clear_received()
@@ -235,7 +238,7 @@ class SignalDeferrer:
 
     def on_forward(self, frame: FrameType) -> None:
         """Deliver the deferred signals at a forward pass, if the agent has released them."""
-        delivery_id = self._read_page(SIGNAL_DELIVERY_OFFSET)
+        (delivery_id,) = WORD.unpack_from(self._session.page, SIGNAL_DELIVERY_OFFSET)
         if delivery_id != self._seen_delivery_id and self._program is not None:
             self._seen_delivery_id = delivery_id
             self._program.on_signal(frame)

@@ -20,7 +20,7 @@ from torch.optim.optimizer import Optimizer
 
 from lmres.adapters.interpose import compiled_steps, patches, table
 from lmres.adapters.interpose.imports import remove_finder
-from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.runtime import cuda_graphs, step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import report_modules
 from lmres.link.files import files_open_for_writing, path_checksum
@@ -91,10 +91,10 @@ class StepCounter:
 
     Args:
         session: The worker's connection to its agent.
-        on_step: Called after every new step. Must be cheap and must not raise.
+        on_step: Called with the number of every new step. Must be cheap and must not raise.
     """
 
-    def __init__(self, session: WorkerSession, on_step: Callable[[], None]) -> None:
+    def __init__(self, session: WorkerSession, on_step: Callable[[int], None]) -> None:
         self._session = session
         self._on_step = on_step
         self._step = 0
@@ -105,10 +105,14 @@ class StepCounter:
         self._reported_open_files: FilesKeptOpen | None = None
 
     def install(self) -> None:
-        """Patch the optimizers and CUDA graphs to start counting steps."""
-        wrap_optimizer_steps(self._wrap_step)
+        """Count the steps in compiled functions and CUDA graphs, and those that a disabled engine passes on."""
+        step_hooks.count_step = self.on_optimizer_step
         compiled_steps.listeners.append(self.on_optimizer_step)
         torch.cuda._lazy_call(lambda: cuda_graphs.install(torch.cuda.graphs))
+
+    def wrap_optimizers(self) -> None:
+        """Patch the optimizers to count their steps, in a worker without an engine."""
+        wrap_optimizer_steps(self._wrap_step)
 
     def use_external_count(self, step: int) -> None:
         """Set the number of completed steps, and let only ``advance_to`` change it from now on."""
@@ -121,20 +125,14 @@ class StepCounter:
         self._is_external = False
         self._counter = MultiOptimizerCounter(self._step)
 
-    def advance_to(self, step: int) -> None:
-        """Record that ``step`` steps are complete, one more than before."""
-        now_ns = time.monotonic_ns()
-        self._record_step(step, now_ns)
-        COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, step, now_ns)
-
     def on_optimizer_step(self, optimizer: object) -> None:
         """Record that an optimizer has completed a step."""
         if cuda_graphs.defer_to_replays(lambda: self.on_optimizer_step(optimizer)) or self._is_external:
             return
-        now_ns = time.monotonic_ns()
         if self._counter.record_step(id(optimizer)):
-            self._record_step(self._counter.count, now_ns)
-        COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, self._step, now_ns)
+            self.advance_to(self._counter.count)
+        else:
+            COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, self._step, time.monotonic_ns())
 
     def _wrap_step(self, original: Callable[..., object]) -> Callable[..., object]:
         """Wrap an optimizer's ``step`` method to count its calls.
@@ -144,19 +142,28 @@ class StepCounter:
         """
 
         def step(optimizer: Optimizer, /, *args: object, **kwargs: object) -> object:
-            result = original(optimizer, *args, **kwargs)
             if is_compiling():
+                result = original(optimizer, *args, **kwargs)
                 compiled_steps.record_traced_step(optimizer)
             else:
+                result = step_hooks.run_phase(step_hooks.OPTIMIZER, original, (optimizer, *args), kwargs)
                 self.on_optimizer_step(optimizer)
             return result
 
         return step
 
-    def _record_step(self, step: int, now_ns: int) -> None:
+    def advance_to(self, step: int) -> None:
+        """Record that ``step`` steps are complete, one more than before."""
+        now_ns = time.monotonic_ns()
         self._step = step
         self._steps_in_process += 1
-        self._on_step()
+        self._on_step(step)
+        if self._steps_in_process <= 2 or time.monotonic() >= self._next_scan_s:
+            self._report(step, now_ns)
+        COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, step, now_ns)
+
+    def _report(self, step: int, now_ns: int) -> None:
+        """Tell the agent about the first steps, and about the open files if their scan is due."""
         session = self._session
         if not session.attached:
             return

@@ -20,7 +20,13 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.numbers.monitor import NumericsMonitor
-from lmres.adapters.program.engine import INFERRED_FORWARDS_KEY, CapturePoint, ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import (
+    INFERRED_FORWARDS_KEY,
+    ITERATION_START_KEY,
+    CapturePoint,
+    ForwardArguments,
+    ProgramEngine,
+)
 from lmres.adapters.program.outputs import places
 from lmres.adapters.runtime import cuda_graphs, device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
@@ -51,6 +57,8 @@ from lmres.link.settings import ResumeSettings
 
 FLUSH_TIMEOUT_S = 3.0
 """How long a crashed worker waits for a device copy to finish. The wait is bounded because the device may hang."""
+MAX_QUIET_S = 0.5
+"""The time after which a step takes the long path, to evaluate the readings and to do what is due by the clock."""
 
 
 class _Activity(Enum):
@@ -145,6 +153,8 @@ class Checkpointer(ReleasedCheckpointer):
         """The assumptions of the dry run that still await their values from the device."""
         self._defer_reason = ""
         self._inexact_reason = ""
+        self._due_step = 0.0
+        self._quiet_until_s = 0.0
 
         user_checkpoints.register_training_save_hook(self._on_training_save)
         user_checkpoints.register_save_hook(self._background.on_save)
@@ -351,6 +361,14 @@ class Checkpointer(ReleasedCheckpointer):
             tensors: The tensors from which the backward pass starts, usually the loss.
             accumulates_grad: Whether the pass accumulates into the parameters' gradients.
         """
+        if self._engine.is_quiet:
+            try:
+                if accumulates_grad and not self.numerics.on_quiet_backward(tensors):
+                    self._run_numerics_check(self.numerics.review_loss)
+            except Exception as error:
+                self._handle_error(error, _Activity.NUMERICS)
+            return
+
         self.poll_capture()
         if self.divergence.is_observing:
             self._run_guarded(self.divergence.before_backward)
@@ -367,10 +385,15 @@ class Checkpointer(ReleasedCheckpointer):
         """
         if invalid_steps:
             self._run_guarded(lambda: self._writer.withdraw(invalid_steps))
-        if self._writer.state is WriterState.COPYING:
+        if not self._engine.is_quiet and self._writer.state is WriterState.COPYING:
             self._run_guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
-        if self._compares_replicas:
+        if self._compares_replicas and not self._engine.is_quiet:
             self._run_guarded(self.divergence.changes.before_update)
+        elif self._compares_replicas:
+            try:
+                self.divergence.changes.before_update()
+            except Exception as error:
+                self._handle_error(error, None)
 
     def on_optimizer_step(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
         """Run the numerical and divergence checks after an optimizer step.
@@ -383,24 +406,22 @@ class Checkpointer(ReleasedCheckpointer):
             lambda: self.numerics.on_optimizer_step(self._engine.steps, optimizer, is_new_step=is_new_step)
         )
         if self._compares_replicas and self._engine.is_protected:
-            self._run_guarded(lambda: self._count_update(optimizer))
+            self._run_guarded(lambda: self._count_update(optimizer, is_new_step=is_new_step))
 
-    def _count_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+    def _count_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
         """Report an optimizer step to the ``ChangeCounter``, selecting the parameters to watch on first use."""
         changes = self.divergence.changes
+        changes.compare_samples()
         if optimizer is not None and not changes.has_parameters:
             changes.watch(optimizer)
-        changes.after_update(optimizer)
+        changes.after_update(optimizer, is_new_step=is_new_step)
 
     def on_step(self, step: int) -> None:
         """Update the schedule, the step hashes and the resume verification after a completed training step."""
-        self._schedule.on_step()
-        self.divergence.changes.after_step()
         try:
             if step <= self._hashes.hash_until_step or self._hashes.has_pending:
                 self._run_guarded(lambda: self._hash_step(step), _Activity.STEP_HASHES)
-            if not (self._engine.is_followed or device_waits.has_device()):
-                self._schedule.user_saves.on_step()
+            self._schedule.on_step()
         finally:  # the other ranks wait for this rank's verification result
             self._verifier.after_step(votes=not self._engine.is_passive)
         self.replays.on_step(step)
@@ -418,6 +439,72 @@ class Checkpointer(ReleasedCheckpointer):
             return False
         is_due = self._urgency(step, self._writer.state) is not Urgency.NONE
         return is_due or self._pause.is_requested(step) or self._is_probe_due
+
+    # -- quiet steps ---------------------------------------------------------------------------------------------------
+
+    def begin_quiet_steps(self, step: int) -> bool:
+        """Return whether nothing is due at the boundary after ``step``, and compute for how long that lasts."""
+        schedule = self._schedule
+        writer = self._writer
+        started_at = self._engine.started_at or 0
+        if schedule.is_report_due():
+            self._run_guarded(schedule.report_interval)
+
+        is_capturing = (
+            writer.state is not WriterState.IDLE
+            or not writer.copier.has_buffers(writer.vault.buffer_views)
+            or self._is_probe_due
+            or self._probed_assumptions
+            or self._gradients.is_check_pending
+            or self.retry.is_suspended
+            or schedule.last_missed_step(step, started_at)
+        )
+        is_observing = (
+            step < max(started_at + 2, self._hashes.hash_until_step)
+            or self._hashes.has_pending
+            or not self._verifier.is_done
+            or self.divergence.is_observing
+            or (self._compares_replicas and not self.divergence.changes.is_ready(self._engine.objects.optimizers))
+            or not self.numerics.is_calm(step)
+        )
+        self._due_step = min(schedule.next_due_step(step), self.replays.next_due_step(step))
+        self._quiet_until_s = time.monotonic() + MAX_QUIET_S
+        return step < self._due_step and not (is_capturing or is_observing or self._reporter.requested_pause_step())
+
+    def stays_quiet(self, step: int) -> bool:
+        """Return whether the boundary after ``step`` is still quiet, and neither the group nor the agent wants more."""
+        return (
+            step < self._due_step
+            and time.monotonic() < self._quiet_until_s
+            and self._writer.vault.agreed_steps is self._schedule.agreed
+            and not self._reporter.requested_pause_step()
+        )
+
+    def on_quiet_forward(self) -> bool:
+        """Handle the first training forward of a quiet step. Return False if it needs ``on_forward`` instead."""
+        sources = self._contents.sources
+        engine = self._engine
+        begins_outer_loop = engine.learned.get(ITERATION_START_KEY) == engine.steps
+        if sources.needs_scan or (begins_outer_loop and len(engine.loops.training_loops) > 1):
+            return False
+        if sources.counted:
+            sources.on_forward()
+        return True
+
+    def on_quiet_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
+        """Take the readings after an update in a quiet step, in place of ``on_optimizer_step`` and ``on_step``."""
+        step = self._engine.steps
+        activity: _Activity | None = _Activity.NUMERICS
+        try:
+            if not self.numerics.on_quiet_update(step, optimizer, is_new_step=is_new_step):
+                self._run_numerics_check(self.numerics.readings.poll)
+            activity = None
+            if self._compares_replicas:
+                self.divergence.changes.after_update(optimizer, is_new_step=is_new_step)
+            if is_new_step and self._schedule.on_step() >= step:  # rank 0 has saved a checkpoint
+                self._engine.end_quiet_steps()
+        except Exception as error:
+            self._handle_error(error, activity)
 
     # -- other engine callbacks ----------------------------------------------------------------------------------------
 
@@ -471,6 +558,7 @@ class Checkpointer(ReleasedCheckpointer):
 
         The program may need the memory immediately. This method can be called at any time and from any thread.
         """
+        self._engine.end_quiet_steps()
         self.numerics.readings.drop_references()
         self.divergence.changes.drop_references()
         self._contents.drop_references()
@@ -573,20 +661,26 @@ class Checkpointer(ReleasedCheckpointer):
             return None
         try:
             return self._engine.guarded(work)
-        except VaultAway:  # this capture is lost; later captures go to the replacement vault
+        except Exception as error:
+            self._handle_error(error, activity)
+        return None
+
+    def _handle_error(self, error: Exception, activity: _Activity | None) -> None:
+        """React to an error of internal code. See ``_run_guarded``."""
+        self._engine.end_quiet_steps()
+        if isinstance(error, VaultAway):  # this capture is lost; later captures go to the replacement vault
             self._writer.abandon()
             self._writer.copier.release_buffers_async()  # release the memory of the old vault
-        except Exception as error:
-            reraise_if_from_signal(error)
-            with self._engine.ours:
-                self._writer.abandon()
-                if activity is None or is_permanent(error):
-                    self._engine.give_up(failure_reason(error))
-                else:
-                    self._suspended.add(activity)
-                    self._collector.clear_cache()
-                    self.retry.record_failure(error)
-        return None
+            return
+        reraise_if_from_signal(error)
+        with self._engine.ours:
+            self._writer.abandon()
+            if activity is None or is_permanent(error):
+                self._engine.give_up(failure_reason(error))
+            else:
+                self._suspended.add(activity)
+                self._collector.clear_cache()
+                self.retry.record_failure(error)
 
     # -- the program's state -------------------------------------------------------------------------------------------
 

@@ -9,7 +9,8 @@ occasional causes, such as an evaluation with averaged weights. Replicas are sti
 mismatch that appears with it is attributed to the program (``lmres.gemini.protocol.program_changes``).
 """
 
-from collections.abc import Callable, Iterable, Sequence
+import operator
+from collections.abc import Callable, Iterable, Sequence, Sized
 from dataclasses import replace
 
 import torch
@@ -24,6 +25,8 @@ OBSERVED_STEPS = 3
 """The number of initial steps whose forward passes are observed. Some modules initialize lazily in the first step."""
 MAX_WATCHED_PARAMETERS = 1024
 """The maximum number of parameters whose version counters are read, which happens twice per step."""
+_version = operator.attrgetter("_version")
+_learning_rate = operator.methodcaller("get", "lr")
 
 
 class ChangeCounter:
@@ -46,11 +49,16 @@ class ChangeCounter:
         self._reductions = 0
         self._was_reduced = False
         self._rewrites = RewriteCounter()
+        self._session = agent_link.current()
 
     @property
     def has_parameters(self) -> bool:
         """Whether ``watch`` has been called for the current model."""
         return self._watched is not None
+
+    def is_ready(self, optimizers: Sized) -> bool:
+        """Return whether the parameters to watch are known, or there is no optimizer to take them from."""
+        return self.has_parameters or not optimizers
 
     def totals(self) -> ProgramChanges:
         """Return the counts so far, including writes since the last optimizer step. This may block on the GPU."""
@@ -67,39 +75,41 @@ class ChangeCounter:
         count_rewrites = self._rewrites.deferred_count()
         return lambda: replace(totals, rewrites=count_rewrites())
 
-    def after_update(self, optimizer: torch.optim.Optimizer | None) -> None:
-        """Record the parameter versions and learning rates. Call it after every optimizer step."""
-        self._versions = _version_counters(self._watched or ())
+    def after_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool = False) -> None:
+        """Record the parameter versions and learning rates. Call it after every optimizer step.
+
+        If gradient reduction has stopped in a new step, that counts as a large write. When gradients are no longer
+        averaged, for example because the program bypasses DDP, each rank updates its whole model independently.
+        """
+        with torch._C.DisableTorchFunction():
+            self._versions = list(map(_version, self._watched or ()))
         self._rewrites.after_update()
         if isinstance(optimizer, torch.optim.Optimizer):
             # Rates that are tensors are left out, because reading them may wait for the GPU.
-            rates = [group["lr"] for group in optimizer.param_groups if isinstance(group.get("lr"), float)]
-            self._learning_rate_hash = (self._learning_rate_hash + hash(tuple(rates))) % RATES_MODULUS
+            rates = tuple(filter(float.__instancecheck__, map(_learning_rate, optimizer.param_groups)))
+            self._learning_rate_hash = (self._learning_rate_hash + hash(rates)) % RATES_MODULUS
             self._updates += 1
 
-    def after_step(self) -> None:
-        """Count a large write if gradient reduction stopped in this step. Call it after every training step.
+        watch = self._session.watch if self._session is not None else None
+        if is_new_step and watch is not None:
+            is_reduced = watch.reductions != self._reductions
+            if self._was_reduced and not is_reduced:
+                totals = self._totals
+                self._totals = replace(totals, writes=totals.writes + 1, large_writes=totals.large_writes + 1)
+            self._reductions = watch.reductions
+            self._was_reduced = is_reduced
 
-        When gradients are no longer averaged, for example because the program bypasses DDP, each rank updates its whole
-        model independently.
-        """
-        session = agent_link.current()
-        if session is None or session.watch is None:  # collectives are not recorded
-            return
-
-        reductions = session.watch.reductions
-        is_reduced = reductions != self._reductions
-        if self._was_reduced and not is_reduced:
-            totals = self._totals
-            self._totals = replace(totals, writes=totals.writes + 1, large_writes=totals.large_writes + 1)
-        self._reductions = reductions
-        self._was_reduced = is_reduced
+    def compare_samples(self) -> None:
+        """Count the writes that the samples from ``before_update`` show, so that samples do not pile up."""
+        self._rewrites.compare_arrived()
 
     def before_update(self) -> None:
         """Count the parameter writes since the previous optimizer step. Call it before every optimizer step."""
         self._rewrites.before_update()
         if self._versions is not None:
-            written = self._written_indices()
+            with torch._C.DisableTorchFunction():
+                is_unchanged = list(map(_version, self._watched or ())) == self._versions
+            written = set() if is_unchanged else self._written_indices()
             if written:
                 self._totals = self._totals_including(written)
             self._previously_written = written
@@ -240,4 +250,4 @@ class DivergenceDetector:
 
 def _version_counters(tensors: Sequence[torch.Tensor]) -> list[int]:
     with torch._C.DisableTorchFunction():  # hide these reads from the program's TorchFunctionMode
-        return [tensor._version for tensor in tensors]
+        return list(map(_version, tensors))

@@ -1,37 +1,37 @@
-"""Estimate the overhead of protection for this worker, as input for choosing the snapshot interval.
-
-The estimate has three components, of which only the first is shown to users:
+"""Measure what protection costs this worker, to choose the snapshot interval and to report the total.
 
 * Captures and replays block the program, so they are timed.
-* The patches around module calls and optimizer steps slow down every step. A patch costs less than reading the clock,
-  so the number of calls is multiplied by a typical cost per call.
+* The hooks time themselves (``runtime.step_hooks``). A hook may also run a replay or wait for another rank, so each
+  step counts with the median time of the recent steps.
 * The copy thread, the vault and the agent consume CPU time, which counts only to the extent that no CPU was idle.
 """
 
 import contextlib
+import itertools
 import os
+import statistics
 import time
+from collections import deque
 from typing import NamedTuple
 
 from lmres.adapters.runtime.agent_link import agent_pid
+from lmres.adapters.runtime.step_hooks import cost
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.interval import CostSample
 
-SUBMODULE_CALL_OVERHEAD_S = 0.6e-6
-"""The time that the patches add to each submodule call."""
-STEP_OVERHEAD_S = 600e-6
-"""The time that the patches and their stack inspection add to a typical step, given that they run with cold caches."""
+RECENT_STEPS = 64
 _CPUCLOCK_SCHED = 2
 
 
 class _ClockReadings(NamedTuple):
-    """Wall time, the CPU time of three processes, and the idle time of all CPUs, in seconds."""
+    """Wall time, the CPU time of three processes, the idle time of all CPUs, and the time of recording collectives."""
 
     wall_s: float
     worker_s: float
     vault_s: float
     agent_s: float
     idle_s: float
+    collectives_s: float
 
 
 class OverheadMeter:
@@ -46,6 +46,7 @@ class OverheadMeter:
         replay_s: The time spent on replays in this span.
         copy_s: The CPU time of the copy thread in this span.
         copy_steps: The number of steps for which the last capture was still pending.
+        hook_totals_ns: The total time of the hooks at the end of each recent step.
     """
 
     def __init__(self, vault: WorkerVault, local_world_size: int) -> None:
@@ -55,6 +56,7 @@ class OverheadMeter:
         self.replay_s = 0.0
         self.copy_s = 0.0
         self.copy_steps = 0
+        self.hook_totals_ns: deque[int] = deque(maxlen=RECENT_STEPS)
         self._span_start = self._read_clocks()
 
     @property
@@ -62,17 +64,14 @@ class OverheadMeter:
         """The seconds since the current span began."""
         return time.perf_counter() - self._span_start.wall_s
 
-    def end_span(self, *, steps: int, step_overhead_s: float) -> CostSample:
-        """Return the costs of the current span and start a new span.
-
-        Args:
-            steps: The number of training steps in the span.
-            step_overhead_s: The estimated total cost of the patches over these steps.
-        """
+    def end_span(self, *, steps: int) -> CostSample:
+        """Return the costs of the current span, which has ``steps`` training steps, and start a new span."""
+        hooks_ns = [after - before for before, after in itertools.pairwise(self.hook_totals_ns)]
+        hooks_s = max(0, statistics.median_low(hooks_ns or [0])) / 1e9
         previous = self._span_start
         current = self._read_clocks()
         elapsed = (max(0.0, end - start) for start, end in zip(previous, current, strict=True))
-        wall_s, worker_s, vault_s, agent_s, idle_s = elapsed
+        wall_s, worker_s, vault_s, agent_s, idle_s, collectives_s = elapsed
         wall_s = max(wall_s, 1e-6)
         busy_fraction = 1 - min(1.0, idle_s / wall_s / (os.cpu_count() or 1))
         worker_cores = max(1.0, worker_s / wall_s)
@@ -80,7 +79,7 @@ class OverheadMeter:
         span = CostSample(
             steps=steps,
             wall_s=wall_s,
-            patches_s=min(step_overhead_s, wall_s),
+            patches_s=min(steps * hooks_s + collectives_s, wall_s),
             capture_s=self.capture_s,
             replay_s=self.replay_s,
             background_s=busy_fraction * (self.copy_s + vault_s / self._local_world_size) / worker_cores,
@@ -106,6 +105,7 @@ class OverheadMeter:
             vault_s=_cpu_time_s(self._vault.pid),
             agent_s=_cpu_time_s(agent_pid()),
             idle_s=idle_s,
+            collectives_s=cost.collectives_ns / 1e9,
         )
 
 

@@ -24,7 +24,7 @@ import torch
 from lmres.adapters.program.call_path import calling_statements
 from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
 from lmres.adapters.program.source import StatementId
-from lmres.adapters.runtime import agent_link
+from lmres.adapters.runtime import agent_link, step_hooks
 from lmres.adapters.snapshots.writer import Assumption
 from lmres.adapters.verification import ranks
 from lmres.adapters.watch.groups import MessageCounts
@@ -79,6 +79,7 @@ class StepAlignment:
         self._call_counts: Counter[_Site] = Counter()
         self._rhythm: _Rhythm | None = None
         self._phase = engine.phase
+        step_hooks.count_users.append(lambda: not engine.is_followed and ranks.has_passive_rank())
 
     def publish(self, step: int) -> None:
         """Publish the cut at this loop head, if a passive rank may need it."""

@@ -1,6 +1,7 @@
 """Run replays (``adapters.replay``) at the steps that the group agrees on, to detect silent data corruption."""
 
 import contextlib
+import math
 import time
 from collections.abc import Callable
 
@@ -64,6 +65,13 @@ class ReplayRunner:
         with profiled("lmres::replay"):
             self._run_guarded(lambda: player.on_step_boundary(step, list(self._engine.objects.roots), arguments))
         return time.perf_counter() - start_s + player.take_device_s()
+
+    def next_due_step(self, step: int) -> float:
+        """Return the first step from ``step`` on after which ``on_forward`` has work to do."""
+        if self.player is None:
+            return math.inf
+        self.player.pace = self._vault.agreed_steps.replays or self.player.pace
+        return self.player.next_due_step(step)
 
     def before_recording(self) -> None:
         """Record the inputs of the modules that a CUDA graph is about to call, unless they are known."""

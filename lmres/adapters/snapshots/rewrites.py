@@ -10,6 +10,8 @@ directly from memory, which is several times faster than a torch operation for e
 
 from __future__ import annotations
 
+import functools
+import operator
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -24,6 +26,8 @@ SAMPLED_TENSORS = 8
 SAMPLED_ELEMENTS = 64
 _WORD_FORMATS: dict[int, Literal["B", "H", "I", "Q"]] = {1: "B", 2: "H", 4: "I", 8: "Q", 16: "Q"}
 """The ``memoryview`` format in which the elements of each size are read."""
+_is_cpu = operator.attrgetter("is_cpu")
+_nbytes = operator.attrgetter("nbytes")
 
 
 @dataclass(slots=True)
@@ -59,8 +63,8 @@ class RewriteCounter:
         self._count = 0
         self._host_views: list[memoryview] = []
         """Views of the sampled elements on the CPU. They do not own their memory, so check ``_host_extents`` first."""
-        self._host_extents: list[tuple[int, int]] = []
-        """The address and the size of each parameter when ``_host_views`` was built."""
+        self._host_extents: list[int] = []
+        """The addresses and the sizes of the parameters when ``_host_views`` was built."""
 
     def watch(self, parameters: Sequence[torch.Tensor]) -> None:
         """Replace the sampled parameters with an evenly spaced subset of ``parameters``."""
@@ -76,8 +80,13 @@ class RewriteCounter:
         self._post_update_sample = self._take_sample()
 
     def before_update(self) -> None:
-        self._pending.extend(self._sample_current_gap())
-        self._post_update_sample = None
+        previous, self._post_update_sample = self._post_update_sample, None
+        current = self._take_sample() if previous is not None else None
+        if previous is not None and current is not None and current.values != previous.values:
+            self._pending.append((previous, current))
+
+    def compare_arrived(self) -> None:
+        """Compare the samples that have reached the host."""
         while self._pending:
             before, after = self._pending[0]
             if not (before.is_ready and after.is_ready):
@@ -113,8 +122,9 @@ class RewriteCounter:
 
         try:
             with torch._C.DisableTorchFunction():
-                extents = [(parameter.data_ptr(), parameter.nbytes) for parameter in parameters if parameter.is_cpu]
-            if len(extents) < len(parameters):
+                is_on_host = all(map(_is_cpu, parameters))
+                extents = [*map(torch.Tensor.data_ptr, parameters), *map(_nbytes, parameters)] if is_on_host else []
+            if not is_on_host:
                 return _sample_on_device(parameters)
             if extents != self._host_extents:
                 with plain_tensor_ops():
@@ -129,16 +139,16 @@ class RewriteCounter:
 
 def _sample_on_device(parameters: Sequence[torch.Tensor]) -> _Sample | None:
     """Start copying a sample of the parameters to the host. Return None if their device is not a GPU."""
-    with plain_tensor_ops():
-        views = [_strided_sample(parameter) for parameter in parameters]
-        values = torch.cat(views)
+    with plain_tensor_ops() if torch._C._len_torch_dispatch_stack() else torch._C.DisableTorchFunction():
+        counts, strides = _sample_layout(tuple(map(torch.Tensor.numel, parameters)))
+        values = torch.cat(list(map(torch.Tensor.as_strided, map(torch.Tensor.detach, parameters), counts, strides)))
         if not values.is_cuda:
             return None
-        return _Sample(AsyncRead(values), [view.numel() * values.element_size() for view in views])
+        return _Sample(AsyncRead(values), list(map(values.element_size().__mul__, map(sum, counts))))
 
 
 def _host_view(parameter: torch.Tensor) -> memoryview:
-    """Return a view like ``_strided_sample`` that does not keep the parameter's memory alive.
+    """Return a view of evenly spaced elements that does not keep the parameter's memory alive.
 
     Raises:
         RuntimeError: The parameter's storage is too small, because the program has freed it.
@@ -153,12 +163,10 @@ def _can_sample(parameter: torch.Tensor) -> bool:
     return bool(parameter.requires_grad and parameter.layout is torch.strided and parameter.numel())
 
 
-def _strided_sample(parameter: torch.Tensor) -> torch.Tensor:
-    """Return a view of evenly spaced elements, in the order of the tensor's memory."""
-    elements = parameter.numel()
-    count = min(elements, SAMPLED_ELEMENTS)
-    stride = max(1, elements // SAMPLED_ELEMENTS)
-    return parameter.as_strided((count,), (stride,))
+@functools.lru_cache(maxsize=1)
+def _sample_layout(sizes: tuple[int, ...]) -> tuple[list[tuple[int]], list[tuple[int]]]:
+    """Return the shapes and strides of views with evenly spaced elements, given each tensor's number of elements."""
+    return [(min(size, SAMPLED_ELEMENTS),) for size in sizes], [(max(1, size // SAMPLED_ELEMENTS),) for size in sizes]
 
 
 def _is_rewritten(before: _Sample, after: _Sample) -> bool:

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from lmres.adapters.runtime import device_waits
-from lmres.adapters.snapshots.meter import STEP_OVERHEAD_S, SUBMODULE_CALL_OVERHEAD_S, OverheadMeter
+from lmres.adapters.runtime.step_hooks import cost
+from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
@@ -63,10 +64,12 @@ class SnapshotSchedule:
         self.tuner = create_interval_tuner(settings)
         self.meter = OverheadMeter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self.user_saves = ranks.SaveAnnouncer()
+        self._follows_saves = not settings.is_of_replica and ranks.env_rank() != 0
         self._settings = settings
         self._vault = vault
         self._replay_load = replay_load
-        self._agreed: GroupSchedule | None = None
+        self.agreed: GroupSchedule | None = None
+        """The group's schedule, as of the last call of ``urgency``."""
         self._is_requested = False
         self._requested_step = 0
         self._may_force = True  # false from a failed forced snapshot until the next sealed snapshot
@@ -81,10 +84,10 @@ class SnapshotSchedule:
         self._last_report_s = 0.0  # ``meter.elapsed_s`` at the last call of ``report_interval``
 
     def urgency(self, step: int) -> Urgency:
-        """Return the urgency of a snapshot at the boundary after ``step``. This runs twice in every step."""
+        """Return the urgency of a snapshot at the boundary after ``step``."""
         agreed = self._vault.agreed_steps
-        if agreed is not self._agreed:
-            self._agreed = agreed
+        if agreed is not self.agreed:
+            self.agreed = agreed
             self.tuner.set_group_interval(agreed.interval)
 
         if self.is_forced(step):
@@ -98,6 +101,15 @@ class SnapshotSchedule:
         if step == agreed.extra_step:  # a rank missed a snapshot or requested an extra snapshot
             return Urgency.BEST_EFFORT
         return Urgency.NONE
+
+    def next_due_step(self, step: int) -> int:
+        """Return the first step from ``step`` on that needs a snapshot, unless the group's schedule changes."""
+        if self.urgency(step) is not Urgency.NONE:
+            return step
+        settings = self._settings
+        extra_step = self._vault.agreed_steps.extra_step
+        single_steps = (self.user_saves.step, extra_step, settings.differed_at_step or 0, settings.trial_until_step)
+        return min([self.tuner.next_due_step(step), *(single for single in single_steps if single > step)])
 
     def is_forced(self, step: int) -> bool:
         """Return whether ``step`` requires a forced snapshot: to compare replicas, accept an update, or be kept."""
@@ -115,11 +127,15 @@ class SnapshotSchedule:
 
     # -- step and capture events
 
-    def on_step(self) -> None:
+    def on_step(self) -> int:
+        """Account for a completed step. Return the last step for which rank 0 has announced a snapshot, or -1."""
         self._steps_since_capture += 1
+        self.meter.hook_totals_ns.append(cost.steps_ns)
         if self._steps_since_capture == 1 and not self._is_measuring:
-            # Exclude the time spent on setup and resume from the measurement.
-            self.meter.end_span(steps=1, step_overhead_s=0.0)
+            self.meter.end_span(steps=1)  # exclude the time spent on setup and resume from the measurement
+        if self._follows_saves and not device_waits.devices:
+            self.user_saves.on_step()
+        return self.user_saves.step
 
     def clear_request(self) -> None:
         """Clear a pending ``request``, because a capture is being attempted."""
@@ -139,11 +155,10 @@ class SnapshotSchedule:
         """Record that a forced snapshot failed. Forced snapshots become best-effort until a snapshot is sealed."""
         self._may_force = False
 
-    def on_capture_start(self, step: int, module_count: int) -> None:
+    def on_capture_start(self, step: int) -> None:
         """Record the start of a capture, and pass the overhead since the previous capture to the interval tuner."""
         self._shortage = None
-        patch_overhead_s = self._steps_since_capture * (module_count * SUBMODULE_CALL_OVERHEAD_S + STEP_OVERHEAD_S)
-        span = self.meter.end_span(steps=max(1, self._steps_since_capture), step_overhead_s=patch_overhead_s)
+        span = self.meter.end_span(steps=max(1, self._steps_since_capture))
         if self._is_measuring:
             self.tuner.add_sample(span)
             if self.tuner.choice.steps > self.tuner.interval:

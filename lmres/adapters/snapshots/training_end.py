@@ -45,6 +45,8 @@ class TrainingEndHandler:
         self.has_vault = True
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
+        self.on_forward: Callable[[FrameType], None] = signals.on_forward if signals is not None else lambda _: None
+        """Delivers the deferred signals at a training forward."""
         self._engine = engine
         self._checkpointer = checkpointer
         self._reporter = reporter
@@ -63,10 +65,6 @@ class TrainingEndHandler:
         """Run the callback registered with ``set_empty_loop_callback``, if any."""
         if self._on_empty_loop is not None:
             self._on_empty_loop()
-
-    def on_forward(self, frame: FrameType) -> None:
-        if self._signals is not None:
-            self._signals.on_forward(frame)
 
     def on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None:
         """Handle the exit of a training loop, by reporting an interruption or capturing the final step."""

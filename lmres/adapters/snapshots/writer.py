@@ -259,7 +259,7 @@ class SnapshotWriter:
         roots = self._engine.objects.roots
         if not self._sealed_steps:
             self._compatibility_warnings = compatibility_warnings(roots)
-        self._schedule.on_capture_start(step, module_count=sum(1 for root in roots for _ in root.modules()))
+        self._schedule.on_capture_start(step)
         blocked_s = time.perf_counter() - start_s
         self._hashes.hash_steps_after(step)
 

@@ -17,7 +17,7 @@ import gc
 import io
 import os
 import sys
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from types import CellType, CodeType, FrameType
 from typing import Any, BinaryIO, cast
 
@@ -33,31 +33,42 @@ _BORROWED_TAG = 0b1 if _VERSION >= (3, 14) else 0
 """The tag bit that marks a borrowed reference, since Python 3.14."""
 _INTEGER_TAG = 0b11
 """The tag bits that mark a slot as an inline integer instead of a pointer, since Python 3.14."""
+_FRAME_DATA_OFFSET = object.__basicsize__ + _WORD_BYTES
 _FRAME_FIELDS_END = object.__basicsize__ + 7 * _WORD_BYTES
 """The offset at which a frame object's fields end. Since Python 3.14, the last is the tuple of overwritten values."""
 _overrides: dict[int, tuple[int, Mapping[int, object]]] = {}
 
 
-def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str, Any]:
+def variables(frame: FrameType, only: frozenset[str] | None = None) -> dict[str, Any]:
     """Return the local variables of a function's frame, optionally restricted to the names in ``only``.
 
     Before Python 3.13 this avoids ``f_locals``, which would keep the values alive.
     """
     if _VERSION >= (3, 13):
         return {name: value for name, value in frame.f_locals.items() if only is None or name in only}
-    code = frame.f_code
     values = {}
-    cells = {*code.co_cellvars, *code.co_freevars}
-    first_address = _first_slot(frame)
-    for slot, name in enumerate(_slot_names(code)):
-        if only is not None and name not in only:
+    # This runs in every step, so it calls no function. Pointers have no tags before Python 3.14.
+    address = id(frame)
+    if _VERSION >= (3, 11):
+        address = ctypes.c_size_t.from_address(address + _FRAME_DATA_OFFSET).value
+    for name, offset, is_cell in _variable_offsets(frame.f_code, only):
+        try:
+            value: Any = ctypes.py_object.from_address(address + offset).value
+            values[name] = value.cell_contents if is_cell and type(value) is CellType else value
+        except ValueError:
             continue
-        value = read_pointer(first_address + slot * _WORD_BYTES)
-        if name in cells and type(value) is CellType:
-            value = cell_contents(value)
-        if value is not MISSING:
-            values[name] = value
     return values
+
+
+@functools.lru_cache(maxsize=256)
+def _variable_offsets(code: CodeType, only: frozenset[str] | None) -> list[tuple[str, int, bool]]:
+    """Return the name of each variable, its offset in the frame's struct, and whether it is a cell."""
+    cells = {*code.co_cellvars, *code.co_freevars}
+    return [
+        (name, _known_header_bytes() + slot * _WORD_BYTES, name in cells)
+        for slot, name in enumerate(_slot_names(code))
+        if only is None or name in only
+    ]
 
 
 def cell_contents(cell: CellType) -> object:
@@ -241,17 +252,22 @@ def _frame_data_address(frame: FrameType) -> int:
     """
     if _VERSION < (3, 11):
         return id(frame)
-    return _read_word(id(frame) + object.__basicsize__ + _WORD_BYTES)
+    return _read_word(id(frame) + _FRAME_DATA_OFFSET)
 
 
 def _first_slot(frame: FrameType) -> int:
-    """Return the address of the frame's first variable. Raises ``UnsupportedState`` if the layout is unknown."""
+    """Return the address of the frame's first variable."""
+    return _frame_data_address(frame) + _known_header_bytes()
+
+
+def _known_header_bytes() -> int:
+    """Return the offset of the first slot in a frame's struct. Raises ``UnsupportedState`` if it is unknown."""
     header = _header_bytes()
     if header is None:
         raise UnsupportedState(
             f"cannot access local variables: the frames of Python {sys.version.split()[0]} have an unknown layout"
         )
-    return _frame_data_address(frame) + header
+    return header
 
 
 def has_known_layout() -> bool:

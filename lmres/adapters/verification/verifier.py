@@ -156,6 +156,11 @@ class ResumeVerifier:
         """The last step with a sample of its weights, and that sample."""
 
     @property
+    def is_done(self) -> bool:
+        """Whether ``before_step`` and ``after_step`` have nothing to do."""
+        return self._verification is None and self._step_callback is None and not self.findings.faults
+
+    @property
     def is_verifying(self) -> bool:
         """Whether steps remain to be compared. If so, take no snapshot: the next attempt would start from it."""
         return self._verification is not None

@@ -29,14 +29,14 @@ class CallSiteProfiler:
     def __init__(self, send: Callable[[StepCallSites], object]) -> None:
         self._send = send
         self._events_left = 0
-        self._due_s = 0.0
+        self.due_s = 0.0
         self._sites_by_step: list[set[tuple[str, int, str]]] = []
         self._idle_stacks: set[tuple[str, ...]] = set()
         self._thread_times_ns: dict[int, int] = {}
 
     def on_step_end(self) -> None:
-        """Start, continue or finish profiling, if a profile is due. Call this at the end of every step."""
-        if time.monotonic() < self._due_s or threading.current_thread() is not threading.main_thread():
+        """Start, continue or finish profiling, if a profile is due. Call this after each step from ``due_s`` on."""
+        if time.monotonic() < self.due_s or threading.current_thread() is not threading.main_thread():
             return
 
         if sys.getprofile() == self._on_event:
@@ -61,7 +61,7 @@ class CallSiteProfiler:
         self._idle_stacks = set()
         self._thread_times_ns = {}
         self._events_left = 0
-        self._due_s = time.monotonic() + PROFILE_INTERVAL_S
+        self.due_s = time.monotonic() + PROFILE_INTERVAL_S
 
     def _record_idle_threads(self) -> None:
         """Record the stacks of the background threads that wait for a task or used no CPU time in this step.

@@ -8,7 +8,7 @@ for its collectives.
 
 from __future__ import annotations
 
-import functools
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -35,7 +35,7 @@ class _PhaseChange(NamedTuple):
         phase: The new phase: an index into ``WORK_PHASES``, or ``WAITING``.
         waited_ns: How long the host waited for other ranks just before the change.
         step: The current step.
-        dropped: The number of spans that the timeline has dropped so far.
+        dropped: The number of gaps in the timeline so far.
     """
 
     phase: int
@@ -50,7 +50,8 @@ class DevicePhaseTimer:
     def __init__(self, page: PageMemory, timeline: DeviceTimeline) -> None:
         self._page = page
         self._timeline = timeline
-        self._is_listening = False
+        self._stream_waits: patches.SwitchedWrapper | None = None
+        self._is_timing = False
         # Only the polling thread modifies these attributes.
         self._times = StreamTimes()
         self._stream: torch.cuda.Stream | None = None
@@ -64,20 +65,29 @@ class DevicePhaseTimer:
             waited_ns: How long the host waited for other ranks just before the change.
         """
         timeline = self._timeline
-        if not self._is_listening:
-            self._is_listening = True
+        if self._stream_waits is None:
             timeline.add_listener(self._on_span_completed)
-            self._patch_stream_waits()
+            self._stream_waits = patches.SwitchedWrapper(
+                table.CUDA_STREAMS, torch.cuda.Stream, "wait_event", self._wrap_stream_wait
+            )
+        if not self._is_timing:
+            self._is_timing = True
+            self._stream_waits.install()
         step = COUNTERS.unpack_from(self._page, COUNTERS_OFFSET)[0]
         timeline.open(MARK, tag=_PhaseChange(_WORK_PHASE_INDEX[phase], waited_ns, step, timeline.dropped))
 
-    def _patch_stream_waits(self) -> None:
-        """Patch ``Stream.wait_event`` to record an event before and after each wait of the compute stream."""
-        original = torch.cuda.Stream.wait_event
+    def pause(self) -> None:
+        """Stop timing until the next ``mark``, and discard the step that is being measured."""
+        self._is_timing = False
+        self._timeline.dropped += 1
+        patches.remove(table.CUDA_STREAMS)
+
+    def _wrap_stream_wait(self, original: Callable[..., object]) -> Callable[..., object]:
+        """Wrap ``Stream.wait_event`` to record an event before and after each wait of the compute stream."""
         timeline = self._timeline
 
         def wait_event(stream: torch.cuda.Stream, *args: object, **kwargs: object) -> object:
-            is_measured = not is_compiling() and timeline.enabled and stream == self._stream
+            is_measured = not is_compiling() and self._is_timing and timeline.enabled and stream == self._stream
             if not is_measured:
                 return original(stream, *args, **kwargs)
             timeline.open(MARK, tag=_BEFORE_WAIT)
@@ -85,10 +95,7 @@ class DevicePhaseTimer:
             timeline.open(MARK, tag=_AFTER_WAIT)
             return result
 
-        skip_compilation(wait_event.__code__, recursive=True)
-        patches.set_attribute(
-            table.CUDA_STREAMS, torch.cuda.Stream, "wait_event", functools.wraps(original)(wait_event)
-        )
+        return wait_event
 
     def _on_span_completed(self, span: DeviceSpan) -> None:
         """Add a completed span to the stream times. Runs in the polling thread."""
@@ -97,7 +104,7 @@ class DevicePhaseTimer:
         times.align_clocks(span.pending_ns, span.end_ns)
         if isinstance(span.tag, _PhaseChange):
             self._on_phase_change(span, span.tag)
-        elif span.stream == self._stream:
+        elif span.stream is not None and span.stream == self._stream:
             if span.tag != _AFTER_WAIT:
                 times.record_event(span.queued_ns, span.queued_ns, span.begin_ns)
             if span.kind != MARK or span.tag in (_BEFORE_WAIT, _AFTER_WAIT):

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from lmres.adapters.runtime.cuda_graphs import Recording
+from lmres.adapters.runtime.step_hooks import BACKWARD
 from lmres.adapters.watch.groups import WatchedGroup
-from lmres.adapters.watch.worker_watch import BACKWARD, WorkerWatch
+from lmres.adapters.watch.worker_watch import WorkerWatch
 
 GRAPH_OP = b"CUDA graph"
 LIMIT_REASON = (
@@ -39,6 +40,11 @@ class GraphedCollectives:
         self._watch = watch
         self._contents: weakref.WeakKeyDictionary[Recording, _Contents] = weakref.WeakKeyDictionary()
         self._has_reported = False
+
+    @property
+    def has_collectives(self) -> bool:
+        """Whether a graph of the program contains operations with other ranks."""
+        return bool(self._contents)
 
     def add(
         self, recording: Recording, device: int, group: WatchedGroup, peer: int | None, *, is_counted: bool

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import torch
 
-from lmres.link.page import NAME_BYTES, RANKS_BYTES
+from lmres.link import page as layout
+from lmres.link.page import GROUP_BYTES, GROUP_TABLE_OFFSET, NAME_BYTES, RANKS_BYTES
 
 PageMemory = mmap.mmap | bytearray
 """The memory of the progress page. A forked child replaces the shared mapping with a private bytearray."""
@@ -40,6 +41,34 @@ class WatchedGroup:
         self.entered = 0
         self.completed = 0
         self.last_used_ns = 0
+
+
+def write_header(page: PageMemory, group: WatchedGroup) -> None:
+    """Fill the group's row of the table with its name, ranks and counters, and empty the row's ring buffer."""
+    group.written = 0
+    row_offset = GROUP_TABLE_OFFSET + group.row * GROUP_BYTES
+    page[row_offset : row_offset + GROUP_BYTES] = bytes(GROUP_BYTES)
+    layout.GROUP.pack_into(page, row_offset, 0, group.entered, group.completed)
+    layout.WORD.pack_into(page, row_offset + layout.STARTED_OPS_OFFSET, group.started + 1)
+    layout.GROUP_TEXTS.pack_into(page, row_offset + layout.GROUP_TEXTS_OFFSET, group.name, group.ranks)
+
+
+def write_op(page: PageMemory, group: WatchedGroup, seq: int, step: int, op: bytes, shape: bytes) -> None:
+    """Append an operation to the group's ring buffer, and publish the group's counters.
+
+    Args:
+        page: The progress page.
+        group: A group that has a row in the table.
+        seq: The operation's sequence number in the group, or 0 if it is not counted.
+        step: The number of steps that were complete at the launch.
+        op: The operator's name.
+        shape: The dtype and shape of the operation's first tensor, as text.
+    """
+    group.written = index = group.written + 1
+    row_offset = GROUP_TABLE_OFFSET + group.row * GROUP_BYTES
+    entry_offset = row_offset + layout.RING_OFFSET + (index - 1) % layout.RING_CAPACITY * layout.OP.size
+    layout.OP.pack_into(page, entry_offset, index, seq, step, op, shape, index)
+    layout.GROUP.pack_into(page, row_offset, index, group.entered, group.completed)
 
 
 class MessageCounts(NamedTuple):

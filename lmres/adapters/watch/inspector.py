@@ -39,8 +39,12 @@ _DESCRIPTORS_ABOVE = 32
 _START_TIMEOUT_S = 10.0
 
 
-def start_inspector(uses_gpu: Callable[[], bool]) -> int:
+def start_inspector(uses_gpu: Callable[[], bool], after_request: Callable[[], None] = lambda: None) -> int:
     """Start the thread that serves stack requests, and return the file descriptor that it writes the stacks to.
+
+    Args:
+        uses_gpu: Returns whether the program has initialized CUDA.
+        after_request: Called in that thread after each answer.
 
     Raises:
         OSError: The file could not be created.
@@ -55,7 +59,7 @@ def start_inspector(uses_gpu: Callable[[], bool]) -> int:
     # it from ``threading``.
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        _thread.start_new_thread(_serve, (descriptor, uses_gpu, is_ready))
+        _thread.start_new_thread(_serve, (descriptor, uses_gpu, after_request, is_ready))
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     is_ready.wait(_START_TIMEOUT_S)
@@ -97,7 +101,9 @@ def _create_file() -> int:
     return descriptor
 
 
-def _serve(descriptor: int, uses_gpu: Callable[[], bool], is_ready: threading.Event) -> None:
+def _serve(
+    descriptor: int, uses_gpu: Callable[[], bool], after_request: Callable[[], None], is_ready: threading.Event
+) -> None:
     """Write a stack dump to ``descriptor`` each time this thread receives ``SIGNAL``. Never returns."""
     original_file = os.fstat(descriptor)
     with contextlib.suppress(OSError):  # without the name the agent gets no stacks, and reports that
@@ -111,6 +117,7 @@ def _serve(descriptor: int, uses_gpu: Callable[[], bool], is_ready: threading.Ev
         with contextlib.suppress(OSError):
             if os.path.samestat(os.fstat(descriptor), original_file):
                 os.write(descriptor, answer)
+        after_request()
 
 
 def _inspect(uses_gpu: bool) -> WorkerStacks:

@@ -1,8 +1,8 @@
 """Install progress recording in a worker, before any of the program's code runs.
 
 This module wraps functions of torch and of checkpoint libraries, so that each call from the main thread is recorded as
-a phase. The wrappers are transparent to ``torch.compile``, and work both inside and outside the wrappers of
-``adapters.program``.
+a phase. The wrappers are transparent to ``torch.compile``. Forwards, backward passes and optimizer steps arrive through
+``runtime.step_hooks``.
 """
 
 import atexit
@@ -13,37 +13,43 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from threading import get_ident
 
 import torch
-from torch.compiler import is_compiling, is_dynamo_compiling
+from torch.compiler import is_compiling
 from torch.utils.data import dataloader
 
 from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.runtime import step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.signals import is_in_kernel_mask
-from lmres.adapters.runtime.steps import wrap_optimizer_steps
+from lmres.adapters.runtime.step_hooks import BACKWARD, COLLECTIVE, FORWARD, LOADER
 from lmres.adapters.watch.collectives import CollectiveRecorder
 from lmres.adapters.watch.inspector import SIGNAL, start_inspector
-from lmres.adapters.watch.worker_watch import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
+from lmres.adapters.watch.sampling import StepSampler
+from lmres.adapters.watch.worker_watch import WorkerWatch
 from lmres.link.messages import WatchStatus
+from lmres.link.settings import WatchSettings
 
 
-def build(session: WorkerSession) -> WorkerWatch:
+def build(session: WorkerSession, settings: WatchSettings) -> tuple[WorkerWatch, StepSampler]:
     """Install the hooks, start recording, and send the status to the agent.
 
     If this raises, the wrappers that are already installed only forward their calls.
     """
     torch_folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
     watch = WorkerWatch(session, torch_folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
-    _wrap_phases(watch)
-    if torch.distributed.is_available():
-        CollectiveRecorder(watch, session.page).install()
+    collectives = CollectiveRecorder(watch, session.page)
+    sampler = StepSampler(watch, collectives, session, settings)
+    _wrap_phases(watch, sampler)
+    collectives.install()
+    collectives.measure_dispatch()
 
     status = WatchStatus(armed=True)
     if not is_in_kernel_mask(SIGNAL, b"SigCgt", b"SigIgn"):
-        status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=start_inspector(torch.cuda.is_initialized))
+        stacks_fd = start_inspector(torch.cuda.is_initialized, sampler.reader.request_read)
+        status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=stacks_fd)
+        sampler.has_inspector = True
     watch.start()
 
     def on_main_returned() -> None:
@@ -57,7 +63,7 @@ def build(session: WorkerSession) -> WorkerWatch:
     vars(threading)["_register_atexit"](on_main_returned)
     atexit.register(_AfterExitHandlers(watch))
     session.send(status)
-    return watch
+    return watch, sampler
 
 
 class _AfterExitHandlers:
@@ -79,29 +85,35 @@ class _AfterExitHandlers:
             self._watch.record_teardown()
 
 
-def _wrap_phases(watch: WorkerWatch) -> None:
+def _wrap_phases(watch: WorkerWatch, sampler: StepSampler) -> None:
     """Patch the functions whose calls are recorded as phases."""
     skip_compilation(WorkerWatch.run_in_phase.__code__)
+    skip_compilation(WorkerWatch.run_step_phase.__code__)
 
-    def as_phase(code: int, *enclosing: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
-        """Return a decorator that records calls as the phase ``code``, unless already in it or in ``enclosing``."""
-        phase_stack = watch.phase_stack
-        main_thread = watch.main_thread_id
-        enclosing = (code, *enclosing)
+    def as_phase(code: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
+        """Return a decorator that records calls as the phase ``code``."""
 
         def wrap(original: Callable[..., object]) -> Callable[..., object]:
             def call(*args: object, **kwargs: object) -> object:
-                if is_compiling() or not watch.enabled or phase_stack[-1] in enclosing or get_ident() != main_thread:
+                if is_compiling():
                     return original(*args, **kwargs)
-                return watch.run_in_phase(code, original, args, kwargs)
+                return watch.run_step_phase(code, original, args, kwargs)
 
             return call
 
         return wrap
 
-    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", partial(_wrap_module_call, watch))
-    patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", as_phase(BACKWARD))
-    wrap_optimizer_steps(as_phase(OPTIMIZER))
+    def wrap_destroy(original: Callable[..., object]) -> Callable[..., object]:
+        def destroy(*args: object, **kwargs: object) -> object:
+            sampler.on_group_destroyed()
+            return watch.run_step_phase(COLLECTIVE, original, args, kwargs)
+
+        return destroy
+
+    step_hooks.record_phases(watch.run_step_phase, watch.phase_stack)
+    step_hooks.wrap_module_calls()
+    if not patches.is_installed(table.BACKWARDS):
+        patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", as_phase(BACKWARD))
     # Count a CUDA graph replay as a forward pass, because some training loops call nothing else.
     torch.cuda._lazy_call(lambda: patches.wrap(table.CUDA_GRAPHS, torch.cuda.CUDAGraph, "replay", as_phase(FORWARD)))
     patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", as_phase(LOADER))
@@ -111,32 +123,10 @@ def _wrap_phases(watch: WorkerWatch) -> None:
         patches.wrap(table.TORCH_CHECKPOINTS, torch.serialization, name, partial(_wrap_file_opener, watch))
     checkpoints.wrap_checkpoint_functions(partial(_wrap_checkpoint_io, watch), "its checkpoint phases are not recorded")
 
-    if torch.distributed.is_available():
-        dist = torch.distributed
-        for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
-            patches.wrap(table.NEW_GROUPS, dist, name, as_phase(COLLECTIVE), dist.distributed_c10d)
-        patches.wrap(table.DESTROY_GROUPS, dist, "destroy_process_group", as_phase(COLLECTIVE), dist.distributed_c10d)
-        patches.wrap(table.COLLECTIVE_WAITS, dist, "_broadcast_coalesced", as_phase(COLLECTIVE))
-        patches.wrap(table.COLLECTIVE_WAITS, dist.Work, "wait", partial(_wrap_work_wait, watch))
-
-
-def _wrap_module_call(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    """Wrap ``Module.__call__`` to record a forward phase, except for calls inside a forward or backward pass.
-
-    No other wrapper may share this wrapper's code object. When ``torch.profiler`` records stacks, it assumes without
-    checking that ``self`` is a module in every frame that runs this code.
-    """
-    phase_stack = watch.phase_stack
-    main_thread = watch.main_thread_id
-
-    def call(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-        if is_dynamo_compiling() or phase_stack[-1] in (FORWARD, BACKWARD):  # the fast path, for submodules
-            return original(self, *args, **kwargs)
-        if is_compiling() or not watch.enabled or get_ident() != main_thread:
-            return original(self, *args, **kwargs)
-        return watch.run_in_phase(FORWARD, original, (self, *args), kwargs)
-
-    return call
+    dist = torch.distributed
+    for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
+        patches.wrap(table.NEW_GROUPS, dist, name, as_phase(COLLECTIVE), dist.distributed_c10d)
+    patches.wrap(table.DESTROY_GROUPS, dist, "destroy_process_group", wrap_destroy, dist.distributed_c10d)
 
 
 def _wrap_checkpoint_io(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:
@@ -164,27 +154,3 @@ def _wrap_file_opener(
             yield file
 
     return lambda *args, **kwargs: opened(*args, *kwargs.values())
-
-
-def _wrap_work_wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    """Wrap ``Work.wait`` to record a collective phase, and the completion of a pending synchronous operation."""
-    main_thread = watch.main_thread_id
-    timeline = watch.timeline
-    wait_in_span = partial(timeline.run_in_wait_span, original)
-
-    def wait(self: object, *args: object, **kwargs: object) -> object:
-        if is_compiling() or not watch.enabled:
-            return original(self, *args, **kwargs)
-        thread = get_ident()
-        call = wait_in_span if thread in timeline.waiters else original
-        if thread != main_thread:
-            return call(self, *args, **kwargs)
-
-        sync_op = watch.pending_sync_op
-        watch.pending_sync_op = None
-        result = watch.run_in_phase(COLLECTIVE, call, (self, *args), kwargs)
-        if sync_op is not None:
-            watch.record_op_completed(*sync_op)
-        return result
-
-    return wait

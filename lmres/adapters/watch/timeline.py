@@ -5,6 +5,9 @@ background thread polls the spans in the order they were queued, and writes the 
 The oldest incomplete span shows what the device is doing. If its first event has completed, the device is waiting for
 other ranks. Otherwise all earlier waits are over, and the device is running the program's kernels.
 
+While collectives are not recorded one by one, the only spans are a few marks in each step. The ``RecorderReader`` then
+adds what it learns from torch's flight recorder.
+
 Invariants:
 
 1. Events are only recorded and queried, so the host never waits for the device.
@@ -24,7 +27,8 @@ import os
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import TypeVar
 
 import torch
@@ -32,7 +36,7 @@ import torch
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.watch.groups import PageMemory, WatchedGroup
-from lmres.link.page import DEVICE, DEVICE_OFFSET, QUEUED_SPANS_OFFSET, WORD
+from lmres.link.page import DEVICE, DEVICE_OFFSET, DEVICE_STATE_OFFSET, DEVICE_STATES, QUEUED_SPANS_OFFSET, WORD
 from lmres.system.log_output import write_log_line
 
 LAUNCH, WAIT, MARK = range(3)
@@ -47,17 +51,16 @@ _R = TypeVar("_R")
 _THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
+@dataclass(slots=True, eq=False)
 class DeviceSpan:
     """The CUDA events and the timestamps of one call on the device timeline.
 
-    Args:
+    Attributes:
         kind: ``LAUNCH``, ``WAIT`` or ``MARK``. A mark has a single event, which is both its beginning and its end.
         device: The index of the CUDA device.
         group: The process group of the launched collective, if any.
         seq: The collective's sequence number in the group, or 0.
         tag: An arbitrary value for the listeners.
-
-    Attributes:
         queued_ns: The host time before the call.
         returned_ns: The host time after the call.
         pending_ns: The latest host time at which the end event was known to be incomplete.
@@ -65,23 +68,21 @@ class DeviceSpan:
         end_ns: The device time of the end event, set together with ``begin_ns``.
     """
 
-    def __init__(self, kind: int, device: int, group: WatchedGroup | None, seq: int, tag: object) -> None:
-        self.kind = kind
-        self.device = device
-        self.group = group
-        self.seq = seq
-        self.tag = tag
-        self.stream: torch.cuda.Stream | None = None
-        self.begin: torch.cuda.Event | None = None
-        self.end: torch.cuda.Event | None = None
-        self.is_enqueued = False
-        self.is_cancelled = False
-        now_ns = time.monotonic_ns()
-        self.queued_ns = now_ns
-        self.returned_ns = now_ns
-        self.pending_ns = now_ns
-        self.begin_ns = 0
-        self.end_ns = 0
+    kind: int
+    device: int
+    group: WatchedGroup | None
+    seq: int
+    tag: object
+    queued_ns: int
+    returned_ns: int
+    pending_ns: int
+    stream: torch.cuda.Stream | None = None
+    begin: torch.cuda.Event | None = None
+    end: torch.cuda.Event | None = None
+    is_enqueued: bool = False
+    is_cancelled: bool = False
+    begin_ns: int = 0
+    end_ns: int = 0
 
 
 class DeviceTimeline:
@@ -99,6 +100,7 @@ class DeviceTimeline:
         """Ids of the threads whose waits get spans. Other threads wait for host work, such as a checkpoint."""
         self._reader = _SpanReader(page, on_started)
         self.dropped = 0
+        """The number of gaps, in which spans are missing."""
         self._page = page
         self._device = 0
         self._spans: deque[DeviceSpan] = deque()
@@ -108,6 +110,8 @@ class DeviceTimeline:
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
         self._in_graph = False
+        self._recorded_state: str | None = None
+        self._has_recorded_progress = False
 
     def add_listener(self, listener: Callable[[DeviceSpan], None]) -> None:
         """Call ``listener`` from the polling thread with each completed span, in the order of their launch."""
@@ -146,7 +150,8 @@ class DeviceTimeline:
             self.dropped += 1
             return None
 
-        span = DeviceSpan(kind, self._device, group, seq, tag)
+        now_ns = time.monotonic_ns()
+        span = DeviceSpan(kind, self._device, group, seq, tag, now_ns, now_ns, now_ns)
         try:
             if torch.cuda.is_current_stream_capturing():
                 return None
@@ -161,6 +166,26 @@ class DeviceTimeline:
             self._cancel_span(span, error)
             return None
         return span
+
+    def mark(self, tag: object = None) -> None:
+        """Add a ``MARK`` span, like ``open``. This is the short path for the few marks of a quiet step."""
+        if not self.enabled or self._in_graph or len(self._spans) >= MAX_SPANS:
+            return
+        now_ns = time.monotonic_ns()
+        span = DeviceSpan(MARK, self._device, None, 0, tag, now_ns, now_ns, now_ns)
+        try:
+            if torch.cuda.is_current_stream_capturing():
+                return
+            pool = self._reader.event_pools[span.device]
+            event = pool.pop() if pool else torch.cuda.Event(enable_timing=True)
+            with self._queue_lock:
+                self._queued += 1
+                WORD.pack_into(self._page, QUEUED_SPANS_OFFSET, self._queued)
+                self._spans.append(span)
+            event.record(torch.cuda.current_stream(span.device))
+            span.begin = span.end = event
+        except BaseException as error:
+            self._cancel_span(span, error)
 
     def close(self, span: DeviceSpan | None) -> None:
         """End a span by recording its second event. Does nothing for None."""
@@ -274,9 +299,36 @@ class DeviceTimeline:
                     return
                 if not self._reader.pop_if_completed(self._spans):
                     break
-            self._reader.publish(
-                now_ns, has_progressed=self._reader.completed_events != previous_count, is_idle=not self._spans
-            )
+            has_progressed = self._has_recorded_progress or self._reader.completed_events != previous_count
+            self._has_recorded_progress = False
+            is_idle = not self._spans and self._recorded_state is None
+            self._reader.publish(now_ns, has_progressed=has_progressed, is_idle=is_idle)
+
+    # -- the thread that reads the flight recorder --------------------------------------------------------------------
+
+    @property
+    def completed_events(self) -> int:
+        return self._reader.completed_events
+
+    @property
+    def last_tag(self) -> object:
+        """The tag of the last span that the device has completed."""
+        return self._reader.last_tag
+
+    def record_state(self, state: str | None, *, has_progressed: bool = False) -> None:
+        """Publish the device's state according to the flight recorder, or None if no operation is unfinished there."""
+        self._recorded_state = state
+        self._has_recorded_progress |= has_progressed
+        WORD.pack_into(self._page, DEVICE_STATE_OFFSET, DEVICE_STATES.index(state))
+
+    @contextlib.contextmanager
+    def querying(self) -> Iterator[bool]:
+        """Hold back graph captures while this thread queries events. Yields False if a capture is in progress."""
+        with self._poll_lock:
+            may_query = self.enabled and not self._in_graph
+            if may_query:
+                _prepare_thread(self._device)
+            yield may_query
 
 
 class _SpanReader:
@@ -293,6 +345,7 @@ class _SpanReader:
         self.event_pools: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
         self.completed_events = 0
         """The number of completed events, counting two per span. It is odd while the device is inside a span."""
+        self.last_tag: object = None
         self._last_progress_ns = 0
         self._longest_stall = (0, 0)
         self._current_device = -1
@@ -348,22 +401,17 @@ class _SpanReader:
 
     def _switch_device(self, device: int) -> None:
         """Prepare the polling thread to query the events of another device."""
-        torch.cuda.set_device(device)  # otherwise this thread's first call would create a context on device 0
+        _prepare_thread(device)
         self._current_device = device
         _, last_ns = self._clock
         self._clock = (None, last_ns)
-
-        # Use thread-local capture mode. Otherwise this thread's queries would invalidate a graph capture that bypasses
-        # ``torch.cuda.CUDAGraph``.
-        with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
-            driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-            driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
 
     def _on_span_completed(self, span: DeviceSpan) -> None:
         """Compute a span's device times, call the listeners, and recycle the events.
 
         The span's end event is kept, because the next span's times are measured from it.
         """
+        self.last_tag = span.tag
         last_event, last_ns = self._clock
         if self.listeners:
             span.begin_ns = last_ns
@@ -381,6 +429,17 @@ class _SpanReader:
             event_pool.append(last_event)
         if span.kind != MARK:
             event_pool.append(span.begin)
+
+
+def _prepare_thread(device: int) -> None:
+    """Prepare a background thread to query the events of a device."""
+    torch.cuda.set_device(device)  # otherwise this thread's first call would create a context on device 0
+
+    # Use thread-local capture mode. Otherwise this thread's queries would invalidate a graph capture that bypasses
+    # ``torch.cuda.CUDAGraph``.
+    with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
+        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+        driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
 
 
 def _elapsed_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:

@@ -10,11 +10,13 @@ Invariants:
    any other phase nested in it.
 4. If recording fails, it stops and reports the failure once, without raising. An exception from the program's signal
    handler that happens to run here is propagated to the program.
+5. Waits for other ranks are phases only while ``is_detailed`` is set (see ``sampling``).
 
 A forked child records nothing, and replaces the page with private memory.
 """
 
 import contextlib
+import operator
 import os
 import threading
 import time
@@ -26,9 +28,19 @@ import torch
 
 from lmres.adapters.runtime import peer_errors
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.watch.call_site_profiler import CallSiteProfiler
+from lmres.adapters.runtime.step_hooks import (
+    BACKWARD,
+    CHECKPOINT_IO,
+    COLLECTIVE,
+    END,
+    FORWARD,
+    LOADER,
+    OPTIMIZER,
+    START,
+    USER,
+)
 from lmres.adapters.watch.device_timing import DevicePhaseTimer
-from lmres.adapters.watch.groups import MessageCounts, WatchedGroup
+from lmres.adapters.watch.groups import MessageCounts, WatchedGroup, write_header, write_op
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.link import page as layout
 from lmres.link.messages import ProtectionStatus
@@ -39,18 +51,17 @@ from lmres.link.page import (
     EVENT_PHASE,
     GROUP_BYTES,
     GROUP_TABLE_OFFSET,
-    OP,
     WORD,
 )
 from lmres.scout.hangs.report import PHASES
 
-START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
-assert PHASES == ("start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end")
 _R = TypeVar("_R")
 _NOT_TIMED = 0
 _BLOCKED_NS = 1_000_000
 """Minimum duration of a collective call that counts as blocking the host. Shorter calls get no extra event."""
 _TRAINING_PHASES = (FORWARD, BACKWARD, OPTIMIZER)
+sequence_number = operator.methodcaller("_get_sequence_number_for_group")
+"""Returns the number of operations that a backend has launched."""
 
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))) + os.sep  # noqa: PTH100, PTH120
 
@@ -66,6 +77,8 @@ class WorkerWatch:
 
     def __init__(self, session: WorkerSession, torch_folder: str, on_disabled: Callable[[str], object]) -> None:
         self.enabled = False
+        self.is_detailed = True
+        """Whether each collective and each wait is recorded."""
         self.main_thread_id = threading.main_thread().ident or -1
         self.phase_stack = [START]
         """The active phases, innermost last. The first entry is the base phase, and is never popped."""
@@ -73,18 +86,21 @@ class WorkerWatch:
         """The group and sequence number of a synchronous operation just launched, which the next wait completes."""
         self.reductions = 0
         """The number of collectives that were launched during backward passes."""
+        self.reducing_backends: list[object] = []
+        """The backends that count ``reductions`` while collectives are not recorded."""
         self.transfers: Counter[int] = Counter()
         """The number of sends and receives, by the peer's global rank."""
         self.timeline = DeviceTimeline(session.page, self.record_op_started)
-        self.call_sites = CallSiteProfiler(session.send)
         self._device_timer = DevicePhaseTimer(session.page, self.timeline)
         self._page = session.page
+        self._table_page = session.page
         self._send = session.send
         self._events = session.event_counter
         self._on_disabled = on_disabled
         self._code_folders = (_PACKAGE_FOLDER, torch_folder)
         self._timed_stack = [_NOT_TIMED]
-        self._phase_times_ns = [0] * len(PHASES)
+        self.phase_times_ns = [0] * len(PHASES)
+        """The total time in each of the phases ``COLLECTIVE``, ``LOADER`` and ``CHECKPOINT_IO``."""
         self._phase_start_ns = 0
         self._lock = threading.RLock()  # reentrant, because the program's signal handler may call a hook
         self._group_table: list[WatchedGroup] = []
@@ -95,6 +111,19 @@ class WorkerWatch:
         self.record_progress()
         layout.RECORDING.pack_into(self._page, layout.RECORDING_OFFSET, 1)
         self.enabled = True
+
+    def set_detailed(self, *, is_detailed: bool) -> None:
+        """Note that the hooks for collectives and waits have been installed or removed."""
+        self.is_detailed = is_detailed
+        self.pending_sync_op = None
+        if not is_detailed:
+            self._device_timer.pause()
+
+    def release_table(self) -> None:
+        """Stop publishing the counts of collectives, because the flight recorder's counts take their place."""
+        with self._lock:
+            self._table_page = bytearray(layout.PAGE_BYTES)
+            WORD.pack_into(self._page, layout.FROM_RECORDER_OFFSET, 1)
 
     def record_main_returned(self) -> None:
         """Record that the main module has ended. The program's other threads and its exit handlers may still run."""
@@ -115,7 +144,7 @@ class WorkerWatch:
     def detach(self) -> None:
         """Stop recording in a forked child."""
         self.enabled = False
-        self._page = bytearray(layout.PAGE_BYTES)
+        self._page = self._table_page = bytearray(layout.PAGE_BYTES)
         self._lock = threading.RLock()
         self.timeline.detach()
 
@@ -126,7 +155,10 @@ class WorkerWatch:
             traceback = traceback.tb_next
         if traceback is not None and not traceback.tb_frame.f_code.co_filename.startswith(self._code_folders):
             raise error
+        self.disable(error)
 
+    def disable(self, error: BaseException) -> None:
+        """Stop recording, and report the error once."""
         if self.enabled:
             self.enabled = False
             with contextlib.suppress(Exception):
@@ -135,6 +167,44 @@ class WorkerWatch:
                 self._on_disabled(f"{type(error).__name__}: {error}")
 
     # -- phases -------------------------------------------------------------------------------------------------------
+
+    def run_step_phase(
+        self, phase: int, function: Callable[..., _R], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> _R:
+        """Like ``run_in_phase``, but for any thread, and with a short path for the calls of an ordinary step.
+
+        Args:
+            phase: The phase, such as ``FORWARD``. A call inside the same phase is not recorded.
+            function: The function to call.
+            args: The positional arguments for ``function``.
+            kwargs: The keyword arguments for ``function``.
+        """
+        stack = self.phase_stack
+        if not self.enabled or stack[-1] == phase or threading.get_ident() != self.main_thread_id:
+            return function(*args, **kwargs)
+        if self.is_detailed or stack != [USER] or phase == COLLECTIVE:
+            return self.run_in_phase(phase, function, args, kwargs)
+
+        is_marked = self.timeline.enabled and phase != LOADER
+        backends = self.reducing_backends if phase == BACKWARD else ()
+        launched = sum(map(sequence_number, backends))
+        self._phase_start_ns = now_ns = time.monotonic_ns()
+        try:
+            stack.append(phase)
+            self._timed_stack.append(phase if phase == LOADER else _NOT_TIMED)
+            EVENT_PHASE.pack_into(self._page, EVENT_OFFSET, next(self._events), now_ns, phase, now_ns)
+            if is_marked and self.transfers and phase != OPTIMIZER:  # see ``RecorderReader._device_state``
+                self.timeline.mark(time.clock_gettime_ns(time.CLOCK_REALTIME))
+            return function(*args, **kwargs)
+        finally:
+            del stack[1:], self._timed_stack[1:]
+            now_ns = time.monotonic_ns()
+            EVENT_PHASE.pack_into(self._page, EVENT_OFFSET, next(self._events), now_ns, USER, now_ns)
+            self.reductions += sum(map(sequence_number, backends)) - launched
+            if is_marked:
+                self.timeline.mark()
+            elif phase == LOADER:
+                self.phase_times_ns[LOADER] += now_ns - self._phase_start_ns
 
     def run_in_phase(
         self, phase: int, function: Callable[..., _R], args: Sequence[object], kwargs: Mapping[str, object]
@@ -189,7 +259,7 @@ class WorkerWatch:
             now_ns = time.monotonic_ns()
             timed_phase = self._timed_stack[-1]
             if timed_phase:
-                self._add_time(timed_phase, now_ns - self._phase_start_ns)
+                self.phase_times_ns[timed_phase] += now_ns - self._phase_start_ns
             self._phase_start_ns = now_ns
 
             if self.phase_stack[0] != USER and phase in _TRAINING_PHASES:
@@ -198,7 +268,7 @@ class WorkerWatch:
             self.phase_stack.append(phase)
             self._timed_stack.append(phase if phase >= COLLECTIVE else timed_phase)
             EVENT_PHASE.pack_into(self._page, EVENT_OFFSET, next(self._events), now_ns, phase, now_ns)
-            if self.timeline.enabled and not timed_phase and phase != COLLECTIVE:
+            if self.is_detailed and self.timeline.enabled and not timed_phase and phase != COLLECTIVE:
                 self._device_timer.mark(phase)
         except Exception as error:
             self.handle_error(error)
@@ -214,30 +284,23 @@ class WorkerWatch:
             now_ns = time.monotonic_ns()
             timed_phase = self._timed_stack[-1]
             if timed_phase:
-                self._add_time(timed_phase, now_ns - self._phase_start_ns)
+                self.phase_times_ns[timed_phase] += now_ns - self._phase_start_ns
             elif backward_ns and self._last_collective[0] > backward_ns:
                 entered_ns, total_at_entry_ns = self._last_collective
-                already_counted_ns = self._phase_times_ns[COLLECTIVE] - total_at_entry_ns
-                self._add_time(COLLECTIVE, max(0, now_ns - entered_ns - already_counted_ns))
+                already_counted_ns = self.phase_times_ns[COLLECTIVE] - total_at_entry_ns
+                self.phase_times_ns[COLLECTIVE] += max(0, now_ns - entered_ns - already_counted_ns)
             waited_ns = now_ns - self._phase_start_ns
             self._phase_start_ns = now_ns
 
             del self.phase_stack[depth:], self._timed_stack[depth:]
             EVENT_PHASE.pack_into(self._page, EVENT_OFFSET, next(self._events), now_ns, self.phase_stack[-1], now_ns)
-            if self.timeline.enabled and not self._timed_stack[-1]:
+            if self.is_detailed and self.timeline.enabled and not self._timed_stack[-1]:
                 if timed_phase != COLLECTIVE:
                     self._device_timer.mark(self.phase_stack[-1])
                 elif waited_ns >= _BLOCKED_NS:
                     self._device_timer.mark(self.phase_stack[-1], waited_ns)
         except Exception as error:
             self.handle_error(error)
-
-    def _add_time(self, phase: int, spent_ns: int) -> None:
-        times = self._phase_times_ns
-        times[phase] += spent_ns
-        layout.WAIT_TIMES.pack_into(
-            self._page, layout.WAIT_TIMES_OFFSET, times[COLLECTIVE], times[LOADER], times[CHECKPOINT_IO]
-        )
 
     @contextlib.contextmanager
     def checkpoint_io(self, *, saves: bool) -> Iterator[None]:
@@ -298,23 +361,17 @@ class WorkerWatch:
             if count:
                 seq = group.entered + count
                 group.entered = seq
-            index = group.written + 1
-            group.written = index
             group.last_used_ns = now_ns
 
-            row_offset = GROUP_TABLE_OFFSET + group.row * GROUP_BYTES
-            page = self._page
-            step = COUNTERS.unpack_from(page, COUNTERS_OFFSET)[0]
-            entry_offset = row_offset + layout.RING_OFFSET + (index - 1) % layout.RING_CAPACITY * OP.size
-            OP.pack_into(page, entry_offset, index, seq, step, op, shape, index)
-            layout.GROUP.pack_into(page, row_offset, index, group.entered, group.completed)
+            step = COUNTERS.unpack_from(self._page, COUNTERS_OFFSET)[0]
+            write_op(self._table_page, group, seq, step, op, shape)
 
             if count:
-                self._last_collective = (now_ns, self._phase_times_ns[COLLECTIVE])
+                self._last_collective = (now_ns, self.phase_times_ns[COLLECTIVE])
             if BACKWARD in self.phase_stack:
                 self.reductions += 1
             if self.phase_stack[-1] == BACKWARD:
-                layout.EVENT.pack_into(page, EVENT_OFFSET, next(self._events), now_ns)
+                layout.EVENT.pack_into(self._page, EVENT_OFFSET, next(self._events), now_ns)
             return seq
 
     def record_op_completed(self, group: WatchedGroup, seq: int) -> None:
@@ -324,7 +381,7 @@ class WorkerWatch:
                 group.completed = max(group.completed, seq)
                 if group.row >= 0:
                     row_offset = GROUP_TABLE_OFFSET + group.row * GROUP_BYTES
-                    layout.GROUP.pack_into(self._page, row_offset, group.written, group.entered, group.completed)
+                    layout.GROUP.pack_into(self._table_page, row_offset, group.written, group.entered, group.completed)
         except Exception as error:
             self.handle_error(error)
 
@@ -334,7 +391,7 @@ class WorkerWatch:
             group.started = max(group.started, seq)
             if group.row >= 0:
                 WORD.pack_into(
-                    self._page,
+                    self._table_page,
                     GROUP_TABLE_OFFSET + group.row * GROUP_BYTES + layout.STARTED_OPS_OFFSET,
                     group.started + 1,
                 )
@@ -349,12 +406,5 @@ class WorkerWatch:
             group.row = oldest.row
             oldest.row = -1
             self._group_table[group.row] = group
-        group.written = 0
-
-        row_offset = GROUP_TABLE_OFFSET + group.row * GROUP_BYTES
-        page = self._page
-        page[row_offset : row_offset + GROUP_BYTES] = bytes(GROUP_BYTES)
-        layout.GROUP.pack_into(page, row_offset, 0, group.entered, group.completed)
-        WORD.pack_into(page, row_offset + layout.STARTED_OPS_OFFSET, group.started + 1)
-        layout.GROUP_TEXTS.pack_into(page, row_offset + layout.GROUP_TEXTS_OFFSET, group.name, group.ranks)
-        layout.GROUP_COUNT.pack_into(page, layout.GROUP_COUNT_OFFSET, len(self._group_table))
+        write_header(self._table_page, group)
+        layout.GROUP_COUNT.pack_into(self._table_page, layout.GROUP_COUNT_OFFSET, len(self._group_table))

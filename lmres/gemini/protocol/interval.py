@@ -216,6 +216,11 @@ class IntervalTuner:
         """Return whether this step must be captured because its checkpoint is kept permanently."""
         return is_permanent_step(step, self.rules.keep_every)
 
+    def next_due_step(self, step: int) -> int:
+        """Return the first step from ``step`` on at which a regular snapshot is due."""
+        intervals = (self.interval, self.rules.interval_steps, self.rules.keep_every)
+        return min(step + -step % interval for interval in intervals if interval)
+
     def previous_due_step(self, step: int) -> int:
         """Return the last multiple of the interval before ``step``."""
         return (step - 1) // self.interval * self.interval

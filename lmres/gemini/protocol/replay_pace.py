@@ -54,6 +54,10 @@ class ReplayPace:
             return None
         return self.first_turn + turns
 
+    def next_step(self, step: int) -> int:
+        """Return the first step after ``step`` at which a replay is due."""
+        return self.first_step + max(0, (step - self.first_step) // self.interval + 1) * self.interval
+
     def with_interval(self, interval: int, *, after_step: int) -> "ReplayPace":
         """Return a pace that continues this rotation with another interval, without skipping a model part.
 

@@ -255,7 +255,7 @@ class ControlLoop:
             if plan.recovery_step or not hands_off:
                 env[CHECKPOINT_VARIABLE] = worker_settings(self.context, plan).encode()
         if self._detectors.is_enabled and not hands_off:
-            env[WATCH_VARIABLE] = "1"
+            env[WATCH_VARIABLE] = self._detectors.watch_settings(plan).encode()
         # Workers that restore a state report the loss of protection themselves, after the restore.
         if hands_off and not plan.recovery_step:
             reason = plan.fallback.reason or "protection may have caused the recent failures"

@@ -19,7 +19,6 @@ import sys
 import threading
 import time
 from dataclasses import dataclass, field
-from typing import Literal
 
 from lmres.link import page
 from lmres.scout.hangs.report import (
@@ -28,6 +27,7 @@ from lmres.scout.hangs.report import (
     CollectiveRecord,
     DeviceObservation,
     GroupObservation,
+    GroupsSource,
     Phase,
 )
 from lmres.system import linux
@@ -54,11 +54,15 @@ class PageView:
         event_ns: The time of the last event or step, or 0 if there has been neither.
         phase: What the main thread is doing.
         phase_ns: When the current phase began.
-        collective_ns: The total duration of completed waits for other ranks.
-        loader_ns: The total duration of completed waits for input data.
-        io_ns: The total duration of completed waits for files.
+        timed_steps: The number of steps in which all waits were recorded. The next four durations cover these steps.
+        timed_ns: The duration of the timed steps.
+        collective_ns: The time spent waiting for other ranks.
+        loader_ns: The time spent waiting for input data.
+        io_ns: The time spent waiting for files.
         is_recording: Whether phases and collectives are recorded. If false, the worker records only steps and progress
             marks, so the phase, the durations and the groups are meaningless.
+        groups_source: Where ``groups`` come from. See ``WorkerObservation.source``.
+        table_read_ns: When the worker last compared ``groups`` with the flight recorder, or 0.
         raw_reads: The last two reads of the page, newest first.
         in_loop: Whether the first forward pass has begun.
         saves: The number of calls that are currently saving a checkpoint, in any thread.
@@ -83,6 +87,10 @@ class PageView:
     io_ns: int
     is_recording: bool
     raw_reads: tuple[bytes, bytes] = field(repr=False)
+    timed_steps: int = 0
+    timed_ns: int = 0
+    groups_source: GroupsSource = "counted"
+    table_read_ns: int = 0
     in_loop: bool = False
     saves: int = 0
     saved_ns: int = 0
@@ -100,6 +108,8 @@ class PageView:
         number 0. A group's ``left`` is the number of the newest operation known to have completed. The completion of an
         asynchronous operation is not observed.
         """
+        if self.groups_source == "stale":
+            return ()
         data, previous_data = self.raw_reads
         group_count = _read_word(data, page.GROUP_COUNT_OFFSET)
         groups = (_decode_group(data, previous_data, index) for index in range(group_count))
@@ -238,7 +248,7 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
 
     step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_OFFSET)
     event_count, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_OFFSET)
-    collective_ns, loader_ns, io_ns = page.WAIT_TIMES.unpack_from(data, page.WAIT_TIMES_OFFSET)
+    timed_steps, timed_ns, collective_ns, loader_ns, io_ns = page.HOST_TIMES.unpack_from(data, page.HOST_TIMES_OFFSET)
     armed = _read_word(data, page.RECORDING_OFFSET)
     group_count = _read_word(data, page.GROUP_COUNT_OFFSET)
     if phase >= len(PHASES) or group_count > page.MAX_GROUPS or armed > 1:
@@ -251,8 +261,19 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
 
     exchange_step, *distances = page.PIPELINE_NEIGHBORS.unpack_from(data, page.PIPELINE_NEIGHBORS_OFFSET)
     partners: tuple[int, ...] = ()
-    if step - exchange_step <= page.PIPELINE_MAX_IDLE_STEPS:
+    if timed_steps - exchange_step <= page.PIPELINE_MAX_IDLE_STEPS:
         partners = tuple(sorted(set(distances) - {0}))
+
+    recent_ns = time.monotonic_ns() - page.SIGHTING_LIFETIME_NS
+    waited_at_event, wait_seen_ns = page.SIGHTING.unpack_from(data, page.WAIT_SEEN_OFFSET)
+    if waited_at_event == event_count + 1 and wait_seen_ns > recent_ns:
+        phase = PHASES.index("collective")
+        phase_ns = max(phase_ns, event_ns)
+
+    read_at_event, table_read_ns = page.SIGHTING.unpack_from(data, page.TABLE_READ_OFFSET)
+    groups_source: GroupsSource = "counted"
+    if _read_word(data, page.FROM_RECORDER_OFFSET):
+        groups_source = "recorder" if read_at_event == event_count + 1 or table_read_ns > recent_ns else "stale"
 
     has_main_returned = _read_word(data, page.MAIN_RETURNED_OFFSET) == step + 1
     return PageView(
@@ -264,6 +285,10 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
         event_ns=max(event_ns, step_ns),
         phase=PHASES[phase],
         phase_ns=phase_ns,
+        timed_steps=timed_steps,
+        timed_ns=timed_ns,
+        groups_source=groups_source,
+        table_read_ns=table_read_ns,
         collective_ns=collective_ns,
         loader_ns=loader_ns,
         io_ns=io_ns,
@@ -285,9 +310,11 @@ def _decode_device(data: bytes) -> DeviceObservation | None:
         return None
 
     passed, moved_ns, polled_ns, stall_ns = page.DEVICE.unpack_from(data, page.DEVICE_OFFSET)
-    state: Literal["waits", "works", "idle"]
+    recorded_state = dict(enumerate(page.DEVICE_STATES)).get(_read_word(data, page.DEVICE_STATE_OFFSET))
     if passed % 2 == 1:
         state = "waits"
+    elif recorded_state is not None:
+        state = recorded_state
     elif passed < 2 * queued:
         state = "works"
     else:

@@ -53,6 +53,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from lmres.scout.hangs.devices import DeviceGraph, device_state
+from lmres.scout.hangs.recorded import complete_reports
 from lmres.scout.hangs.report import EMPTY_PAGE_REASON, CollectiveRecord, HangReport
 from lmres.scout.hangs.timeout import LONG_TIMEOUT_MIN_MS
 from lmres.scout.hangs.wait_graph import (
@@ -134,7 +135,7 @@ def localize(
         unreported: The ranks of each node that sent no report, by node id.
         is_replica: Whether the reports cover a single replica group in quorum mode.
     """
-    graph = WaitGraph(hang_reports, unreported or {}, is_replica=is_replica)
+    graph = WaitGraph(complete_reports(hang_reports), unreported or {}, is_replica=is_replica)
     direct_diagnosis = _diagnose_single_rank(graph) or _find_stopped_ranks(graph, direct=True) or _find_desync(graph)
     if direct_diagnosis is not None:
         return _tolerate_if_working(graph, direct_diagnosis)
@@ -171,7 +172,7 @@ def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int
     Returns:
         The diagnosis, or None if the GPUs of the aborted ranks show no sign of a timeout.
     """
-    reports = list(hang_reports)
+    reports = complete_reports(hang_reports)
     aborted_devices = {}
     for report in reports:
         for worker in report.workers:

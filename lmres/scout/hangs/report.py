@@ -10,6 +10,7 @@ from typing import Literal, get_args
 Phase = Literal["start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end"]
 PHASES: tuple[Phase, ...] = get_args(Phase)
 WORK_PHASES: tuple[Phase, ...] = ("user", "forward", "backward", "optimizer", "loader")
+GroupsSource = Literal["counted", "recorder", "stale"]
 
 MAX_RECENT_OPS = 16
 MAX_STACK_LINES = 40
@@ -90,6 +91,9 @@ class WorkerObservation:
         device: The GPU's progress, or None until the worker has queued a GPU collective.
         activity: The ``activity.Activity`` value that shows a stalled worker to be still working. Empty if the worker
             makes progress, looks stuck, or has exceeded its timeout.
+        source: Where ``groups`` come from. The worker has ``counted`` each operation, or has read torch's flight
+            ``recorder``, which numbers them differently. If it could not read the recorder, they are ``stale`` and
+            empty.
     """
 
     rank: int
@@ -107,6 +111,7 @@ class WorkerObservation:
     on_way_back: bool = False
     device: DeviceObservation | None = None
     activity: str = ""
+    source: str = "counted"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

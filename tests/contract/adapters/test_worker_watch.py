@@ -139,6 +139,7 @@ def test_time_waiting_for_others_is_separate(two: Two, how: str) -> None:
     before = [worker.view().collective_ns for worker in two.workers]
     began = time.monotonic()
     two.do(how, SLEEP_S)
+    two.do("ddp", 1)  # times are published at the end of a step
     waited = [(w.view().collective_ns - b) / 1e9 for w, b in zip(two.workers, before, strict=True)]
     assert waited[0] > SLEEP_S * 0.8
     assert waited[1] <= time.monotonic() - began - SLEEP_S, "its sleep is not counted"
@@ -169,6 +170,7 @@ def test_the_phase_is_start_until_the_first_forward(one: Worker, tmp_path: Path)
     ],
 )  # fmt: skip
 def test_phases_of_a_blocked_worker(two: Two, tmp_path: Path, command: str, phase: str) -> None:
+    two.do("ddp", 1)
     worker = two[0]
     gate = tmp_path / "gate"
     began = time.monotonic_ns()
@@ -183,8 +185,9 @@ def test_phases_of_a_blocked_worker(two: Two, tmp_path: Path, command: str, phas
     assert worker.view() == view
     gate.write_text("")
     worker.answer()
+    assert worker.view().phase == "user"
+    two.do("ddp", 1)
     after = worker.view()
-    assert after.phase == "user"
     spent_ns = {"loader": after.loader_ns - before.loader_ns, "checkpoint_io": after.io_ns - before.io_ns}
     for name, nanoseconds in spent_ns.items():
         assert (nanoseconds > 50_000_000) == (name == phase)
@@ -193,6 +196,7 @@ def test_phases_of_a_blocked_worker(two: Two, tmp_path: Path, command: str, phas
 def test_files_of_safetensors(two: Two, tmp_path: Path) -> None:
     before = two[0].view()
     assert two[0].do("safetensors", tmp_path / "file") == ["a"]
+    two.do("ddp", 1)
     assert two[0].view().io_ns > before.io_ns
 
 

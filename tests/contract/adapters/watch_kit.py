@@ -16,6 +16,7 @@ import msgspec
 from lmres.drill.cluster import free_port
 from lmres.link.environment import WATCH_VARIABLE, WORKER_FDS_VARIABLE, bootstrap_env
 from lmres.link.messages import LinkReader
+from lmres.link.settings import WatchSettings
 from lmres.rendezvous.workers.process import WorkerPipe, start_with_pdeathsig
 from lmres.rendezvous.workers.progress import PageView
 from tests.support.repository import ROOT
@@ -49,7 +50,7 @@ class Worker:
             WORKER_FDS_VARIABLE: ",".join(map(str, self._link.worker_fds)),
         }  # fmt: skip
         if watched:
-            variables[WATCH_VARIABLE] = "1"
+            variables[WATCH_VARIABLE] = WatchSettings().encode()
         self._error = (folder / f"err{rank}").open("w+")
         self._answers, answers = os.pipe()
         commands, self._commands = os.pipe()

@@ -884,7 +884,7 @@ def test_training_is_bitwise_the_same(tmp_path: Path, watched: bool) -> None:
     pair = Pair(tmp_path, modules=DEFAULT_IMPORTS)
     try:
         script = pair.write("main.py", TRAIN)
-        cold, warm = pair.both(script, env={WATCH_VARIABLE: "1"} if watched else None)
+        cold, warm = pair.both(script, env={WATCH_VARIABLE: "{}"} if watched else None)
         assert cold.status == 0, cold.err
         assert warm.out == cold.out
         assert warm == cold

@@ -16,7 +16,9 @@ from tests.e2e.kit.running import PROGRAMS, Run
 
 PROGRAM = PROGRAMS / "device" / "uneven.py"
 WINDOWS = 2
-POLICY = f"detection: {{straggler: {{windows: {WINDOWS}}}}}\ncheckpoint: {{interval_steps: 10}}"
+POLICY = (
+    f"detection: {{record_collectives: always, straggler: {{windows: {WINDOWS}}}}}\ncheckpoint: {{interval_steps: 10}}"
+)
 ENV = {"FAKECUDA_DEPTH": "256"}  # a host that runs ahead is soon held by the launch queue
 WORDS = {"device": "on its GPU", "host": "on its host", "input": "for its data"}
 
@@ -96,3 +98,17 @@ def test_the_slow_rank_is_named_with_its_cause(tmp_path: Path, kind: str, nodes:
                     wait_until(f"the report of rank {rank}", lambda: planted <= reports(run))
         assert reports(run) <= planted
         assert run.generation() == 1
+
+
+@pytest.mark.gpus(3)
+@pytest.mark.parametrize("part", ["device", "host"])
+def test_a_rank_that_becomes_slow_in_a_healthy_run_is_named(tmp_path: Path, part: str) -> None:
+    orders = tmp_path / "orders.json"
+    give(orders, None, "", [0, 1, 2])
+    policy = "detection: {straggler: {windows: 1}}"
+    with kit.running(tmp_path, PROGRAM, "fsdp2", str(orders), env=ENV, policy=policy, nnodes="3:3") as run:
+        run.cluster.form("a", "b", "c")
+        run.wait_step(70)
+        assert reports(run) == set()
+        give(orders, 1, part, [0, 1, 2])
+        assert wait_until("a report", lambda: reports(run)) == {(1, part)}

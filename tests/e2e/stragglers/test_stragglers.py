@@ -5,6 +5,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.e2e.kit.cluster import cluster, wait_until
 from tests.e2e.kit.endless import tell_to_stop, until_told
 from tests.e2e.kit.hosts import hosts
@@ -35,6 +37,18 @@ def test_a_slow_rank_is_replaced_if_the_policy_says_so(tmp_path: Path) -> None:
         assert (plan["action"], plan["failure_class"]) == ("replace", "straggler"), plan["reason"]
         assert plan["active"] == {"0": "a", "1": "b", "2": "s"}
         run.assert_bitwise()
+
+
+@pytest.mark.parametrize("average_every", ["0", "5"], ids=["ddp", "local_sgd"])
+def test_a_rank_that_becomes_slow_in_a_healthy_run_is_named(tmp_path: Path, average_every: str) -> None:
+    """By then no rank is timed any more. The longer steps make all of them begin again."""
+    arguments = ("--compute", "2", "--since", "250", "--steps", "100000", "--average-every", average_every)
+    with slow(tmp_path, *arguments, policy="detection: {straggler: {windows: 2}}\n") as run:
+        run.cluster.form("a", "b", "c")
+        run.wait_step(240)
+        assert verdicts(run) == []
+        (found,) = wait_until("a verdict", lambda: verdicts(run))
+        assert (found["failure_class"], found["suspects"]) == ("straggler", [{"node_id": "c", "rank": 2}])
 
 
 def test_ranks_of_a_pipeline_are_compared_within_their_stage(tmp_path: Path) -> None:

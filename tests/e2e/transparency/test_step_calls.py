@@ -1,24 +1,28 @@
-"""The cost of an ordinary step, as a count of calls. See "What it costs" in ``lmres/adapters/program/README.md``."""
+"""The cost of a quiet step, as counts. See "What it costs" in ``lmres/adapters/program/README.md``."""
 
+import json
 from pathlib import Path
 
+import pytest
+
+from tests.device.kit import ON_DEVICE
 from tests.e2e.kit.cluster import cluster
 
-PROGRAM = (str(Path(__file__).parents[1] / "programs" / "state" / "counts_calls.py"),)
-MAX_CALLS_PER_STEP = 630
-MAX_CALLS_PER_SUBMODULE = 5
+PROGRAM = str(Path(__file__).parents[1] / "programs" / "state" / "counts_calls.py")
+MAX_CALLS = 60
 
 
-def test_a_step_stays_within_its_budget_of_calls(tmp_path: Path) -> None:
-    with cluster(
-        tmp_path, nnodes="1:1", nproc=2, policy="checkpoint: {interval_steps: 1000}\n", program=PROGRAM
-    ) as made:
+@pytest.mark.parametrize(("device", "events"), [("cpu", 0), ("cuda", 7)])
+def test_a_quiet_step_costs_the_same_whatever_its_size(tmp_path: Path, device: str, events: int) -> None:
+    policy = "checkpoint: {interval_steps: 1000}\ndetection: {straggler: {windows: 1}}\n"
+    with cluster(tmp_path, nnodes="1:1", nproc=2, policy=policy, program=(PROGRAM, device), env=ON_DEVICE) as made:
         (node,) = made.form("a")
         assert node.wait_exit() == 0
         assert node.events("protection_armed") and not node.events("protection_off")
-        counts = [line.split()[1:] for line in node.log_lines() if line.startswith("calls ")]
+        counts = [json.loads(line.removeprefix("counts ")) for line in node.log_lines() if line.startswith("counts ")]
 
     assert len(counts) == 2
-    for per_step, per_submodule in counts:
-        assert 0 < int(per_step) <= MAX_CALLS_PER_STEP
-        assert 0 < int(per_submodule) <= MAX_CALLS_PER_SUBMODULE
+    for small, large in counts:
+        assert 0 < small[0] <= MAX_CALLS, counts
+        assert 0 < large[0] <= MAX_CALLS, counts
+        assert small[1] == large[1] == events

@@ -43,7 +43,7 @@ def graph(monkeypatch: pytest.MonkeyPatch) -> Iterator[Graph]:
 
 def test_replays_count_as_steps(graph: Graph) -> None:
     page, first = bytearray(PAGE_BYTES), object()
-    counter = StepCounter(SimpleNamespace(page=page, attached=False), lambda: None)  # type: ignore[arg-type]
+    counter = StepCounter(SimpleNamespace(page=page, attached=False), lambda step: None)  # type: ignore[arg-type]
 
     def steps() -> int:
         return int(COUNTERS.unpack_from(page, COUNTERS_OFFSET)[0])

@@ -62,7 +62,7 @@ def test_all_kinds_of_variables_are_read() -> None:
 
     expected = {"argument": 1, "shared": 2, "rest": (3,), "named": 4, "local": None, "cell": ["free"], "free": "free"}
     assert function(1, 2, 3) == expected
-    assert frames.variables(sys._getframe(), {"free", "other"}) == {"free": "free"}
+    assert frames.variables(sys._getframe(), frozenset({"free", "other"})) == {"free": "free"}
 
 
 def test_reading_keeps_no_value_alive() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -57,7 +58,7 @@ def test_the_fields_of_the_page_do_not_overlap() -> None:
     page.FIRST_STEP_TIME.pack_into(data, page.FIRST_STEP_TIME_OFFSET, 6)
     page.EVENT_PHASE.pack_into(data, page.EVENT_OFFSET, 0, 0, 3, 9)
     page.EVENT.pack_into(data, page.EVENT_OFFSET, 7, 8)
-    page.WAIT_TIMES.pack_into(data, page.WAIT_TIMES_OFFSET, 10, 11, 12)
+    page.HOST_TIMES.pack_into(data, page.HOST_TIMES_OFFSET, 2, 99, 10, 11, 12)
     page.RECORDING.pack_into(data, page.RECORDING_OFFSET, 1)
     page.GROUP_COUNT.pack_into(data, page.GROUP_COUNT_OFFSET, 1)
     page.GROUP.pack_into(data, page.GROUP_TABLE_OFFSET, 0, 14, 13)
@@ -65,7 +66,7 @@ def test_the_fields_of_the_page_do_not_overlap() -> None:
     view = progress.decode(bytes(data), bytes(data))
     assert (view.pid, view.step, view.step_ns, view.first_ns, view.event_count, view.event_ns) == (3, 4, 5, 6, 7, 8)
     assert (view.phase, view.phase_ns, view.is_recording) == ("backward", 9, True)
-    assert (view.collective_ns, view.loader_ns, view.io_ns) == (10, 11, 12)
+    assert (view.timed_steps, view.timed_ns, view.collective_ns, view.loader_ns, view.io_ns) == (2, 99, 10, 11, 12)
     assert [(g.name, g.ranks, g.entered, g.left) for g in view.groups] == [("name", (0, 1), 14, 13)]
     assert page.RING_OFFSET + page.RING_CAPACITY * page.OP.size <= page.GROUP_BYTES
     assert page.GROUP_TABLE_OFFSET + page.MAX_GROUPS * page.GROUP_BYTES <= page.PAGE_BYTES
@@ -147,15 +148,15 @@ def test_time_counts_for_the_innermost_kind(pages: Pages) -> None:
     pages.watch.run_in_phase(LOADER, pages.watch.run_in_phase, (FORWARD, spend, (), {}), {})
     pages.watch.run_in_phase(FORWARD, spend, (), {})
     took = time.monotonic_ns() - began
-    view = pages.view()
-    assert min(view.collective_ns, view.loader_ns, view.io_ns) >= 1_000_000
-    assert view.collective_ns + view.loader_ns + view.io_ns <= took - 1_000_000
+    waits_ns = [pages.watch.phase_times_ns[phase] for phase in (COLLECTIVE, LOADER, CHECKPOINT_IO)]
+    assert min(waits_ns) >= 1_000_000
+    assert sum(waits_ns) <= took - 1_000_000
 
 
 def test_the_end_of_a_backward_is_waiting(pages: Pages) -> None:
     group = WatchedGroup("0", range(2))
     pages.watch.run_in_phase(BACKWARD, spend, (), {})
-    assert pages.view().collective_ns == 0, "no collective in it"
+    assert pages.watch.phase_times_ns[COLLECTIVE] == 0, "no collective in it"
 
     def with_collective() -> None:
         spend()
@@ -166,7 +167,7 @@ def test_the_end_of_a_backward_is_waiting(pages: Pages) -> None:
     began = time.monotonic_ns()
     pages.watch.run_in_phase(BACKWARD, with_collective, (), {})
     took = time.monotonic_ns() - began
-    assert 2_000_000 <= pages.view().collective_ns <= took - 1_000_000, "each moment once"
+    assert 2_000_000 <= pages.watch.phase_times_ns[COLLECTIVE] <= took - 1_000_000, "each moment once"
 
 
 def test_a_step_is_an_event(pages: Pages) -> None:
@@ -297,7 +298,7 @@ def test_garbage_never_raises(pages: Pages) -> None:
 
 
 def test_a_failed_record_stops_the_watch_once(pages: Pages) -> None:
-    pages.watch._phase_times_ns = []
+    pages.watch.phase_times_ns = []
     for _ in range(3):
         assert pages.watch.run_in_phase(LOADER, lambda: 5, (), {}) == 5
     assert not pages.watch.enabled
@@ -310,7 +311,7 @@ def test_an_exception_of_the_program_is_passed_on(pages: Pages) -> None:
     code = compile("def handler():\n    raise RuntimeError('theirs')", "/home/user/train.py", "exec")
     names: dict[str, Any] = {}
     exec(code, names)
-    pages.watch._add_time = lambda *_: names["handler"]()  # type: ignore[method-assign]
+    pages.watch.phase_times_ns = defaultdict(names["handler"])
     with pytest.raises(RuntimeError, match="theirs"):
         pages.watch.run_in_phase(LOADER, lambda: 5, (), {})
     assert pages.watch.enabled

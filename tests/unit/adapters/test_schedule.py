@@ -67,12 +67,12 @@ def test_kept_steps_are_forced_but_not_again_after_a_wait_in_vain() -> None:
 def test_a_snapshot_that_has_died_with_its_vault_counts_as_missed() -> None:
     vault = NoVault()
     schedule = SnapshotSchedule(RARE, vault)
-    schedule.on_capture_start(1000, module_count=1)
+    schedule.on_capture_start(1000)
     schedule.on_sealed(blocking_s=0.0, background_s=0.0)
     assert schedule.last_missed_step(1010, start_step=0) == 0
     vault.pid += 1
     assert schedule.last_missed_step(1010, start_step=0) == 1000
-    schedule.on_capture_start(1020, module_count=1)
+    schedule.on_capture_start(1020)
     schedule.on_sealed(blocking_s=0.0, background_s=0.0)
     assert schedule.last_missed_step(1030, start_step=0) == 0
 
@@ -81,9 +81,9 @@ def test_a_rank_that_lengthens_the_interval_keeps_its_step_due_for_slower_ranks(
     vault = NoVault()
     vault.report = Mock()
     schedule = SnapshotSchedule(replace(RARE, interval_steps=0), vault)
-    schedule.on_capture_start(2, module_count=1)
+    schedule.on_capture_start(2)
     schedule.on_sealed(blocking_s=60.0, background_s=0.0)
-    schedule.on_capture_start(3, module_count=1)
+    schedule.on_capture_start(3)
     request, pace = (call.args[0] for call in vault.report.call_args_list)
     slower = schedule_of(GroupSchedule(interval=pace.choice.steps, extra_step=request.extra_step), interval_steps=0)
     assert steps(slower) == [3, 4, 8]

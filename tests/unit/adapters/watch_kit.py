@@ -32,6 +32,6 @@ class Pages:
         return view
 
     def close(self) -> None:
-        self.watch._page = bytearray()
+        self.watch.detach()
         self.memory.close()
         self.reader.close()

@@ -378,14 +378,15 @@ def test_with_auto_the_watch_begins_after_three_steps() -> None:
     assert scene.hang_report.alarm
 
 
-def test_paces_count_from_the_first_step(scene: Scene) -> None:
+def test_paces_cover_the_timed_steps(scene: Scene) -> None:
     scene.go(250, 0, 1)
     page = scene.workers[0].progress
     assert page.view is not None
     page.view = replace(
         page.view,
-        step=page.view.step + 10,
-        event_ns=page.view.event_ns + 1_000 * MS,
+        step=page.view.step + 500,
+        timed_steps=10,
+        timed_ns=1_000 * MS,
         collective_ns=300 * MS,
         loader_ns=100 * MS,
         io_ns=50 * MS,

@@ -24,7 +24,7 @@ def stages_of(exchanges: Exchanges, ranks: int = 6) -> list[list[int]]:
             for sends, others in zip((True, False), exchanges(rank, step), strict=True):
                 for other in others:
                     partners.record(other - rank, is_send=sends)
-            page.COUNTERS.pack_into(data, page.COUNTERS_OFFSET, step + 1, 0)
+            page.HOST_TIMES.pack_into(data, page.HOST_TIMES_OFFSET, step + 1, 0, 0, 0, 0)
         found[rank] = decode(bytes(data), bytes(data)).partners
     return pipeline_stages(found)
 

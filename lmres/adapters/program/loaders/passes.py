@@ -12,6 +12,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from threading import get_ident
 from typing import Any, NamedTuple
 
 import torch
@@ -424,7 +425,7 @@ class LoaderTracker:
                 return original(iterator)
             if not loader_pass.rng_at_first_index or loader_pass.pending.before_first_index is not None:
                 loader_pass.before_index()
-            indices = loader_pass.draws.draw(lambda: original(iterator), loader_pass.pending.draws)
+            indices = loader_pass.draws.draw(functools.partial(original, iterator), loader_pass.pending.draws)
             loader_pass.indices = indices
             loader_pass.requested += 1
             if loader_pass.num_workers:
@@ -440,14 +441,13 @@ class LoaderTracker:
             loader_pass: LoaderPass | None = vars(iterator).get(_PASS_ATTRIBUTE)
             if loader_pass is None:
                 return original(iterator)
-            loader_pass.is_in_thread = not training_thread.is_current()
+            loader_pass.is_in_thread = get_ident() != training_thread.ident
+            load, loader_pass.pending.load = loader_pass.pending.load, None
             try:
                 with engine.ours:
-                    if loader_pass.pending.load is None:
+                    if load is None:
                         batch = original(iterator)
                     else:
-                        load = loader_pass.pending.load
-                        loader_pass.pending.load = None
                         batch = streams.load_and_fetch(iterator._dataset, load, functools.partial(original, iterator))
             except StopIteration:
                 finished_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]

@@ -67,18 +67,18 @@ class SourceTracker:
         self.needs_scan = True
         """Whether a source may have been created since the last call of ``watch``."""
         self._engine = engine
-        self._counted: weakref.WeakValueDictionary[int, CountedSource] = weakref.WeakValueDictionary()
+        self.counted: weakref.WeakValueDictionary[int, CountedSource] = weakref.WeakValueDictionary()
 
     def on_new_epoch(self) -> None:
         """Request a new scan if any source is counted. The last epoch's sources may be replaced but still alive."""
-        if self._counted:
+        if self.counted:
             self.needs_scan = True
 
     def on_forward(self) -> None:
         """Record how many items each source has delivered before this forward."""
-        if not self._counted:
+        if not self.counted:
             return
-        for counted in self._counted.values():
+        for counted in self.counted.values():
             counted.at_forward = counted.taken
 
     def watch(self, walk: WalkResult, batch_hash: Callable[[], HashValue]) -> None:
@@ -92,11 +92,11 @@ class SourceTracker:
         added = {}
         for index, holder, place in _find_sources(walk.graph):
             source = walk.objects[index]
-            existing = self._counted.get(id(source))
+            existing = self.counted.get(id(source))
             counted = existing or CountedSource(source, self._engine.steps, self._on_source_freed)
             if _install_counter(walk, index, holder, place, counted) and existing is None:
                 added[index] = counted
-                self._counted[id(source)] = counted
+                self.counted[id(source)] = counted
 
         for index, counted in added.items():
             counted.first_batch = resolve_hash(batch_hash())
@@ -112,12 +112,12 @@ class SourceTracker:
 
     def counts(self, walk: WalkResult) -> list[SourceCount]:
         """Return the counts to store in a snapshot. A queue is included only if it averages an item per step."""
-        if not self._counted:
+        if not self.counted:
             return []
 
         index_by_id = {id(value): index for index, value in enumerate(walk.objects)}
         counts = []
-        for source_id, counted in self._counted.items():
+        for source_id, counted in self.counted.items():
             index = index_by_id.get(source_id)
             if index is None or counted.since == UNKNOWN_START:
                 continue
@@ -152,7 +152,7 @@ class SourceTracker:
         Returns:
             The number of items, and whether that number is an estimate.
         """
-        counted = self._counted.get(id(source))
+        counted = self.counted.get(id(source))
         items_per_step = saved.at_forward / max(1, step - 1 - saved.since)
         has_same_start = counted is not None and saved.has_same_first_batch(counted)
         is_moved = user_checkpoint_step > saved.since and not has_same_start
@@ -168,11 +168,11 @@ class SourceTracker:
         return count, is_estimate
 
     def is_counted(self, source: object) -> bool:
-        return id(source) in self._counted
+        return id(source) in self.counted
 
     def first_batch_differs(self, source: object, saved: SourceCount) -> bool:
         """Return whether a source started with a different batch than the captured one, as with a time-based seed."""
-        counted = self._counted.get(id(source))
+        counted = self.counted.get(id(source))
         if counted is None or counted.since != saved.since or not (counted.first_batch and saved.first_batch):
             return False
         return not saved.has_same_first_batch(counted)
@@ -190,7 +190,7 @@ class SourceTracker:
             An error if the source ended too early, and a warning if its data may differ. Either may be empty.
         """
         if hasattr(source, "__next__"):
-            next_item: Callable[[], object] = functools.partial(next, self._counted.get(id(source)) or source)
+            next_item: Callable[[], object] = functools.partial(next, self.counted.get(id(source)) or source)
             max_kept = 0
         else:
             next_item = functools.partial(_get_from_queue, source, report_progress)
@@ -239,7 +239,7 @@ class SourceTracker:
             restored_nodes: The captured nodes whose positions were restored. All other positions become unknown.
         """
         self.watch(walk, lambda: 0)
-        if not self._counted:
+        if not self.counted:
             return
 
         saved_counts = {}
@@ -250,14 +250,14 @@ class SourceTracker:
 
         index_by_id = {id(value): index for index, value in enumerate(walk.objects)}
         unknown = SourceCount(node=0, since=UNKNOWN_START, taken=0, at_forward=0, first_batch=0)
-        for source_id, counted in self._counted.items():
+        for source_id, counted in self.counted.items():
             index = index_by_id.get(source_id)
             if index is not None and walk.graph[index].kind is Kind.ITERATOR:  # the restore has recreated this iterator
                 upstream = (
                     walk.objects[inner] for inner, _ in opaque.iter_upstream(walk.graph, [index]) if inner != index
                 )
                 iterator_ids = (id(value) for value in upstream if hasattr(type(value), "__next__"))
-                counted.feeds = [self._counted[key] for key in iterator_ids if key in self._counted]
+                counted.feeds = [self.counted[key] for key in iterator_ids if key in self.counted]
 
             saved = saved_counts.get(source_id, unknown)
             counted.since = saved.since

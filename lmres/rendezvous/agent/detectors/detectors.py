@@ -15,6 +15,7 @@ import queue
 import msgspec
 
 from lmres.gemini import vault_events
+from lmres.link.settings import WatchSettings
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor, PairChecks
@@ -29,6 +30,9 @@ from lmres.scout.hangs.timeout import StallHistory
 log = logging.getLogger("lmres")
 
 CLOSE_TIMEOUT_S = 2.0
+
+RECURRENCE_STEPS = 10
+"""How many steps past an unexplained hang the workers count their collectives."""
 
 
 class Detectors:
@@ -60,6 +64,18 @@ class Detectors:
     def _report_off(self, generation: int, reason: str) -> None:
         self._context.events.emit(
             "protection_off", generation, adapter="corruption", parts=["corruption"], reason=reason
+        )
+
+    def watch_settings(self, plan: Plan) -> WatchSettings:
+        """Return the settings with which the plan's workers record their progress."""
+        policy = self._context.policy
+        is_unexplained = plan.failure_class in ("hang", "collective_desync") and plan.verdict != "attributed"
+        return WatchSettings(
+            counts_always=policy.detection.record_collectives == "always",
+            counts_until_step=plan.steps_made + RECURRENCE_STEPS if is_unexplained else 0,
+            straggler_windows=policy.detection.straggler.windows,
+            overhead_budget=policy.checkpoint.overhead_budget,
+            is_of_replica=self._context.is_quorum_mode,
         )
 
     def begin_generation(self, plan: Plan, slot: int) -> None:

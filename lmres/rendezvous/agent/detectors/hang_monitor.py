@@ -54,6 +54,8 @@ MIN_REPORT_INTERVAL_MS = 500
 """Minimum time after a hang report before a request triggers another report."""
 STACK_DUMP_TIMEOUT_S = 1.0
 """Time limit for reading the stacks of all workers of this node."""
+RECORDER_TIMEOUT_S = 0.4
+"""The additional time for these workers to read their flight recorders."""
 TORCH_IMPORT_TIMEOUT_MS = 120_000
 """A program that has not imported torch within this time is assumed not to use torch."""
 MAX_REPORT_BYTES = 256 << 10
@@ -355,8 +357,11 @@ class HangAlarm:
             self._has_warned = False
 
     def _publish(self, workers: Mapping[int, WatchedWorker], at_ms: int, *, alarm: bool) -> None:
+        start_ns = time.monotonic_ns()
         deadline_s = time.monotonic() + STACK_DUMP_TIMEOUT_S
         stacks = {pid: watched.read_stack(deadline_s - time.monotonic()) for pid, watched in workers.items()}
+        for watched in workers.values():
+            watched.await_groups(start_ns, deadline_s + RECORDER_TIMEOUT_S)
         default_timeout_ms = timeout_ms(self._context.policy.detection.hang_timeout_s, self._history)
         expired_timeouts_ms = [watched.timeout_ms for watched in workers.values() if watched.overdue]
         observations = [watched.observation(at_ms, stacks[pid]) for pid, watched in workers.items()]

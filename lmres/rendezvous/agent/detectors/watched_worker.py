@@ -1,5 +1,6 @@
 """Track one worker for the hang monitor: its process state, its progress, its current stall and its timeout."""
 
+import time
 from dataclasses import replace
 from typing import Literal
 
@@ -33,6 +34,7 @@ from lmres.system.stacks import truncate_stack
 
 _UNKNOWN_COUNT = -1
 """Placeholder for the progress count of a worker whose progress page cannot be read."""
+_RECORDER_POLL_S = 0.01
 _STABLE_STATES = frozenset("TtZX")
 """Process states that are accepted immediately. Other states change quickly, and must be seen twice in a row."""
 
@@ -77,6 +79,7 @@ class WatchedWorker:
         self.timeout_ms = 0
         self.stall = StallInspector()
         self._stack_reader: StackReader | None = None
+        self._has_answered = False
         self._raw_state = ""
         self._first_step_view: PageView | None = None
         self._was_stopped = False
@@ -283,14 +286,13 @@ class WatchedWorker:
 
     @property
     def pace(self) -> RankTiming | None:
-        """The step count and timings since the first step. None before that step, or without a usable progress page."""
-        first = self._first_step_view
+        """The timed steps and their times. None before the first step, or without a usable progress page."""
         latest = self.view
-        if first is None or latest is None or not latest.is_recording:
+        if self._first_step_view is None or latest is None or not latest.is_recording:
             return None
         if latest.device_times:  # Prefer the timings from device events.
             return _pace_from_device(self.worker.identity.rank, latest)
-        return _pace_from_host(self.worker.identity.rank, first, latest)
+        return _pace_from_host(self.worker.identity.rank, latest)
 
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
         """Build this worker's entry in the node's hang report."""
@@ -328,15 +330,26 @@ class WatchedWorker:
             on_way_back=self.is_resuming,
             device=device,
             activity="" if self.activity is None else self.activity.value,
+            source=view.groups_source if view is not None else "counted",
         )
+
+    def await_groups(self, since_ns: int, deadline_s: float) -> None:
+        """Wait until the worker has read its flight recorder, which it does after it has answered ``read_stack``."""
+        while self._has_answered and self.view is not None and self.view.groups_source != "counted":
+            self._update_progress(time.monotonic_ns() // 1_000_000)
+            if self.view.table_read_ns >= since_ns or time.monotonic() >= deadline_s:
+                return
+            time.sleep(_RECORDER_POLL_S)
 
     def read_stack(self, timeout_s: float) -> tuple[str, ...]:
         """Return the stack of the main thread, or an empty tuple if it cannot be read in this time."""
         reader = self._get_stack_reader()
+        self._has_answered = False
         if reader is None or self.has_exited or timeout_s <= 0:
             return ()
         timeout_s = min(timeout_s, MAX_WAIT_S)
         if (stacks := reader.inspect(timeout_s)) is not None:
+            self._has_answered = True
             return stacks.main.frames
         # A forced stack dump can crash the worker. That is acceptable for an overdue worker that is not waiting for
         # other ranks, because it is about to be stopped anyway.
@@ -371,20 +384,17 @@ def _pace_from_device(rank: int, view: PageView) -> RankTiming:
     )
 
 
-def _pace_from_host(rank: int, first: PageView, latest: PageView) -> RankTiming:
-    """Compute a rank's step times from the host's clock, between two readings of its progress page."""
-    waiting_ns = latest.collective_ns - first.collective_ns
-    input_ns = latest.loader_ns - first.loader_ns
-    io_ns = latest.io_ns - first.io_ns
-    busy_ns = latest.event_ns - first.event_ns - waiting_ns - input_ns - io_ns
+def _pace_from_host(rank: int, view: PageView) -> RankTiming:
+    """Compute a rank's step times from the host's clock."""
+    busy_ns = view.timed_ns - view.collective_ns - view.loader_ns - view.io_ns
     return RankTiming(
         rank=rank,
-        steps=latest.step - first.step,
+        steps=view.timed_steps,
         busy_us=max(0, busy_ns) // 1000,
-        input_us=max(0, input_ns) // 1000,
-        waiting_us=max(0, waiting_ns) // 1000,
+        input_us=view.loader_ns // 1000,
+        waiting_us=view.collective_ns // 1000,
         device=None,
-        partners=latest.partners,
+        partners=view.partners,
     )
 
 

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 CAPTURE_S = 0.5
+METRIC_FAULTS = ("leave_out", "shape", "size")
 
 
 def planted(args, kind, step):
@@ -27,6 +28,12 @@ def planted(args, kind, step):
     with open(os.path.join(args.folder, "when"), "w") as file:
         file.write(str(time.time()))
     return True
+
+
+def all_are_unhooked():
+    hooked = torch.tensor(int(torch._C._dispatch_has_kernel_for_dispatch_key("c10d::allreduce_", "BackendSelect")))
+    dist.all_reduce(hooked)
+    return not hooked
 
 
 def spin_in_c():
@@ -60,6 +67,13 @@ def evaluate(model, seconds):
     model.train()
 
 
+def exchange(seconds):
+    """Work with collectives alone, without any module."""
+    for _ in range(int(seconds / 0.2)):
+        dist.all_reduce(torch.zeros(1))
+        time.sleep(0.2)
+
+
 def main():
     options = argparse.ArgumentParser()
     options.add_argument("folder")
@@ -68,7 +82,11 @@ def main():
     options.add_argument("--at", type=int, default=10)
     options.add_argument("--epochs", type=int, default=10)
     options.add_argument("--evaluate", type=float, default=0, help="seconds, once")
+    options.add_argument("--exchange", type=float, default=0, help="seconds, once")
+    options.add_argument("--unhooked", action="store_true", help="act once no rank records collectives, not --at")
     args = options.parse_args()
+    if args.unhooked:
+        args.at = -1
     dist.init_process_group("gloo")
     torch.manual_seed(1)
     data = Rows(48)
@@ -84,15 +102,21 @@ def main():
             loss = F.cross_entropy(model(x), y)
             if planted(args, "spin", step):
                 spin_in_c()
+            if planted(args, "sleep", step):
+                time.sleep(3600)
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
+            if args.unhooked and args.at < step and all_are_unhooked():
+                args.at, args.unhooked = step + (args.fault not in METRIC_FAULTS), False
             mean = 0.9 * mean + 0.1 * metric_of(args, loss, step)
             step += 1
             if step % 10 == 0:
                 save(args, model)
             if args.evaluate and step == args.at and dist.get_rank() == args.rank:
                 evaluate(model.module, args.evaluate)
+            if args.exchange and step == args.at:
+                exchange(args.exchange)
             pace(step)
             if args.fault != "none" and args.at - 1 <= step <= args.at:
                 time.sleep(CAPTURE_S)  # a busy machine captures only some of many short steps

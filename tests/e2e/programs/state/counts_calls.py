@@ -1,21 +1,28 @@
-"""Count the calls that lmres adds to an ordinary step of DDP: those of its functions, and those that they make.
+"""Count the Python calls of lmres and its CUDA events in quiet steps: ``counts_calls.py cpu|cuda``.
 
-Each rank prints the calls in a step, and the calls for each further call of a submodule. Each count is the least of
-several steps, which leaves out periodic work. Calls in trace functions are not seen.
+Small and large steps take turns. A large one has a hundred more calls of submodules, and a hundred more collectives.
+Each rank prints the counts of both, as the least of many steps, which leaves out the steps in which anything is due.
+Calls in trace functions are not seen.
 """
 
+import json
 import os
 import sys
 from importlib.util import find_spec
 
+if sys.argv[1] == "cuda":
+    import fakecuda  # noqa: F401
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
 from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, TensorDataset
 
 PACKAGE = find_spec("lmres").submodule_search_locations[0] + os.sep
-STEPS = 40
-SETTLED = 16
-MORE_SUBMODULES = 100
+DEVICE = sys.argv[1]
+MORE = 100
+COUNTED_STEPS = 24
 
 
 class Model(nn.Module):
@@ -24,42 +31,58 @@ class Model(nn.Module):
         self.layers = nn.Sequential(*(nn.Linear(8, 8) for _ in range(4)))
         self.identity = nn.Identity()
 
-    def forward(self, x, more_submodules):
-        for _ in range(more_submodules):
+    def repeat(self, x, more):
+        for _ in range(more):
             x = self.identity(x)
-        return self.layers(x)
+        return x.sin()
+
+    def forward(self, x, more):
+        for _ in range(more // 2):
+            dist.all_reduce(torch.zeros(1, device=DEVICE))
+            functional.all_reduce(torch.zeros(1, device=DEVICE), "sum", dist.group.WORLD).wait()
+        return checkpoint(self.repeat, self.layers(x), more, use_reentrant=False)
 
 
-def train_step(model, optimizer, more_submodules, *, is_counted):
-    calls = 0
+class Counter:
+    def __init__(self):
+        self.calls = self.events = 0
 
-    def count(frame, event, argument):
-        nonlocal calls
-        involved = {"call": (frame, frame.f_back), "c_call": (frame,)}.get(event, ())
-        if any(each.f_code.co_filename.startswith(PACKAGE) for each in involved):
-            calls += 1
+    def __call__(self, frame, event, argument):
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
+            self.calls += 1
+        elif (
+            event == "call" and frame.f_code.co_name == "record" and frame.f_back.f_code.co_filename.startswith(PACKAGE)
+        ):
+            self.events += 1
 
-    if is_counted:
-        sys.setprofile(count)
-    model(torch.ones(2, 8), more_submodules).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    if is_counted:
-        sys.setprofile(None)
-    return calls
+
+def all_are_unhooked():
+    is_hooked = torch._C._dispatch_has_kernel_for_dispatch_key("c10d::allreduce_", "BackendSelect")
+    hooked = torch.tensor(float(is_hooked), device=DEVICE)
+    dist.all_reduce(hooked)
+    return not hooked.item()
 
 
 def main():
-    dist.init_process_group("gloo")
+    dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
     torch.manual_seed(0)
-    model = nn.parallel.DistributedDataParallel(Model())
+    model = nn.parallel.DistributedDataParallel(Model().to(DEVICE))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    counts = []
-    for step in range(SETTLED + STEPS):
-        counts.append(train_step(model, optimizer, step % 2 * MORE_SUBMODULES, is_counted=step >= SETTLED))
-    per_step = min(counts[SETTLED::2])
-    per_submodule = round((min(counts[SETTLED + 1 :: 2]) - per_step) / MORE_SUBMODULES)
-    os.write(1, f"calls {per_step} {per_submodule}\n".encode())
+    counts = {0: [], MORE: []}
+    counter, more = None, 0
+    for step, (x,) in enumerate(DataLoader(TensorDataset(torch.ones(100_000, 8)), batch_size=2)):
+        if counter is not None:
+            counts[more].append((counter.calls, counter.events))
+        if len(counts[MORE]) >= COUNTED_STEPS:
+            break
+        counter = Counter() if all_are_unhooked() else None
+        more = MORE if counter and step % 2 else 0
+        sys.setprofile(counter)
+        model(x.to(DEVICE), more).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        sys.setprofile(None)
+    os.write(1, f"counts {json.dumps([min(counts[0]), min(counts[MORE])])}\n".encode())
     dist.destroy_process_group()
 
 
