@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import torch
 import xxhash
 
-from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes, view_as_bits, writable_view
+from lmres.adapters.capture.tensors import as_bytes, readonly_view, view_as_bits
 
 _MIX_CONSTANTS = (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D, 0x369DEA0F31A53F85)
 _LOW_32_BITS = 0xFFFFFFFF
@@ -27,7 +27,9 @@ def on_host(tensors: Sequence[torch.Tensor]) -> str:
     hasher = xxhash.xxh3_128()
     for tensor in tensors:
         if tensor.numel():
-            hasher.update(writable_view(as_byte_tensor(tensor)))
+            dense = tensor.resolve_conj().resolve_neg().contiguous()
+            flat = dense.as_strided((dense.numel(),), (1,))  # raises if the program has freed the storage
+            hasher.update(readonly_view(flat))
     return hasher.hexdigest()
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 import weakref
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from operator import is_
 
 import torch
@@ -27,9 +27,9 @@ from lmres.adapters.capture import program, subclasses
 from lmres.adapters.capture.async_reads import DeviceAssumption, read_any_bits
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
-from lmres.adapters.capture.state import FORMAT, CollectedState, ItemMetadata, TensorItem, TrainingState
+from lmres.adapters.capture.state import FORMAT, CollectedState, ItemMetadata, SnapshotCache, TensorItem, TrainingState
 from lmres.adapters.capture.subclasses import primary_tensor, wrapper_subclass_of
-from lmres.adapters.capture.tensors import is_zero, plain_tensor_ops, shard_spec_of, unexpand
+from lmres.adapters.capture.tensors import has_same_sharding, is_zero, plain_tensor_ops, shard_spec_of, unexpand
 from lmres.adapters.capture.values import Json, ValuePath, encode, format_path
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.errors import CaptureError, UnsupportedState
@@ -45,7 +45,8 @@ class Collector:
     """Collects the training state for successive snapshots, and caches the items that do not change between steps.
 
     Modules, parameters and optimizer state usually remain the same objects at the same addresses. Their items are
-    reused while a guard confirms this. Everything else is collected for each snapshot.
+    reused while a guard confirms this, and so is what later stages derive from them (``CollectedState.derive``).
+    Everything else is collected for each snapshot.
 
     The cache keeps tensors alive, but not models or optimizers. When the program drops a model or an optimizer, call
     ``clear_cache``, because the program may need the memory immediately. Some optimizers replace their tensors in every
@@ -240,7 +241,7 @@ class _CacheGuard:
 
     Args:
         state: The training state from which the items were collected.
-        optimizer_states: The per-parameter optimizer state dicts whose items are cached.
+        optimizer_states: The per-parameter optimizer state dicts that are empty or whose items are cached.
         tables: The tables of the cached items.
     """
 
@@ -255,39 +256,56 @@ class _CacheGuard:
         ]
         self._optimizer_states = optimizer_states
 
-        self._keep_alive = self._guarded_objects(state)  # prevents the reuse of their ids
-        self._ids = list(map(id, self._keep_alive))
+        self._labels, self._objects = self._read_tables(state)
         self._local_tensors = [source for _, source in self.sources]
         self._sharded = [(tensor, source) for tensor, source in self.sources if tensor is not source]
         self._cached_memory_keys = self._memory_keys()
+        self._masks = [
+            (tensor, tensor.requires_grad) for tensor, _ in self.sources if id(tensor) in MASKED_PARAMETER_IDS
+        ]
 
     def is_valid(self, state: TrainingState) -> bool:
-        """Return whether the same objects still hold the same tensors, at the same addresses."""
+        """Return whether the same objects still hold the same tensors, with the same names and addresses."""
+        if self._has_subclasses:  # anything inside a tensor subclass may change
+            return False
+        labels, objects = self._read_tables(state)
         return (
-            not self._has_subclasses  # anything inside a tensor subclass may change
-            and _refer_to(self._roots, state.roots)
+            _refer_to(self._roots, state.roots)
             and _refer_to(self._optimizers, state.optimizers)
-            and list(map(id, self._guarded_objects(state))) == self._ids
+            and _are_identical(objects, self._objects)
+            and labels == self._labels
             and all(tensor._local_tensor is source for tensor, source in self._sharded)
             and self._memory_keys() == self._cached_memory_keys
+            and all(tensor.requires_grad == was_trainable for tensor, was_trainable in self._masks)
         )
 
-    def _guarded_objects(self, state: TrainingState) -> list[object]:
-        """Return all objects whose replacement would change the items."""
+    def _read_tables(self, state: TrainingState) -> tuple[list[object], list[object]]:
+        """Return everything in the modules and optimizers that determines the items and their description.
+
+        Returns:
+            The names, sizes and flags, which must stay equal, and the objects, which must stay identical.
+        """
+        labels: list[object] = []
         objects: list[object] = []
+        tables: list[Mapping[str, object]] = [*self._optimizer_states]
         for module in [*state.roots, *self._submodules]:
-            objects += module._parameters.values()
-            objects += module._buffers.values()
-            objects += module._modules.values()
+            objects.append(type(module))
+            labels += module._non_persistent_buffers_set
+            labels.append(bool(module._state_dict_hooks))
+            tables += (module._parameters, module._buffers, module._modules)
+        for table in tables:
+            size = len(table)
+            labels.append(size)
+            if size:
+                labels += table.keys()
+                objects += table.values()
         for optimizer in state.optimizers:
             for param_group in optimizer.param_groups:
                 objects += param_group["params"]
                 objects.append(None)
             objects += optimizer.state.keys()
             objects += optimizer.state.values()
-        for parameter_state in self._optimizer_states:
-            objects += parameter_state.values()
-        return objects
+        return labels, objects
 
     def _memory_keys(self) -> list[Hashable]:
         return [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for tensor in self._local_tensors]
@@ -308,12 +326,12 @@ class _StaticItems:
         self._cacheable_states: list[dict[str, object]] = []
 
         shards = program.sharded_parameters(state.roots)
-        self.roots = [self._add_model(index, root, shards) for index, root in enumerate(state.roots)]
-        self.state_dicts = list(map(program.describe_state_dict, state.roots))
+        roots = [self._add_model(index, root, shards) for index, root in enumerate(state.roots)]
+        state_dicts = list(map(program.describe_state_dict, state.roots))
 
         optimizers = list(enumerate(state.optimizers))
         groups = [self._add_param_groups(index, optimizer) for index, optimizer in optimizers]  # before the state
-        self.optimizers = [
+        optimizer_entries = [
             {
                 "class": class_name(optimizer),
                 "groups": groups[index],
@@ -323,7 +341,14 @@ class _StaticItems:
         ]
 
         self.items = tuple(self.shared.items)
-        self.metadata = self.shared.metadata | self.buffers.metadata
+        self.tensor_by_device = {item.tensor.device: item.tensor for item in self.items}
+        meta = {
+            "roots": roots,
+            "optimizers": optimizer_entries,
+            "items": self.shared.metadata | self.buffers.metadata,
+            "state_dicts": state_dicts,
+        }
+        self.cache = SnapshotCache(shared=self.items, meta=meta)
         self.extra_state_modules = [
             (index, prefix, weakref.ref(module))
             for index, root in enumerate(state.roots)
@@ -375,6 +400,8 @@ class _StaticItems:
             values = optimizer.state.get(tensor)
             parameter_ids.add(id(tensor))
             if not values:
+                if isinstance(values, dict):  # the optimizer may fill it in place
+                    self._cacheable_states.append(values)
                 continue
             if type(values) is dict and all(isinstance(value, _CACHEABLE_TYPES) for value in values.values()):
                 path = (where, f"group {group}", f"state of '{self._by_parameter[id(tensor)]}'")
@@ -402,7 +429,11 @@ class _StaticItems:
 
 def _refer_to(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -> bool:
     """Return whether the weak references point to exactly these objects, in order."""
-    return len(references) == len(objects) and all(map(is_, [reference() for reference in references], objects))
+    return _are_identical([reference() for reference in references], objects)
+
+
+def _are_identical(objects: Sequence[object], others: Sequence[object]) -> bool:
+    return len(objects) == len(others) and all(map(is_, objects, others))
 
 
 def _enumerate_parameters(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Tensor]]:
@@ -442,14 +473,7 @@ class _StateBuilder:
     def build(self) -> CollectedState:
         state = self._state
         static = self._static_items
-        meta: dict[str, object] = {
-            "format": FORMAT,
-            "torch": str(torch.__version__),
-            "roots": static.roots,
-            "optimizers": static.optimizers,
-            "items": static.metadata,
-            "state_dicts": static.state_dicts,
-        }
+        meta: dict[str, object] = {"format": FORMAT, "torch": str(torch.__version__), **static.cache.meta}
 
         optimizers = list(enumerate(state.optimizers))
         meta["settings"] = [self._encode_hyperparameters(index, optimizer) for index, optimizer in optimizers]
@@ -500,7 +524,7 @@ class _StateBuilder:
         meta["changing_items"] = self._shared.metadata | self._rank_local.metadata
         shared = static.items + tuple(self._shared.items)
         rank_local = (*static.buffers.items, *self._rank_local.items)
-        return CollectedState(meta=meta, shared=shared, own=rank_local)
+        return CollectedState(meta=meta, shared=shared, own=rank_local, cache=static.cache)
 
     def _encode_hyperparameters(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         encoded_groups = []
@@ -542,10 +566,10 @@ class _StateBuilder:
 
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
-            has_same_layout = shard_spec_of(gradient) == shard_spec_of(tensor) and wrapper_subclass_of(gradient) is None
-            local_gradient = primary_tensor(gradient, where)
+            has_same_layout = has_same_sharding(gradient, tensor) and wrapper_subclass_of(gradient) is None
             if has_same_layout and self._are_zero is None:
                 continue
+            local_gradient = primary_tensor(gradient, where)
             if has_same_layout and local_gradient.is_cuda:
                 on_device.append((item, gradient, where))
             elif not has_same_layout or not is_zero(local_gradient):
@@ -610,7 +634,7 @@ class _StateBuilder:
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
 
         packed = torch.frombuffer(bytearray(pack(state)), dtype=torch.uint8)
-        devices = devices_in_use(item.tensor for item in self._static_items.items)
+        devices = devices_in_use(self._static_items.tensor_by_device.values())
         cuda_states = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
         return {
             "cpu": self._rank_local.add_tensor("rng.cpu", packed, "rng"),

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from operator import is_
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 import torch
 
@@ -54,7 +54,10 @@ Programs mask or clamp single elements of such parameters through ``.data``, whi
 UNTRACKED_CHANGE = (
     "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
 )
-_ViewCache: TypeAlias = dict[MemoryRegion, tuple[object, list[torch.Tensor]]]
+_ViewSpec: TypeAlias = tuple[int, torch.dtype, torch.Size, torch.device]
+"""An item's byte offset in its buffer, and the dtype, shape and device of its tensor."""
+_ViewCache: TypeAlias = dict[MemoryRegion, tuple[list[_ViewSpec], list[torch.Tensor]]]
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,27 +167,29 @@ class Copier:
             options: What to do with the shared part.
         """
         own[: len(layout.header)] = layout.header
-        own_views = self._buffer_views(own, collected.own, layout.own_offsets)
+        own_views = self._buffer_views(own, _view_specs(collected.own, layout.own_offsets))
 
-        items = tuple(map(_stable_source, collected.shared))
-        offsets = layout.shared_offsets
+        plan = collected.derive(_plan_shared_copy, layout.shared_offsets, options.computes_checksum)
+        items = list(collected.shared)
+        for index in plan.unstable:
+            items[index] = _stable_source(items[index])
         if options.stores_shared:
-            views = self._buffer_views(shared, items, offsets)
+            views = self._buffer_views(shared, plan.view_specs)
         else:
             views = [item.tensor for item in items]
 
-        order: Sequence[int] = range(len(items))
-        if options.computes_checksum:
-            order = sorted(order, key=offsets.__getitem__)
-        deferred = ((items[index], views[index]) for index in order if not items[index].is_volatile)
-        deferred_on_host, deferred_by_device = _group_by_device(deferred)
+        copies = list(zip(items, views, strict=True))
+        deferred_by_device = {
+            device: [copies[index] for index in indices] for device, indices in plan.deferred_by_device.items()
+        }
+        deferred_on_host = [copies[index] for index in plan.deferred_on_host]
 
-        volatile = [(item, view) for item, view in zip(items, views, strict=True) if item.is_volatile]
+        volatile = [copies[index] for index in plan.volatile]
         immediate_on_host, immediate_by_device = _group_by_device(
             [*zip(collected.own, own_views, strict=True), *volatile]
         )
         if volatile:
-            items = tuple(item for item in items if not item.is_volatile)
+            items = [item for item in items if not item.is_volatile]
 
         pins = {device: self._pin(device, own, shared) for device in deferred_by_device | immediate_by_device}
         device_copies = [
@@ -239,23 +244,17 @@ class Copier:
         if self._pinner is not None:
             self._pinner.wait()
 
-    def _buffer_views(
-        self, buffer: memoryview, items: Sequence[TensorItem], offsets: Sequence[int]
-    ) -> list[torch.Tensor]:
-        """Return a tensor view into ``buffer`` for each item, at the item's byte offset.
+    def _buffer_views(self, buffer: memoryview, specs: list[_ViewSpec]) -> list[torch.Tensor]:
+        """Return a tensor view into ``buffer`` for each spec.
 
         The views are cached, because there are few buffers and creating the views takes longer than a small copy.
         """
         if not buffer.nbytes:
-            return [torch.empty_like(item.tensor) for item in items]
+            return [torch.empty(shape, dtype=dtype, device=device) for _, dtype, shape, device in specs]
 
         flat = torch.frombuffer(buffer, dtype=torch.uint8)
         region = (flat.data_ptr(), flat.numel())
         cached = self._view_cache.get(region)
-        tensors = [item.tensor for item in items]
-        specs = [
-            (offset, tensor.dtype, tensor.shape, tensor.device) for offset, tensor in zip(offsets, tensors, strict=True)
-        ]
         if cached is not None:
             cached_specs, cached_views = cached
             if cached_specs == specs:
@@ -263,12 +262,11 @@ class Copier:
 
         by_dtype: dict[torch.dtype, torch.Tensor] = {}
         views = []
-        for tensor, offset in zip(tensors, offsets, strict=True):
-            dtype = tensor.dtype
-            size = tensor.element_size()
+        for offset, dtype, shape, _ in specs:
+            size = dtype.itemsize
             if dtype not in by_dtype:
                 by_dtype[dtype] = flat[: flat.numel() // size * size].view(dtype)
-            views.append(by_dtype[dtype].as_strided(tensor.shape, contiguous_strides(tensor.shape), offset // size))
+            views.append(by_dtype[dtype].as_strided(shape, contiguous_strides(shape), offset // size))
 
         if cached is None and len(self._view_cache) >= MAX_CACHED_BUFFERS:
             oldest = next(iter(self._view_cache))
@@ -300,6 +298,56 @@ class Copier:
             self._pinner.unpin_except((), after=released)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SharedCopyPlan:
+    """How the shared items are copied. Items are given by their indices in ``CollectedState.shared``.
+
+    Attributes:
+        view_specs: The destination of each item.
+        unstable: The items that ``_stable_source`` replaces.
+        volatile: The items that are copied immediately.
+        deferred_on_host: The CPU items that are copied in the background, in order.
+        deferred_by_device: The same for each CUDA device.
+    """
+
+    view_specs: list[_ViewSpec]
+    unstable: list[int]
+    volatile: list[int]
+    deferred_on_host: list[int]
+    deferred_by_device: dict[torch.device, list[int]]
+
+
+def _plan_shared_copy(collected: CollectedState, offsets: Sequence[int], in_layout_order: bool) -> _SharedCopyPlan:
+    """Sort the shared items by how they are copied.
+
+    Args:
+        collected: The state to copy.
+        offsets: The byte offset of each shared item.
+        in_layout_order: Copy in the order of the offsets, which a checksum requires, instead of that of the items.
+    """
+    items = collected.shared
+    order: Sequence[int] = range(len(items))
+    if in_layout_order:
+        order = sorted(order, key=offsets.__getitem__)
+    on_host, by_device = _group_by_device((items[index], index) for index in order if not items[index].is_volatile)
+    return _SharedCopyPlan(
+        view_specs=_view_specs(items, offsets),
+        unstable=[
+            index for index, item in enumerate(items) if item.is_mask or isinstance(item.tensor, torch.nn.Parameter)
+        ],
+        volatile=[index for index, item in enumerate(items) if item.is_volatile],
+        deferred_on_host=[index for _, index in on_host],
+        deferred_by_device={device: [index for _, index in pairs] for device, pairs in by_device.items()},
+    )
+
+
+def _view_specs(items: Sequence[TensorItem], offsets: Sequence[int]) -> list[_ViewSpec]:
+    tensors = [item.tensor for item in items]
+    return [
+        (offset, tensor.dtype, tensor.shape, tensor.device) for offset, tensor in zip(offsets, tensors, strict=True)
+    ]
+
+
 def _stable_source(item: TensorItem) -> TensorItem:
     """Return the item with a tensor that the program's routine uses of ``.data`` do not affect during the copy.
 
@@ -315,17 +363,19 @@ def _stable_source(item: TensorItem) -> TensorItem:
     return item
 
 
-def _group_by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:
-    """Split copies by the location of their source: a list for the CPU, and a list for each CUDA device."""
-    host_copies: list[ItemCopy] = []
-    device_copies: dict[torch.device, list[ItemCopy]] = {}
-    for item, view in copies:
+def _group_by_device(
+    pairs: Iterable[tuple[TensorItem, _T]],
+) -> tuple[list[tuple[TensorItem, _T]], dict[torch.device, list[tuple[TensorItem, _T]]]]:
+    """Split pairs by the location of their item's source: a list for the CPU, and a list for each CUDA device."""
+    on_host: list[tuple[TensorItem, _T]] = []
+    by_device: dict[torch.device, list[tuple[TensorItem, _T]]] = {}
+    for item, value in pairs:
         source = item.device_rows[0] if item.device_rows else item.tensor
         if source.is_cuda:
-            device_copies.setdefault(source.device, []).append((item, view))
+            by_device.setdefault(source.device, []).append((item, value))
         else:
-            host_copies.append((item, view))
-    return host_copies, device_copies
+            on_host.append((item, value))
+    return on_host, by_device
 
 
 def contiguous_strides(shape: Sequence[int]) -> tuple[int, ...]:

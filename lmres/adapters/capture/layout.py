@@ -69,18 +69,53 @@ class Layout:
         return self.shared_bytes + self.own_bytes
 
 
+class _SafetensorsEntry(msgspec.Struct, gc=False):
+    """One tensor in a safetensors header. Unlike dicts, thousands of these do not trigger garbage collections."""
+
+    dtype: str
+    shape: list[int]
+    data_offsets: tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _PartLayout:
+    """The arrangement of one part's items, with byte offsets from the start of the part's data.
+
+    Attributes:
+        entries: The name, safetensors dtype, shape, first byte and end of each item, in the order of the bytes.
+        types: The real dtype and shape of each item that is stored as bytes, by name.
+        offsets: The offset of each item, in the order of the items.
+        total_bytes: The length of the data.
+    """
+
+    entries: list[tuple[str, str, list[int], int, int]]
+    types: dict[str, object]
+    offsets: tuple[int, ...]
+    total_bytes: int
+
+    def header_entries(self, start: int) -> dict[str, _SafetensorsEntry]:
+        """Return the safetensors header entries for data that begins ``start`` bytes after the header."""
+        return {
+            name: _SafetensorsEntry(code, shape, (start + begin, start + end))
+            for name, code, shape, begin, end in self.entries
+        }
+
+
 def plan_layout(collected: CollectedState) -> Layout:
     """Assign a byte offset to each item, and build the header. Raises CaptureError if the header is too large."""
-    entries: dict[str, object] = {}
-    types: dict[str, object] = {}
     with plain_tensor_ops():
-        own_offsets, end = _assign_offsets(collected.own, 0, entries, types)
-        shared_start = end + -end % ALIGNMENT
-        if shared_start > end:
-            entries[PADDING_NAME] = {"dtype": "U8", "shape": [shared_start - end], "data_offsets": [end, shared_start]}
-        shared_offsets, end = _assign_offsets(collected.shared, shared_start, entries, types)
+        own = _assign_offsets(collected.own)
+        shared = collected.derive(_assign_shared_offsets)
 
-    meta = msgspec.json.encode({**collected.meta, "types": types}).decode()
+    entries = own.header_entries(0)
+    end = own.total_bytes
+    shared_start = end + -end % ALIGNMENT
+    if shared_start > end:
+        entries[PADDING_NAME] = _SafetensorsEntry("U8", [shared_start - end], (end, shared_start))
+    entries |= shared.header_entries(shared_start)
+
+    cached_meta = collected.derive(_encode_cached_meta)
+    meta = msgspec.json.encode({**collected.meta, **cached_meta, "types": own.types | shared.types}).decode()
     body = msgspec.json.encode({"__metadata__": {METADATA_KEY: meta}, **entries})
     header_bytes = -(-(len(body) + 8) // HEADER_ALIGNMENT) * HEADER_ALIGNMENT
     if header_bytes > MAX_HEADER_BYTES:
@@ -88,28 +123,29 @@ def plan_layout(collected: CollectedState) -> Layout:
 
     header = (header_bytes - 8).to_bytes(8, "little") + body.ljust(header_bytes - 8)
     return Layout(
-        shared_bytes=end - shared_start,
+        shared_bytes=shared.total_bytes,
         own_bytes=len(header) + shared_start,
         header=header,
-        shared_offsets=tuple(offset - shared_start for offset in shared_offsets),
-        own_offsets=tuple(len(header) + offset for offset in own_offsets),
+        shared_offsets=shared.offsets,
+        own_offsets=tuple(len(header) + offset for offset in own.offsets),
     )
 
 
-def _assign_offsets(
-    items: Sequence[TensorItem], offset: int, entries: dict[str, object], types: dict[str, object]
-) -> tuple[list[int], int]:
-    """Place items back to back, widest dtype first.
+def _encode_cached_meta(collected: CollectedState) -> dict[str, msgspec.Raw]:
+    """Encode the entries of the metadata that stay the same from one snapshot to the next."""
+    keys = collected.cache.meta if collected.cache is not None else ()
+    return {key: msgspec.Raw(msgspec.json.encode(collected.meta[key])) for key in keys}
 
-    Args:
-        items: The items of one part.
-        offset: The byte offset at which the part's data begins.
-        entries: Receives the safetensors header entry of each item.
-        types: Receives the real dtype and shape of each item that is stored as bytes.
 
-    Returns:
-        The offsets in the order of ``items``, and the offset at which the data ends.
-    """
+def _assign_shared_offsets(collected: CollectedState) -> _PartLayout:
+    return _assign_offsets(collected.shared)
+
+
+def _assign_offsets(items: Sequence[TensorItem]) -> _PartLayout:
+    """Place the items of one part back to back, widest dtype first."""
+    entries = []
+    types: dict[str, object] = {}
+    offset = 0
     offsets = [0] * len(items)
     widest_first = sorted(range(len(items)), key=lambda index: -items[index].tensor.element_size())
     for index in widest_first:
@@ -121,14 +157,10 @@ def _assign_offsets(
             types[item.name] = {"dtype": dtype_name, "shape": shape}
             dtype_name = "uint8"
             shape = [size]
-        entries[item.name] = {
-            "dtype": SAFETENSORS_CODES[dtype_name],
-            "shape": shape,
-            "data_offsets": [offset, offset + size],
-        }
+        entries.append((item.name, SAFETENSORS_CODES[dtype_name], shape, offset, offset + size))
         offsets[index] = offset
         offset += size
-    return offsets, offset
+    return _PartLayout(entries=entries, types=types, offsets=tuple(offsets), total_bytes=offset)
 
 
 def to_byte_tensors(collected: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
@@ -263,6 +295,10 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
 
 def replica_signature(collected: CollectedState, machine: str) -> str:
     """Hash the shared part's structure and the machine type. Only ranks with equal hashes can be replicas."""
+    return collected.derive(_hash_shared_structure, machine)
+
+
+def _hash_shared_structure(collected: CollectedState, machine: str) -> str:
     items = []
     for item in collected.shared:
         metadata = collected.meta["items"].get(item.name)

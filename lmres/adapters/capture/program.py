@@ -1,7 +1,7 @@
 """Inspect the program's modules, parameter shards and scheduler states, for both capture and restore."""
 
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch.nn import Module
 from lmres.adapters.capture.state import SliceInfo, StateDictInfo
 from lmres.adapters.capture.values import Json
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.spi.lookups import module_lookup
 from lmres.adapters.spi.registry import framework_of, model_files
 
 Tensors = dict[str, torch.Tensor]
@@ -27,8 +28,10 @@ WRAPPED_MODULE_NAMES = (
 _STATE_DICT_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
-def walk_modules(root: Module) -> Iterator[tuple[str, Module]]:
-    """Yield each module of a tree once, with its dotted prefix, without calling methods that frameworks override."""
+@module_lookup
+def walk_modules(root: Module) -> Sequence[tuple[str, Module]]:
+    """List each module of a tree once, with its dotted prefix, without calling methods that frameworks override."""
+    modules = []
     seen = set()
     stack = [("", root)]
     while stack:
@@ -36,10 +39,11 @@ def walk_modules(root: Module) -> Iterator[tuple[str, Module]]:
         if id(module) in seen:
             continue
         seen.add(id(module))
-        yield prefix, module
-        stack.extend(
-            (f"{prefix}{name}.", child) for name, child in reversed(module._modules.items()) if child is not None
-        )
+        modules.append((prefix, module))
+        for name, child in reversed(module._modules.items()):
+            if child is not None:
+                stack.append((f"{prefix}{name}.", child))
+    return modules
 
 
 def sharded_parameters(roots: Iterable[Module]) -> dict[int, torch.Tensor]:

@@ -1,14 +1,15 @@
 """Data types shared by capture and restore: the objects of a training state, and the items collected from them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict, TypeVar
 
 import msgspec
 import torch
 
 FORMAT = 13
 """The format version of snapshots and their notes. Any format change needs a new version and a step in ``upgrade``."""
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +161,21 @@ class CopyOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotCache:
+    """What successive snapshots have in common. The collector replaces the whole cache when any of it changes.
+
+    Attributes:
+        shared: The shared items.
+        meta: The entries of ``CollectedState.meta`` that describe the models and the optimizers.
+        results: The results of ``CollectedState.derive``, by function and arguments.
+    """
+
+    shared: tuple[TensorItem, ...]
+    meta: Mapping[str, object]
+    results: dict[Hashable, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CollectedState:
     """The items and the metadata of one snapshot, before they are copied.
 
@@ -169,8 +185,24 @@ class CollectedState:
         meta: The JSON metadata for the header, which describes each item.
         shared: The parameters and the optimizer state, which are identical on all replicas.
         own: The remaining, rank-local items.
+        cache: The collector's cache, which applies only if ``shared`` is the very tuple that it holds.
     """
 
     meta: dict[str, Any]
     shared: tuple[TensorItem, ...]
     own: tuple[TensorItem, ...]
+    cache: SnapshotCache | None = field(default=None, compare=False, repr=False)
+
+    def derive(self, function: Callable[..., _T], *arguments: Hashable) -> _T:
+        """Return ``function(self, *arguments)``, computed only once for all snapshots with the same shared items.
+
+        The function may read the shared items and the metadata that ``SnapshotCache`` holds, but no tensor's values
+        and nothing else of this state. The caller must not modify the result.
+        """
+        if self.cache is None or self.cache.shared is not self.shared:
+            return function(self, *arguments)
+        key = (function, arguments)
+        if key not in self.cache.results:
+            self.cache.results[key] = function(self, *arguments)
+        result: _T = self.cache.results[key]
+        return result

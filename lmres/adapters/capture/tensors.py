@@ -281,6 +281,15 @@ def shard_spec_of(tensor: torch.Tensor) -> ShardSpec | None:
     }
 
 
+def has_same_sharding(tensor: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether ``shard_spec_of`` is equal for two tensors, as it usually is for a parameter and its gradient."""
+    dtensor_cls = dtensor_class()
+    are_dtensors = dtensor_cls is not None and isinstance(tensor, dtensor_cls) and isinstance(other, dtensor_cls)
+    if are_dtensors and tensor.placements is other.placements and tensor.device_mesh is other.device_mesh:
+        return bool(tensor.shape == other.shape)
+    return shard_spec_of(tensor) == shard_spec_of(other)
+
+
 def without_replica_axes(spec: ShardSpec | None) -> ShardSpec | None:
     """Drop the coordinates of replicated mesh axes, so that the specs of all replicas of a shard compare equal."""
     if spec is None or len(spec["coordinate"]) != len(spec["placements"]):

@@ -24,7 +24,7 @@ class Fsdp2(Framework):
 
     def manages(self, module: Module) -> bool:
         """Return whether ``fully_shard`` was applied to the module, or shards its parameters with those of a parent."""
-        if hasattr(module, "_get_fsdp_state"):
+        if _has_fsdp_state(module):
             return True
         return (
             getattr(module, "_is_fsdp_managed_module", False) is True
@@ -44,7 +44,7 @@ class Fsdp2(Framework):
         Those forward passes may have failed partway, and other ranks have not run them. The next backward pass would
         otherwise prefetch their parameters.
         """
-        if not hasattr(module, "_get_fsdp_state"):
+        if not _has_fsdp_state(module):
             return
 
         state = module._get_fsdp_state()
@@ -89,9 +89,16 @@ class Fsdp2(Framework):
                 yield owner, name, spec
 
 
+def _has_fsdp_state(module: Module) -> bool:
+    """Return whether ``fully_shard`` was applied to the module, or to one to which it forwards attribute lookups."""
+    cls = type(module)
+    may_forward = cls.__getattr__ is not Module.__getattr__
+    return hasattr(module if may_forward else cls, "_get_fsdp_state")  # a miss in ``Module.__getattr__`` is slow
+
+
 def _fsdp_params(module: Module) -> list[Any]:
     """Return the ``FSDPParam`` objects of the parameters that were sharded with this module."""
-    if not hasattr(module, "_get_fsdp_state"):
+    if not _has_fsdp_state(module):
         return []
     return [parameter for group in _param_groups(module._get_fsdp_state()) for parameter in group.fsdp_params]
 

@@ -9,6 +9,7 @@ So are CUDA graphs, which hold addresses of their process and must be recorded a
 """
 
 import base64
+import functools
 import itertools
 import weakref
 import zlib
@@ -121,13 +122,14 @@ class StructureTracker:
         changes = []
         for name, component, is_recent in self._components(walk_result):
             description = _describe(component)
-            if component not in self._initial_descriptions:
+            initial = self._initial_descriptions.get(component)
+            if initial is None:
                 is_added = self._engine.attempts > 0 and (
                     name == "the model" or " hook " in description.replace("-", " ")
                 )
-                self._initial_descriptions[component] = "" if is_added else description
-            initial = self._initial_descriptions[component] if is_recent else description
-            changes.append(StructureChange(name, initial, description))
+                initial = "" if is_added else description
+                self._initial_descriptions[component] = initial
+            changes.append(StructureChange(name, initial if is_recent else description, description))
         return changes
 
     def _components(self, walk_result: WalkResult | None) -> Iterator[tuple[str, object, bool]]:
@@ -171,8 +173,8 @@ class StructureTracker:
         previous_changes = previous.changes if previous is not None else ()
         known = {change.result: change for change in previous_changes}
         # Prefer the previous snapshot's records, because a restore may have already applied those changes.
-        current = sorted({known.get(change.result, change) for change in self.describe_all(walk_result)})
-        changes = [change for change in current if change.first != change.now]
+        current = (known.get(change.result, change) for change in self.describe_all(walk_result))
+        changes = sorted({change for change in current if change.first != change.now})
 
         # A type stays listed after its objects are freed, so a type that comes and goes costs only one warm-up range.
         labels = self._late_objects.find_labels(walk_result).union(late_labels(previous_changes))
@@ -272,12 +274,17 @@ def _describe(component: torch.nn.Module | torch.optim.Optimizer) -> str:
         features += _module_features(component)
     else:
         features.append(f"{len(component.param_groups)} groups")
+    return _summarize(class_name(component), tuple(features))
 
+
+@functools.lru_cache(maxsize=4096)  # a model has many modules, but few different ones
+def _summarize(kind: str, features: tuple[str, ...]) -> str:
+    """Join a class name and the features of an instance. Features that end with a space are ignored hooks."""
     counts = Counter(feature for feature in features if not feature.endswith(" "))
     summary = ", ".join(feature if count == 1 else f"{count} x {feature}" for feature, count in counts.items())
     if summary:
-        return f"a {class_name(component)} ({summary})"
-    return f"a {class_name(component)}"
+        return f"a {kind} ({summary})"
+    return f"a {kind}"
 
 
 def _module_features(module: torch.nn.Module) -> list[str]:
@@ -288,7 +295,8 @@ def _module_features(module: torch.nn.Module) -> list[str]:
         for name in late_hooks.TENSOR_HOOK_TABLES:
             if hooks := getattr(parameter, name, None):
                 features += [f"gradient hook {hook}" for hook in _hook_names(hooks)]
-    features += [f"child {class_name(child)}" for child in module._modules.values() if child is not None]
+    if module._modules:
+        features += [f"child {class_name(child)}" for child in module._modules.values() if child is not None]
 
     attributes = vars(module)
     if "forward" in attributes:
@@ -300,9 +308,10 @@ def _module_features(module: torch.nn.Module) -> list[str]:
     return features
 
 
-def _hook_names(hooks: Mapping[int, object]) -> Iterator[str]:
-    for name, count in Counter(map(_hook_name, hooks.values())).items():
-        yield from [name] * min(count, late_hooks.MAX_COPIES)
+def _hook_names(hooks: Mapping[int, object]) -> list[str]:
+    """Return the names of hooks, grouped by name, each at most ``MAX_COPIES`` times."""
+    names = list(map(_hook_name, hooks.values()))
+    return [name for name in dict.fromkeys(names) for _ in range(min(names.count(name), late_hooks.MAX_COPIES))]
 
 
 def _hook_name(function: object) -> str:

@@ -49,7 +49,7 @@ from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
 from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SetupMetadata, SnapshotMetadata
 from lmres.adapters.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
-from lmres.adapters.spi.registry import framework_of, managed_modules
+from lmres.adapters.spi.registry import exposed_state, framework_of, managed_modules
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind
@@ -204,14 +204,15 @@ class ProgramContents:
         modules = objects.modules()
         model_tensors = list(objects.parameters(modules))
         model_tensors += [buffer for module in modules for buffer in module._buffers.values() if buffer is not None]
-        model_tensors += [shard for module in modules for _, shard in framework_of(module).shards(module)]
+        frameworks = [(framework_of(module), module) for module in modules]
+        model_tensors += [shard for framework, module in frameworks for _, shard in framework.shards(module)]
         optimizer_states = [
             entry
             for index, optimizer in enumerate(objects.optimizers)
             for entry in optimizer_state_tensors(optimizer, index)
         ]
         captured_separately = [*zip(model_tensors, itertools.repeat(None)), *optimizer_states]
-        scratch = [obj for module in modules for obj in framework_of(module).scratch(module)]
+        scratch = [obj for framework, module in frameworks for obj in framework.scratch(module)]
         scratch += overwritten_gradients()
 
         # Objects registered with ``add_state`` restore their byte buffers themselves.
@@ -232,14 +233,9 @@ class ProgramContents:
             wait_for_streams([obj for obj in walked.objects if issubclass(type(obj), torch.cuda.Stream)])
         return walked
 
-    @contextlib.contextmanager
-    def expose_framework_state(self) -> Iterator[None]:
+    def expose_framework_state(self) -> contextlib.AbstractContextManager[None]:
         """Make each model's framework expose its complete state for the duration of a capture or restore."""
-        with contextlib.ExitStack() as stack:
-            for root in self._engine.objects.roots:
-                for framework, module in managed_modules(root):
-                    stack.enter_context(framework.shown(module))
-            yield
+        return exposed_state(self._engine.objects.roots)
 
     def training_state(
         self,
@@ -470,9 +466,10 @@ def optimizer_state_tensors(
     for parameter, state in optimizer.state.items():
         if type(state) is not dict:
             continue
+        position = positions.get(id(parameter), -1)
         for key, value in state.items():
             if isinstance(value, torch.Tensor):
-                yield value, (optimizer_index, positions.get(id(parameter), -1), str(key))
+                yield value, (optimizer_index, position, str(key))
 
 
 def numeric_cli_options() -> dict[str, float]:

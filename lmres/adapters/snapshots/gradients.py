@@ -1,5 +1,7 @@
 """Decide whether a snapshot needs the gradients that exist at the loop head."""
 
+from collections.abc import Iterator
+
 import torch
 
 from lmres.adapters.capture.async_reads import DeviceAssumption, read_any_bits
@@ -44,7 +46,7 @@ class GradientDropTracker:
             if_unknown: Whether to omit them if the loop's behavior has not been observed yet.
         """
         are_dropped = self._engine.learned.get(_DROPS_GRADIENTS_KEY)
-        self.is_check_pending = are_dropped is not False and bool(self._gradients())
+        self.is_check_pending = are_dropped is not False and next(self._gradients(), None) is not None
         if are_dropped is None:
             are_dropped = if_unknown
         self._were_omitted = self.is_check_pending and are_dropped
@@ -60,7 +62,7 @@ class GradientDropTracker:
         self.is_check_pending = False
         learned = self._engine.learned
         is_first_check = _DROPS_GRADIENTS_KEY not in learned
-        gradients = self._gradients()
+        gradients = list(self._gradients())
         may_be_zero = all(gradient.is_cuda and gradient.layout is torch.strided for gradient in gradients)
         learned[_DROPS_GRADIENTS_KEY] = may_be_zero
         if not gradients or not may_be_zero:
@@ -80,10 +82,11 @@ class GradientDropTracker:
         if self._engine.learned.get(_DROPS_GRADIENTS_KEY) is False:
             del self._engine.learned[_DROPS_GRADIENTS_KEY]
 
-    def _gradients(self) -> list[torch.Tensor]:
-        """Return the existing gradients, except those that a graph is about to overwrite."""
+    def _gradients(self) -> Iterator[torch.Tensor]:
+        """Yield the existing gradients, except those that a graph is about to overwrite."""
         objects = self._engine.objects
         overwritten = cuda_graphs.replaying.gradients if cuda_graphs.replaying is not None else {}
         parameters = {id(parameter): parameter for parameter in objects.parameters(objects.modules())}
-        kept = (parameter for key, parameter in parameters.items() if parameter.is_leaf and key not in overwritten)
-        return [parameter.grad for parameter in kept if parameter.grad is not None]
+        for key, parameter in parameters.items():
+            if parameter.is_leaf and key not in overwritten and (gradient := parameter.grad) is not None:
+                yield gradient

@@ -24,6 +24,7 @@ from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.divergence import DivergenceDetector
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
+from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import PLAIN_PYTORCH, compatibility_warnings, framework_of
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
@@ -228,6 +229,7 @@ class SnapshotWriter:
         self.seal()
         return self.vault.poll_forced(step, capture_and_seal, wait_for_replication=wait_for_replication)
 
+    @cached_lookups()
     def capture(self, step: int, collect: CollectFn) -> bool:
         """Start copying the state of ``step`` into a buffer, requesting larger buffers if necessary.
 

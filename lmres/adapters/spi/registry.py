@@ -3,12 +3,14 @@
 The registry starts empty. Worker startup and ``lmres.enable`` fill it through ``frameworks.builtin.register``.
 """
 
-from collections.abc import Iterable, Sequence
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
 
 from torch.nn import Module
 
 from lmres.adapters.spi.compatibility import Cost
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.lookups import forget_lookups, module_lookup
 
 PLAIN_PYTORCH = Framework()
 _frameworks: list[Framework] = []
@@ -19,15 +21,32 @@ def add(*frameworks: Framework) -> None:
     _frameworks[:0] = [framework for framework in frameworks if framework not in _frameworks]
 
 
+@module_lookup
 def framework_of(module: Module) -> Framework:
     """Return the framework that manages this module."""
-    return next((framework for framework in _frameworks if framework.manages(module)), PLAIN_PYTORCH)
+    for framework in _frameworks:
+        if framework.manages(module):
+            return framework
+    return PLAIN_PYTORCH
 
 
-def managed_modules(root: Module) -> list[tuple[Framework, Module]]:
+@module_lookup
+def managed_modules(root: Module) -> Sequence[tuple[Framework, Module]]:
     """Return the modules in ``root`` that are not plain PyTorch, with their frameworks."""
     pairs = [(framework_of(module), module) for module in root.modules()]
     return [(framework, module) for framework, module in pairs if framework is not PLAIN_PYTORCH]
+
+
+@contextlib.contextmanager
+def exposed_state(roots: Iterable[Module]) -> Iterator[None]:
+    """Enter ``Framework.shown`` for all managed modules of the models."""
+    with contextlib.ExitStack() as stack:
+        for root in roots:
+            for framework, module in managed_modules(root):
+                if type(framework).shown is not Framework.shown:
+                    stack.enter_context(framework.shown(module))
+                    forget_lookups()  # the adapter may have replaced the parameters by which modules are recognized
+        yield
 
 
 def plain_layer_class(module: Module) -> type[Module] | None:

@@ -3,15 +3,21 @@
 import json
 import random
 import threading
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from lmres.adapters.capture import collect as collect_module
+from lmres.adapters.capture import copy, layout
 from lmres.adapters.capture.collect import Collector, collect
-from lmres.adapters.capture.layout import plan_layout
-from lmres.adapters.capture.state import TrainingState
+from lmres.adapters.capture.copy import Copier
+from lmres.adapters.capture.layout import plan_layout, replica_signature
+from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 
@@ -222,35 +228,136 @@ class TestReusedItems:
         program.step()
         assert collector.collect(program.state()).shared is first.shared
 
-    def test_after_changes_of_every_kind(self) -> None:
-        program, collector = kit.after_steps("adamw-groups"), Collector()
-        model, optimizer = program.model, program.optimizer
-        changes = [
-            lambda: setattr(model.first, "weight", nn.Parameter(torch.randn(8, 6))),
-            lambda: setattr(model.first.bias, "data", torch.randn(8)),
-            lambda: setattr(model.second.weight, "data", model.second.weight.data.t()),
-            lambda: model.register_buffer("late", torch.ones(2)),
-            lambda: setattr(model, "mask", torch.ones(1, 8).expand(4, 8)),
-            lambda: setattr(model, "extra", nn.Linear(2, 2)),
-            lambda: optimizer.add_param_group({"params": model.extra.parameters()}),
-            lambda: optimizer.state[model.scale].update(exp_avg=torch.ones(())),
-            lambda: optimizer.state[model.scale].update(more=3),
-            lambda: optimizer.state.pop(model.scale),
-            lambda: optimizer.state.pop(optimizer.param_groups[0]["params"].pop()),
-            optimizer.state.clear,
-            lambda: optimizer.state.update(named=torch.ones(3)),
-            lambda: delattr(model, "drop"),
-        ]
-        for change in changes:
-            change()
-            with torch.no_grad():
-                self.same(collector, program)
-
     def test_other_roots_and_optimizers(self) -> None:
         collector = Collector()
         for name in ("adamw-groups", "sgd", "adamw-groups"):
             program = kit.build(name, 1)
             self.same(collector, program)
+
+
+class Snapshots:
+    """Takes successive snapshots with the same caches and buffers, as a worker does."""
+
+    def __init__(self) -> None:
+        self.collector = Collector()
+        self.copier = Copier()
+        self.own = memoryview(bytearray(1 << 16))
+        self.shared = memoryview(bytearray(1 << 16))
+
+    def store(self, snapshot: CollectedState) -> tuple[object, ...]:
+        """Return the stored bytes, and everything else that the vault and the checks learn about a snapshot."""
+        plan = plan_layout(snapshot)
+        result = self.copier.start(snapshot, plan, shared=self.shared, own=self.own, wants_checksum=True).finish()
+        assert not result.torn_reason
+        return (
+            bytes(self.own[: plan.own_bytes]),
+            bytes(self.shared[: plan.shared_bytes]),
+            result.checksum,
+            replica_signature(snapshot, "machine"),
+            [(item.name, item.is_parameter, item.is_mask) for item in snapshot.shared],
+        )
+
+    def take(self, program: kit.Program) -> tuple[object, ...]:
+        self.own[:] = bytes(len(self.own))  # a copy does not write the padding
+        return self.store(self.collector.collect(program.state()))
+
+
+def rename(table: dict, old: str, new: str) -> None:
+    """Rename an entry, and keep its position."""
+    entries = [(new if name == old else name, value) for name, value in table.items()]
+    table.clear()
+    table.update(entries)
+
+
+def set_data(tensor: torch.Tensor, data: torch.Tensor) -> None:
+    tensor.data = data
+
+
+Change = Callable[[nn.Module, torch.optim.Optimizer], object]
+CHANGES: dict[str, Change] = {
+    "parameter replaced": lambda model, _: setattr(model.first, "weight", nn.Parameter(torch.randn(8, 6))),
+    "parameter renamed": lambda model, _: rename(model.first._parameters, "bias", "shift"),
+    "parameter resized": lambda model, _: set_data(model.first.bias, model.first.bias.data[:4]),
+    "parameter transposed": lambda model, _: set_data(model.second.weight, model.second.weight.data.t()),
+    "parameter cast": lambda model, _: model.first.double(),
+    "parameter reinterpreted": lambda model, _: set_data(model.frozen.bias, model.frozen.bias.data.view(torch.int32)),
+    "parameter frozen": lambda model, _: model.first.requires_grad_(False),
+    "parameter unfrozen": lambda model, _: model.frozen.requires_grad_(True),
+    "parameter untied": lambda model, _: setattr(model.third, "weight", nn.Parameter(model.third.weight.clone())),
+    "storage swapped": lambda model, _: set_data(model.first.bias, torch.randn(8)),
+    "storage shared": lambda model, _: set_data(model.first.bias, model.frozen.bias.data),
+    "gradient kept": lambda model, _: setattr(model.scale, "grad", torch.ones(())),
+    "buffer added": lambda model, _: model.register_buffer("late", torch.ones(2)),
+    "buffer replaced": lambda model, _: setattr(model, "mask", torch.ones(1, 8).expand(4, 8)),
+    "buffer removed": lambda model, _: delattr(model, "seen"),
+    "buffer moved": lambda model, _: model.drop.register_buffer(
+        "num_batches_tracked", model.norm._buffers.pop("num_batches_tracked")
+    ),
+    "buffer made persistent": lambda model, _: model.register_buffer("seen", model.seen),
+    "module added": lambda model, _: setattr(model, "extra", nn.Linear(2, 2)),
+    "module removed": lambda model, _: delattr(model, "frozen"),
+    "module renamed": lambda model, _: rename(model._modules, "first", "input"),
+    "class replaced": lambda model, _: setattr(model, "__class__", type("Other", (kit.Net,), {})),
+    "state_dict hook added": lambda model, _: model.first._register_state_dict_hook(lambda *_: None),
+    "state appears": lambda model, optimizer: optimizer.state[model.frozen.bias].update(exp_avg=torch.ones(8)),
+    "empty state filled": lambda model, optimizer: optimizer.state[model.frozen.weight].update(step=torch.ones(())),
+    "state replaced": lambda model, optimizer: optimizer.state[model.scale].update(exp_avg=torch.ones(())),
+    "state renamed": lambda model, optimizer: rename(optimizer.state[model.scale], "exp_avg", "mean"),
+    "state gets a number": lambda model, optimizer: optimizer.state[model.scale].update(more=3),
+    "state removed": lambda model, optimizer: optimizer.state.pop(model.scale),
+    "state cleared": lambda _, optimizer: optimizer.state.clear(),
+    "state loaded": lambda _, optimizer: optimizer.load_state_dict(optimizer.state_dict()),
+    "global state added": lambda _, optimizer: optimizer.state.update(named=torch.ones(3)),
+    "group added": lambda _, optimizer: optimizer.add_param_group({"params": [nn.Parameter(torch.ones(2))]}),
+    "group shortened": lambda _, optimizer: optimizer.state.pop(optimizer.param_groups[0]["params"].pop(0)),
+    "hyperparameter changed": lambda _, optimizer: optimizer.param_groups[0].update(lr=0.5),
+    "rank-local part grows": lambda _, optimizer: optimizer.param_groups[0].update(weights=torch.ones(100)),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_the_snapshot_after_a_change_equals_one_without_caches(change: Change, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = kit.after_steps("adamw-groups")
+    model, optimizer = program.model, program.optimizer
+    monkeypatch.setattr(collect_module, "MASKED_PARAMETER_IDS", {id(model.first.bias), id(model.frozen.bias)})
+    known = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    optimizer.param_groups[-1]["params"] += [each for each in model.frozen.parameters() if id(each) not in known]
+    optimizer.state[model.frozen.weight] = {}
+    snapshots = Snapshots()
+    assert snapshots.take(program) == snapshots.take(program)
+
+    change(model, optimizer)
+    assert snapshots.take(program) == Snapshots().take(program)
+
+
+def test_an_unchanged_model_is_not_described_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: Counter[str] = Counter()
+
+    def count_calls(owner: object, name: str) -> None:
+        function = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *args: calls.update([name]) or function(*args))
+
+    count_calls(collect_module, "_StaticItems")
+    count_calls(copy, "_plan_shared_copy")
+    for name in ("_assign_shared_offsets", "_encode_cached_meta", "_hash_shared_structure"):
+        count_calls(layout, name)
+
+    program, snapshots = kit.after_steps("adamw-groups"), Snapshots()
+    for _ in range(3):
+        snapshots.take(program)
+        program.step()
+    assert list(calls.values()) == [1] * 5
+    program.model.register_buffer("late", torch.ones(2))
+    snapshots.take(program)
+    assert list(calls.values()) == [2] * 5
+
+
+def test_cached_results_apply_only_to_the_same_items_and_machine() -> None:
+    snapshot = collect(kit.after_steps("adamw-groups").state())
+    Snapshots().store(snapshot)
+    shortened = replace(snapshot, shared=snapshot.shared[1:])
+    assert Snapshots().store(shortened) == Snapshots().store(replace(shortened, cache=None))
+    assert replica_signature(snapshot, "machine") != replica_signature(snapshot, "another")
 
 
 def test_collecting_from_another_thread_is_the_same() -> None:

@@ -25,6 +25,13 @@ def test_on_the_host_it_is_the_digest_of_the_stored_part() -> None:
     assert checksum.combine(checksum.on_host(tensors), []) == compute_digest(memoryview(stored))
 
 
+def test_freed_memory_is_not_read() -> None:
+    tensor = torch.ones(8)
+    tensor.untyped_storage().resize_(0)
+    with pytest.raises(RuntimeError, match="storage"):
+        checksum.on_host([tensor])
+
+
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.uint8])
 @pytest.mark.parametrize("count", [1, 16, 21])
 def test_every_flipped_bit_gives_another_number(dtype: torch.dtype, count: int) -> None:

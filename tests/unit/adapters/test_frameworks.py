@@ -1,18 +1,23 @@
 """The versions of training frameworks that the adapters were written for, and the checkpoints of frameworks."""
 
+import contextlib
 import re
 import sys
 from importlib import metadata
 from types import ModuleType, SimpleNamespace
 
 import pytest
+from torch import nn
 
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.frameworks.deepspeed import DeepSpeed, _unsupported_reason
+from lmres.adapters.frameworks.fsdp2 import Fsdp2
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.spi import registry
 from lmres.adapters.spi.framework import Framework, release
+from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import compatibility_warnings, used_frameworks
 from lmres.adapters.variables.scopes import is_user_file
 from tests.support.messages import mentions
@@ -82,3 +87,57 @@ def test_deepspeed_is_refused_with_the_setting_to_change(
 
 def engine_at(step: int) -> ProgramEngine:
     return ProgramEngine(resume_step=step, on_step=lambda _: None, on_problem=lambda _: None)
+
+
+class Marks(Framework):
+    """Manages the modules that have a mark, and records the modules that it is asked about."""
+
+    def __init__(self) -> None:
+        self.asked: list[nn.Module] = []
+
+    def manages(self, module: nn.Module) -> bool:
+        self.asked.append(module)
+        return getattr(module, "is_marked", False)
+
+
+def test_a_capture_asks_about_each_module_once_and_the_next_one_asks_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    adapter, model = Marks(), nn.Sequential(nn.ReLU(), nn.ReLU())
+    monkeypatch.setattr(registry, "_frameworks", [adapter])
+    with cached_lookups(), registry.exposed_state([model]):
+        assert not registry.managed_modules(model)
+        assert registry.framework_of(model[0]) is registry.PLAIN_PYTORCH
+    assert adapter.asked == list(model.modules())
+
+    model[0].is_marked = True
+    assert registry.framework_of(model[0]) is adapter
+    with cached_lookups():
+        assert registry.managed_modules(model) == [(adapter, model[0])]
+
+
+def test_modules_are_looked_up_again_after_an_adapter_has_exposed_its_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Unmarks(Marks):
+        def shown(self, module: nn.Module) -> contextlib.AbstractContextManager[None]:
+            module.is_marked = False
+            return contextlib.nullcontext()
+
+    model = nn.ReLU()
+    model.is_marked = True
+    monkeypatch.setattr(registry, "_frameworks", [Unmarks()])
+    with cached_lookups(), registry.exposed_state([model]):
+        assert not registry.managed_modules(model)
+
+
+def test_fsdp2_is_recognized_through_a_wrapper_that_forwards_attributes() -> None:
+    class Sharded(nn.Module):
+        def _get_fsdp_state(self) -> None: ...
+
+    class Wrapper(nn.Module):
+        def __init__(self, wrapped: nn.Module) -> None:
+            super().__init__()
+            self._modules["wrapped"] = wrapped
+
+        def __getattr__(self, name: str) -> object:
+            return getattr(self._modules["wrapped"], name)
+
+    modules = [Sharded(), Wrapper(Sharded()), Wrapper(nn.ReLU()), nn.Sequential(Sharded())]
+    assert list(map(Fsdp2().manages, modules)) == [True, True, False, False]
