@@ -18,8 +18,8 @@ itself: so take more starts, not more blocks. A young run also captures more oft
 - ``cpu``: processor time of all processes per step, relative to ``c10d``. It is the median of the starts, and
   ``cpu range`` has the least and the most.
 - ``interval``: steps between two snapshots, before and after the blocks of the last start
-- ``shown %``: the waits for captures and replays in ``lmres status`` before the first stop; ``measured %``: by how much
-  a step is longer than with ``c10d``, which includes all other costs. Both are medians of the starts.
+- ``shown %``: the total cost in ``lmres status`` before the first stop; ``measured %``: by how much a step is longer
+  than with ``c10d``. Both are medians of the starts.
 - ``worker`` to ``other``: processor time per step in ms of all processes of a kind, for ``c10d`` and ``lmres``. The
   store of ``c10d`` is a thread of an agent. The other processes are guardians and fork servers.
 
@@ -186,7 +186,7 @@ def measure(name: str, part: str, *, starts: int, blocks: int, warm_s: float, to
                 trial.wait_warm(START_S)
             time.sleep(max(SETTLE_S, warm_at_s - time.monotonic()))
             status = status_of(trial)  # a stop would count as the program's time
-            shown += [] if status.waiting_share is None else [status.waiting_share]
+            shown += [] if status.cost_share is None else [status.cost_share]
             signal_all(trial.processes(), signal.SIGSTOP)
             found = {"c10d": Blocks(), part: Blocks()}
             compare({"c10d": plain, part: trial}, blocks, found)
@@ -213,7 +213,7 @@ def row(name: str, part: str, pairs: list[tuple[Blocks, Blocks]], shown: list[fl
         name: A key of ``PROGRAMS`` or ``SIZES``.
         part: A key of ``PARTS``.
         pairs: The measurements with ``c10d`` and with ``lmres``, for each start.
-        shown: The share of waiting in ``lmres status``, for each start.
+        shown: The total cost in ``lmres status``, for each start.
     """
     ratios = [ours.step_ms / plain.step_ms for plain, ours in pairs]
     cpu_ratios = [ours.total_cpu_ms / plain.total_cpu_ms for plain, ours in pairs]

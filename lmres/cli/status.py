@@ -2,7 +2,7 @@
 
 import argparse
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -39,6 +39,7 @@ CHART_ROWS = 4
 CHART_GLYPHS = "_-'"
 """Glyphs for the three heights within a chart row. They are ASCII, so that any terminal or log can display them."""
 MAX_RECENT_INCIDENTS = 5
+COST_PARTS = {"steps": "monitoring", "captures": "snapshots", "replays": "replay", "beside": "background work"}
 INTERVAL_REASONS: dict[IntervalReason, str] = {
     "unmeasured": "this cost is still being measured",
     "failures": "a failure is expected every {between}, so this interval minimizes the lost time",
@@ -390,11 +391,23 @@ def _memory_lines(vaults: Sequence[tuple[str, VaultSummary]], width: int) -> lis
     return lines
 
 
+def _overhead_notes(total: float, parts: Mapping[str, float], budget: float | None) -> list[str]:
+    """Format the total cost of protection and its parts, and explain it if the hooks alone exceed the budget."""
+    listed = ", ".join(f"{name} {parts.get(source, 0.0):.1%}" for source, name in COST_PARTS.items())
+    notes = [f"protection costs {total:.1%} of the time: {listed}"]
+    if budget is not None and parts.get("steps", 0.0) > budget:
+        notes.append(
+            f"monitoring alone exceeds checkpoint.overhead_budget ({budget:.2%}), so snapshots and replay are less"
+            " frequent than they could be"
+        )
+    return notes
+
+
 def _cost_lines(status: RunStatus, width: int) -> list[str]:
     """Format the snapshot interval and its reason, the expected cost of a failure, and the measured overhead."""
     vaults = _active_vaults(status)
     choices = [vault.interval_choice for vault in vaults if vault.interval_choice is not None]
-    if status.waiting_share is None or not choices:
+    if status.cost_share is None or not choices:
         return []
 
     interval = max(choices, key=lambda choice: choice.steps)
@@ -411,8 +424,7 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
     notes = [
         f"why: a snapshot costs {1000 * interval.cost_s:.1f} ms, and {reason}",
         f"a failure costs a restart and {format_duration(lost_work_s)} of work on average",
-        f"training waits {status.waiting_share:.1%} of its time for snapshots and corruption checks (replay)",
-        "not measured: per-step hooks, and the CPU time of the agent, the vault and snapshot copying",
+        *_overhead_notes(status.cost_share, status.cost_parts, budget),
     ]
 
     has_comparisons = status.replayed_share or any(vault.verified_step for vault in vaults)

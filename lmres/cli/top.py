@@ -124,7 +124,7 @@ def _metric_lines(view: LiveView, width: int) -> list[str]:
         "restorable": view.restorable_step,
         "lag": None if status.lag is None else status_format.format_lag(status.lag),
         "verified": view.verified_step,
-        "waits for captures and replays": None if status.waiting_share is None else f"{status.waiting_share:.1%}",
+        "cost": None if status.cost_share is None else f"{status.cost_share:.1%}",
         "standbys": status.standbys,
     }
     return _wrap_fields((f"{name} {format_optional(value)}" for name, value in metrics.items()), width)

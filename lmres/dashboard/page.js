@@ -552,7 +552,7 @@ function runSummary(view) {
       h("small", null, isSet(run.losses.update) && `update ${formatFloat(run.losses.update)}`)],
     ["Restorable step", formatNumber(view.restorable_step), h("small", null, behind(view.restorable_step))],
     ["Verified step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
-    ["Training waits", formatPercent(run.waiting_share), h("small", null, "for captures and replays")],
+    ["Cost", formatPercent(run.cost_share), h("small", null, "of the training time")],
     ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
     run.code?.is_pinned && ["Code", `version ${run.code.version}`, h("small", null, codeNote(run.code))],
     ["Standbys", run.standbys],

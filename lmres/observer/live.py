@@ -107,8 +107,7 @@ class LiveView:
         incidents_version: A counter that increases whenever the incidents change.
         restorable_step: The newest step that the run can restore.
         verified_step: The newest step that was checked for silent data corruption.
-        overhead: ``status.waiting_share`` plus estimates of the other protection costs. Not displayed, but scripts may
-            read it.
+        overhead: The same as ``status.cost_share``.
         health: ``status.health``, downgraded from ``ok`` while the run cannot be read.
         problem: Why the run cannot be read at the moment. Empty if it can.
         silent_s: The time since the last successful read.
@@ -153,7 +152,7 @@ def live_view(
         incidents_version=incidents_version,
         restorable_step=status.restorable_step,
         verified_step=max((vault.verified_step for vault in vaults if vault.verified_step is not None), default=None),
-        overhead=max((sum(vault.overhead.values()) for vault in vaults if vault.overhead), default=None),
+        overhead=status.cost_share,
         health=status.health,
         ended=status.state in TERMINAL_STATES,
     )

@@ -121,7 +121,7 @@ METRICS = (
     ),
     Metric(
         "lmres_protection_cost_ratio",
-        "Overhead of lmres as a fraction of one rank's time; measured for captures and replays, otherwise estimated.",
+        "Overhead of lmres as a fraction of one rank's time.",
         {"source": OVERHEAD_SOURCES},
     ),
     # Quorum mode

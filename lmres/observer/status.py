@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
-from lmres.gemini.protocol.interval import blocking_fraction
+from lmres.gemini.protocol.interval import blocking_fraction, total_fraction
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.link.messages import Participation
 from lmres.observer import run
@@ -167,8 +167,9 @@ class RunStatus:
             result. None if there is no such state, or if no active node captured it.
         health: ``ok`` only if the run has succeeded, or is training without warnings.
         warnings: The problems that need attention, most severe first.
-        waiting_share: The measured fraction of time that a rank is blocked by captures and replays (maximum over all
-            ranks). The total overhead is higher, but can be measured only against an unprotected run.
+        cost_share: The fraction of the time that protection costs in total, on the rank where it costs most.
+        cost_parts: That fraction by source: ``steps``, ``captures``, ``replays`` and ``beside``.
+        waiting_share: The fraction of the time that captures and replays block a rank (maximum over all nodes).
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
         single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
         code: The code versions, or None before the first plan.
@@ -202,6 +203,8 @@ class RunStatus:
     replayed_share: float | None = None
     health: Health = "warning"
     warnings: tuple[str, ...] = ()
+    cost_share: float | None = None
+    cost_parts: dict[str, float] = field(default_factory=dict)
     waiting_share: float | None = None
     history: StepHistory = field(default_factory=StepHistory)
     restorable_step: int | None = None
@@ -270,6 +273,7 @@ def build_status(
     vaults = [node.state for node in active if node.state is not None]
     replayed_shares = (vault.replayed_share for vault in vaults if vault.replayed_share is not None)
     verified_ages_s = (vault.certified_age_s for vault in vaults if vault.certified_age_s is not None)
+    cost_parts = max((vault.overhead for vault in vaults), key=total_fraction, default={})
     store_host = find_single_point_of_failure(view, snapshot.store_host)
 
     status = RunStatus(
@@ -304,6 +308,8 @@ def build_status(
         untrained_share=untrained_share,
         replayed_share=min(replayed_shares, default=None),
         verified_age_s=min(verified_ages_s, default=None),
+        cost_share=total_fraction(cost_parts) if cost_parts else None,
+        cost_parts=cost_parts,
         waiting_share=max((blocking_fraction(vault.overhead) for vault in vaults if vault.overhead), default=None),
         history=step_history(snapshot, step),
         restorable_step=restorable_step,

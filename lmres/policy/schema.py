@@ -179,8 +179,8 @@ class Checkpoint(Section):
     )
     overhead_budget: Fraction = setting(
         0.01,
-        "Target fraction of the step time for protection. It limits how often snapshots are taken and compared, but"
-        " not the cost of monitoring each step, which can exceed the budget if steps are short.",
+        "Target fraction of the training time for all protection. Snapshots and replay get what monitoring leaves,"
+        " and at least a quarter.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
         2, "Copies of each snapshot in host memory, in different failure domains, including the host's own copy."

@@ -10,6 +10,7 @@ DURING_SETUP = "until the first step"
 QUORUM = "in quorum mode"
 PINNED = "with `workers.code: pinned`"
 ON_GPU = "once CUDA is used"
+RECORDED = "in the steps whose collectives are recorded"
 IMPORTED = "once it is imported"
 
 TABLE: list[Patch] = []
@@ -83,6 +84,7 @@ TORCH_CHECKPOINTS = Patch(
 )
 COLLECTIVE_WAITS = Patch(
     "torch.distributed.Work.wait torch.distributed._broadcast_coalesced",
+    when=RECORDED,
     purpose="distinguish a waiting rank from a hung or slow rank",
     reason="the dispatcher shows when a collective starts, but not which ranks wait for it",
 )
@@ -246,7 +248,7 @@ CUDA_GRAPHS = Patch(
 )
 CUDA_STREAMS = Patch(
     "torch.cuda.streams.Stream.wait_event",
-    when=ON_GPU,
+    when=f"{ON_GPU}, {RECORDED}",
     purpose="distinguish a slow GPU from a waiting GPU",
     reason="streams have no hooks",
 )

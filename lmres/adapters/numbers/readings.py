@@ -112,7 +112,8 @@ class AsyncMetricReader:
             with plain_tensor_ops():
                 reading = sample.read() if sample is not None else None
                 if sample is None or reading is None:
-                    sample = self._sample = self._choose_sample()
+                    sample = self._choose_sample()
+                    self._sample = sample
                     reading = sample.read() or [0.0]
         self._pending.append((reading, functools.partial(self._on_sample, callback, len(sample.variances))))
         return reading

@@ -611,7 +611,7 @@ class ProgramEngine(ReleasedEngine):
         self.step_state.attempts += 1
         frame = sys._getframe(1)
         checkpointer = self.checkpointer
-        self.is_quiet = is_in_loop = (
+        is_in_loop = (
             self.is_quiet
             and self.refusal_reason is None
             and (self.step_state.has_forward or self.objects.optimizers.count > 1)
@@ -619,6 +619,7 @@ class ProgramEngine(ReleasedEngine):
             and checkpointer.stays_quiet(self.steps + 1)
             and self.loops.on_repeated_step(frame)
         )
+        self.is_quiet = is_in_loop
         if not self.is_quiet:
             is_in_loop = bool(self.run_or_give_up(_LOOP_INSPECTION_FAILED, self._locate_step, frame))
         if self.resumer is not None:

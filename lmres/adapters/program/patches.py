@@ -79,7 +79,8 @@ class ForwardPatch:
 
             start_ns = perf_counter_ns()
             enclosing_call = self._outer_call
-            outer = self._outer_call = None
+            outer = None
+            self._outer_call = None
             try:
                 if jit_tracing_state() is None:
                     if engine.inside:
@@ -87,7 +88,8 @@ class ForwardPatch:
                     else:
                         self.begin(module, args, kwargs)
                     if id(module) not in self._self_contained_ids:
-                        outer = self._outer_call = self._track_nested_models(module)
+                        outer = self._track_nested_models(module)
+                        self._outer_call = outer
                 result = engine.call_torch(0, original, (module, *args), kwargs, may_hide_modules=outer is None)
                 if outer is not None:
                     self._note_self_contained(outer)

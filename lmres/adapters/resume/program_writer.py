@@ -252,7 +252,8 @@ class ProgramWriter(VariableWriter):
             id(group) for obj in walk.objects if issubclass(type(obj), Optimizer) for group in obj.param_groups
         }
         for index, live_index in compare.match_nodes(graph, walk.graph).items():
-            node, live = graph[index], walk.objects[live_index]
+            node = graph[index]
+            live = walk.objects[live_index]
             is_group = id(live) in group_ids
             if not (is_group or issubclass(type(live), (torch.nn.Module, Optimizer))):
                 continue

@@ -97,7 +97,8 @@ def _end_recording() -> None:
 def install(module: ModuleType) -> None:
     """Patch ``CUDAGraph`` in the module ``torch.cuda.graphs`` to track recordings and replays."""
     global _graph_class
-    graph_class = _graph_class = module.CUDAGraph
+    graph_class = module.CUDAGraph
+    _graph_class = graph_class
     original_begin = graph_class.capture_begin
     original_end = graph_class.capture_end
     original_replay = graph_class.replay

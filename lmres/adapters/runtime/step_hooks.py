@@ -75,7 +75,8 @@ def wrap_module_calls(
     """Install ``call_module`` unless it is installed, and let a handler make its calls of the original function."""
     global _torch_call, _handle_forward
     if not patches.is_installed(table.FORWARDS):
-        _torch_call = _handle_forward = torch.nn.Module.__call__
+        _torch_call = torch.nn.Module.__call__
+        _handle_forward = _torch_call
         patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", lambda _: call_module)
     if make_handler is not None:
         _handle_forward = make_handler(_torch_call)

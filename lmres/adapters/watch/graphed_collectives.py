@@ -60,10 +60,12 @@ class GraphedCollectives:
         """
         contents = self._contents.get(recording)
         if contents is None:
-            contents = self._contents[recording] = _Contents(device=device)
+            contents = _Contents(device=device)
+            self._contents[recording] = contents
             recording.launch = functools.partial(self._launch, contents)
-        contents.collectives[group] += is_counted
-        contents.reductions += BACKWARD in self._watch.phase_stack
+        contents.collectives[group] += int(is_counted)
+        if BACKWARD in self._watch.phase_stack:
+            contents.reductions += 1
         if peer is not None:
             contents.transfers[peer] += 1
 

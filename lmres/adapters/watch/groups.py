@@ -64,7 +64,8 @@ def write_op(page: PageMemory, group: WatchedGroup, seq: int, step: int, op: byt
         op: The operator's name.
         shape: The dtype and shape of the operation's first tensor, as text.
     """
-    group.written = index = group.written + 1
+    index = group.written + 1
+    group.written = index
     row_offset = GROUP_TABLE_OFFSET + group.row * GROUP_BYTES
     entry_offset = row_offset + layout.RING_OFFSET + (index - 1) % layout.RING_CAPACITY * layout.OP.size
     layout.OP.pack_into(page, entry_offset, index, seq, step, op, shape, index)

@@ -5,13 +5,13 @@ therefore goes through three stages:
 
 1. The first ``COUNTED_STEPS`` steps are recorded, because a faulty program mostly hangs there. Afterwards, hangs are
    localized from torch's flight recorder (``recorder_reader``).
-2. Stragglers can only be found in *timed* steps, in which all waits are recorded. A *trial* times enough steps for a
-   verdict. If steps are short, it times only a burst of them in each second. The first trial begins at the first step.
+2. Stragglers can only be found in *timed* steps, in which all waits are recorded. A *survey* times enough steps for a
+   verdict. If steps are short, it times only a burst of them in each second. The first survey begins at the first step.
 3. No collective is recorded, until steps become slower. Every rank waits for a straggler, so all ranks notice that at
-   the same step, and each begins another trial. It ends after one burst if the steps are no longer slow.
+   the same step, and each begins another survey. It ends after one burst if the steps are no longer slow.
 
-Trials may take ``TRIAL_SHARE`` of the overhead budget. Beyond that, a trial waits until the slowdown has cost as much
-as the earlier trials have overspent.
+Surveys may take ``SURVEY_SHARE`` of the overhead budget. Beyond that, a survey waits until the slowdown has cost as much
+as the earlier surveys have overspent.
 
 Collectives are counted in all steps if the policy says so, if the flight recorder does not see them, or if other code
 needs the counts.
@@ -42,11 +42,11 @@ MAX_WINDOW_NS = 3_000_000_000
 """The time that a window of fast steps may take, until the timings of all ranks have reached the detector."""
 SLOWDOWN = 1.1
 SLOW_STEPS = 3
-"""The number of consecutive slow steps that begins a trial. A single one may contain an evaluation or a save."""
+"""The number of consecutive slow steps that begins a survey. A single one may contain an evaluation or a save."""
 MAX_SLOW_STEPS = 48
 CALM_STEPS = 500
-"""Each trial doubles the number of slow steps that the next one needs, unless this many steps lie between them."""
-TRIAL_SHARE = 0.25
+"""Each survey doubles the number of slow steps that the next one needs, unless this many steps lie between them."""
+SURVEY_SHARE = 0.25
 NO_INSPECTOR_REASON = "the program uses the signal with which the agent asks for torch's flight recorder"
 
 
@@ -82,7 +82,8 @@ class UsualDuration:
         """Learn the level anew from the next durations."""
         self._block = []
         self._long_count = 0
-        self.usual_ns = self.limit_ns = math.inf
+        self.usual_ns = math.inf
+        self.limit_ns = math.inf
 
 
 class StepSampler:
@@ -120,11 +121,11 @@ class StepSampler:
         self._launches = 0
         self._credit_ns = 0.0
         self._has_reported_budget = False
-        self._trial_steps_left = 0
-        self._trial_end_ns = 0
-        self._is_first_trial = True
+        self._survey_steps_left = 0
+        self._survey_end_ns = 0
+        self._is_first_survey = True
         self._unconfirmed: tuple[float, int, int] | None = None
-        """Until a burst has confirmed a slowdown: the exceeded limit, and the rest of the previous trial, if any."""
+        """Until a burst has confirmed a slowdown: the exceeded limit, and the rest of the previous survey, if any."""
         self._burst_steps_left = 0
         self._next_burst_ns = 0
         cuda_graphs.before_recording.append(self._record_this_step)
@@ -144,16 +145,16 @@ class StepSampler:
             current = (now_ns, times[COLLECTIVE], times[LOADER], times[CHECKPOINT_IO], cost.collectives_ns)
             previous, self._previous = self._previous, current
             if not previous:
-                self._begin_trial(now_ns)
+                self._begin_survey(now_ns)
             else:
                 self._account(*map(int.__sub__, current, previous))
-            if watch.is_detailed or (self._trial_end_ns and now_ns >= self._next_burst_ns):
+            if watch.is_detailed or (self._survey_end_ns and now_ns >= self._next_burst_ns):
                 self._choose_hooks(step, now_ns)
         except Exception as error:
             watch.handle_error(error)
 
     def _account(self, step_ns: int, waited_ns: int, loader_ns: int, io_ns: int, recording_ns: int) -> None:
-        """Publish the times of a step if it was timed, and begin a trial if steps have become slower.
+        """Publish the times of a step if it was timed, and begin a survey if steps have become slower.
 
         Ranks that communicate only every few steps wait for a straggler only then. For them, the mean step of each
         *round* between two such steps is compared as well.
@@ -165,13 +166,13 @@ class StepSampler:
         if not has_peers:
             return
 
-        if not (self._is_first_trial or self._is_counting):
-            allowance_ns = TRIAL_SHARE * self._settings.overhead_budget * step_ns
+        if not (self._is_first_survey or self._is_counting):
+            allowance_ns = SURVEY_SHARE * self._settings.overhead_budget * step_ns
             self._credit_ns = min(0.0, self._credit_ns + allowance_ns) - recording_ns
-        if self._watch.is_detailed or not self._trial_end_ns:  # within a trial, compare only the steps of its bursts
+        if self._watch.is_detailed or not self._survey_end_ns:  # within a survey, compare only the steps of its bursts
             limit_ns = self._step_times.limit_ns
-            unconfirmed = (limit_ns, self._trial_steps_left, self._trial_end_ns)
-            if (excess_ns := self._step_times.excess_ns(step_ns - recording_ns)) and self._try_trial(excess_ns):
+            unconfirmed = (limit_ns, self._survey_steps_left, self._survey_end_ns)
+            if (excess_ns := self._step_times.excess_ns(step_ns - recording_ns)) and self._try_survey(excess_ns):
                 self._unconfirmed = unconfirmed
                 self._step_times.run = min(MAX_SLOW_STEPS, 2 * self._step_times.run)
                 self._calm_steps = 0
@@ -184,18 +185,20 @@ class StepSampler:
         self._round_ns += step_ns - recording_ns
         is_round_over = waited_ns if self._settings.is_of_replica else launches != self._launches
         if is_round_over:
-            steps, mean_ns = self._round_steps, self._round_ns / self._round_steps
+            steps = self._round_steps
+            mean_ns = self._round_ns / self._round_steps
             if steps > 1 and (excess_ns := self._round_times.excess_ns(mean_ns)):
-                self._try_trial(steps * excess_ns)
+                self._try_survey(steps * excess_ns)
             self._launches = launches
-            self._round_steps = self._round_ns = 0
+            self._round_steps = 0
+            self._round_ns = 0
 
-    def _try_trial(self, excess_ns: float) -> bool:
-        """Begin a trial if the budget allows it after a slowdown has cost ``excess_ns``. Return whether it does."""
+    def _try_survey(self, excess_ns: float) -> bool:
+        """Begin a survey if the budget allows it after a slowdown has cost ``excess_ns``. Return whether it does."""
         self._credit_ns += excess_ns
         if self._credit_ns >= 0:
-            self._is_first_trial = False
-            self._begin_trial(self._previous[0])
+            self._is_first_survey = False
+            self._begin_survey(self._previous[0])
             return True
         if not self._has_reported_budget:
             self._has_reported_budget = True
@@ -205,10 +208,10 @@ class StepSampler:
             )
         return False
 
-    def _begin_trial(self, now_ns: int) -> None:
+    def _begin_survey(self, now_ns: int) -> None:
         windows = self._settings.straggler_windows + 1
-        self._trial_steps_left = (windows + 1) * WINDOW_STEPS
-        self._trial_end_ns = now_ns + windows * MAX_WINDOW_NS
+        self._survey_steps_left = (windows + 1) * WINDOW_STEPS
+        self._survey_end_ns = now_ns + windows * MAX_WINDOW_NS
         self._next_burst_ns = 0
         self._unconfirmed = None
         self._step_times.forget()
@@ -222,17 +225,17 @@ class StepSampler:
                 self._end_counting()
 
         if watch.is_detailed:
-            self._trial_steps_left -= 1
+            self._survey_steps_left -= 1
             self._burst_steps_left -= 1
         if self._unconfirmed is not None and self._step_times.usual_ns < math.inf:
             if self._step_times.usual_ns <= self._unconfirmed[0]:
-                _, self._trial_steps_left, self._trial_end_ns = self._unconfirmed
+                _, self._survey_steps_left, self._survey_end_ns = self._unconfirmed
             self._unconfirmed = None
         if self._burst_steps_left <= 0:
-            if not self._collectives.uses or (self._trial_steps_left <= 0 and now_ns >= self._trial_end_ns):
-                self._trial_end_ns = 0
-                self._is_first_trial = False
-            elif self._trial_end_ns and now_ns >= self._next_burst_ns:
+            if not self._collectives.uses or (self._survey_steps_left <= 0 and now_ns >= self._survey_end_ns):
+                self._survey_end_ns = 0
+                self._is_first_survey = False
+            elif self._survey_end_ns and now_ns >= self._next_burst_ns:
                 self._burst_steps_left = BURST_STEPS
                 self._next_burst_ns = now_ns + 1_000_000 * WINDOW_MS
 

@@ -183,7 +183,8 @@ class DeviceTimeline:
                 WORD.pack_into(self._page, QUEUED_SPANS_OFFSET, self._queued)
                 self._spans.append(span)
             event.record(torch.cuda.current_stream(span.device))
-            span.begin = span.end = event
+            span.begin = event
+            span.end = event
         except BaseException as error:
             self._cancel_span(span, error)
 

@@ -144,7 +144,8 @@ class WorkerWatch:
     def detach(self) -> None:
         """Stop recording in a forked child."""
         self.enabled = False
-        self._page = self._table_page = bytearray(layout.PAGE_BYTES)
+        self._page = bytearray(layout.PAGE_BYTES)
+        self._table_page = self._page
         self._lock = threading.RLock()
         self.timeline.detach()
 
@@ -188,7 +189,8 @@ class WorkerWatch:
         is_marked = self.timeline.enabled and phase != LOADER
         backends = self.reducing_backends if phase == BACKWARD else ()
         launched = sum(map(sequence_number, backends))
-        self._phase_start_ns = now_ns = time.monotonic_ns()
+        now_ns = time.monotonic_ns()
+        self._phase_start_ns = now_ns
         try:
             stack.append(phase)
             self._timed_stack.append(phase if phase == LOADER else _NOT_TIMED)

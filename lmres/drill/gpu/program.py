@@ -103,7 +103,8 @@ class GraphedStep:
 
         optimizer.zero_grad(set_to_none=False)
         if self.graph is None:
-            self.inputs, self.targets = inputs.clone(), targets.clone()
+            self.inputs = inputs.clone()
+            self.targets = targets.clone()
             self.graph = torch.cuda.CUDAGraph()
             with torch.cuda.graph(self.graph, stream=self.stream, capture_error_mode="thread_local"):
                 loss = nn.functional.mse_loss(model(self.inputs), self.targets)

@@ -41,7 +41,7 @@ TRANSFER_WEIGHT = 0.05
 """The assumed relative slowdown of training while a snapshot is hashed and replicated."""
 PROPAGATION_DELAY_S = 0.25
 """The time for a message to reach all ranks. A snapshot that is safe this soon has no transfer cost."""
-MIN_BUDGET_SHARE = 0.75
+MIN_BUDGET_SHARE = 0.25
 """The share of the overhead budget that captures and replays get even if fixed costs exhaust the budget."""
 SAMPLE_WINDOW = 5
 HYSTERESIS = 1.2
@@ -376,8 +376,8 @@ class IntervalTuner:
             replay_s: The time for which replays blocked the program in that period.
 
         Returns:
-            The measured fractions ``captures`` and ``replays``, and the estimates ``steps`` (patches) and ``beside``
-            (background CPU time), which only serve to choose the interval. Empty before the first sample.
+            The fractions ``captures``, ``replays``, ``steps`` (the hooks in every step) and ``beside`` (the CPU time
+            that background work took from the program). Empty before the first sample.
         """
         shares = {source: spent_s / self._wall_s for source, spent_s in self._spent_s.items()}
         if shares and since_s > self._wall_s:
@@ -394,6 +394,11 @@ def young_interval_s(cost_s: float, mtbf_s: float) -> float:
 def blocking_fraction(overhead: Mapping[str, float]) -> float:
     """Return the portion of ``IntervalTuner.overhead`` during which captures and replays blocked the program."""
     return overhead.get("captures", 0.0) + overhead.get("replays", 0.0)
+
+
+def total_fraction(overhead: Mapping[str, float]) -> float:
+    """Return the sum of all sources of ``IntervalTuner.overhead``."""
+    return sum(overhead.values())
 
 
 def _ceil_power_of_two(steps: float) -> int:

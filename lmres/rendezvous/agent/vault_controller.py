@@ -23,7 +23,7 @@ from lmres.errors import LmresError, VaultError
 from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SHUTDOWN_TIMEOUT_S, SOCKET_NAME, EventHandler, Vault
 from lmres.gemini.files.layout import run_folder, step_folder
-from lmres.gemini.protocol.interval import IntervalChoice, blocking_fraction
+from lmres.gemini.protocol.interval import IntervalChoice, total_fraction
 from lmres.gemini.protocol.inventory import (
     SnapshotInfo,
     SnapshotInventory,
@@ -581,7 +581,7 @@ class VaultController:
             certified_age_s=status.get("anchor_age_s"),
             interval_steps=max((rank["interval"] for rank in local_ranks), default=0),
             interval_choice=max(choices, key=lambda choice: choice.steps, default=None),
-            overhead=max((rank["overhead"] for rank in local_ranks), key=blocking_fraction, default={}),
+            overhead=max((rank["overhead"] for rank in local_ranks), key=total_fraction, default={}),
             bytes_per_s=status["bytes_per_s"],
             least_copy_s=status["least_copy_s"],
             detour=self._supervisor.copy_network_warning,

@@ -589,7 +589,7 @@ class VaultSummary:
         copies_wanted: The target for ``copies``.
         interval_steps: The snapshot interval, or 0 if unknown.
         interval_choice: The choice of the rank that requests the longest snapshot interval.
-        overhead: ``IntervalTuner.overhead`` of the rank that is blocked longest.
+        overhead: ``IntervalTuner.overhead`` of the rank with the highest total.
         bytes_per_s: The measured transfer rate of an incoming peer copy, or 0 if unknown.
         least_copy_s: The minimum time to replicate a snapshot under the rate limit for peer copies.
         detour: Why peer copies do not use ``checkpoint.copy_network``, or an empty string.

@@ -96,8 +96,8 @@ def test_without_knowing_the_rate_of_failures_it_loses_little_more_than_the_best
     assert lost_s / run_s < 1.3 * math.sqrt(2 * cost_s / between_s)
 
 
-def test_what_is_paid_anyway_takes_at_most_a_quarter_of_the_budget():
-    for agent_s, steps in ((0.0, 64), (0.003, 128), (0.5, 128)):
+def test_what_is_paid_anyway_takes_at_most_three_quarters_of_the_budget():
+    for agent_s, steps in ((0.0, 64), (0.003, 128), (0.008, 256), (0.5, 256)):
         pace = IntervalTuner(IntervalConfig())
         for _ in range(5):
             pace.add_sample(CostSample(steps=10, wall_s=1.04, capture_s=0.04, agent_s=agent_s))
