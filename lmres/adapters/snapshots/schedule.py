@@ -14,7 +14,7 @@ from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
-from lmres.gemini.protocol.interval import BufferShortage, IntervalConfig, IntervalTuner
+from lmres.gemini.protocol.interval import PROPAGATION_DELAY_S, BufferShortage, IntervalConfig, IntervalTuner
 from lmres.gemini.protocol.messages import CaptureMissed, CaptureOverdue
 from lmres.gemini.protocol.replay_pace import ReplayLoad
 from lmres.link.settings import ResumeSettings
@@ -269,10 +269,11 @@ class SnapshotSchedule:
         if self._last_step > 0 and not self._has_reported_overdue:
             self._track_buffer_shortage(step, is_deferred=is_deferred or is_suspended)
 
-        extra_step = tuner.extra_step(step, self._step_time_s())
-        if extra_step is None or missed_step == self._replaced_miss:
-            return
-        if vault.has_grant() and not is_suspended:
+        step_s = self._step_time_s()
+        if missed_step == self._replaced_miss or tuner.interval * step_s < PROPAGATION_DELAY_S:
+            return  # in the second case, the next regular capture precedes the report
+        extra_step = tuner.extra_step(step, step_s)
+        if extra_step is not None and vault.has_grant() and not is_suspended:
             self._replaced_miss = missed_step
             vault.report(CaptureMissed(step, extra_step=extra_step))
         elif missed_step != self._reported_miss:

@@ -10,8 +10,8 @@ therefore goes through three stages:
 3. No collective is recorded, until steps become slower. Every rank waits for a straggler, so all ranks notice that at
    the same step, and each begins another survey. It ends after one burst if the steps are no longer slow.
 
-Surveys may take ``SURVEY_SHARE`` of the overhead budget. Beyond that, a survey waits until the slowdown has cost as much
-as the earlier surveys have overspent.
+Surveys may take ``SURVEY_SHARE`` of the overhead budget. Beyond that, a survey waits until the slowdown has cost as
+much as the earlier surveys have overspent.
 
 Collectives are counted in all steps if the policy says so, if the flight recorder does not see them, or if other code
 needs the counts.

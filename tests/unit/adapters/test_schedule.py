@@ -10,6 +10,7 @@ from lmres.adapters.snapshots.schedule import SnapshotSchedule, Urgency
 from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import NoVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
+from lmres.gemini.protocol.messages import CaptureMissed
 from lmres.link.settings import ResumeSettings
 
 RARE = ResumeSettings(
@@ -87,6 +88,16 @@ def test_a_rank_that_lengthens_the_interval_keeps_its_step_due_for_slower_ranks(
     request, pace = (call.args[0] for call in vault.report.call_args_list)
     slower = schedule_of(GroupSchedule(interval=pace.choice.steps, extra_step=request.extra_step), interval_steps=0)
     assert steps(slower) == [3, 4, 8]
+
+
+@pytest.mark.parametrize(("step_s", "reports"), [(6.0, [CaptureMissed(5)]), (0.01, [])])
+def test_a_miss_between_slow_steps_frees_the_other_ranks_buffers_before_the_next_capture(step_s, reports):
+    vault = NoVault()
+    vault.report = Mock()
+    schedule = SnapshotSchedule(replace(RARE, interval_steps=4), vault)
+    schedule.tuner.choice = replace(schedule.tuner.choice, step_s=step_s)
+    schedule.report_missed(4, 5, is_deferred=False)
+    assert [call.args[0] for call in vault.report.call_args_list] == reports
 
 
 def test_a_snapshot_follows_a_save_that_no_rank_has_noticed():
