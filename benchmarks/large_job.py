@@ -54,7 +54,7 @@ class Program:
 
 PROGRAMS = {
     "pipeline": Program(arguments=(), ranks=4, warm_up=40, block=4),
-    "flat": Program(arguments=("--flat",), ranks=1, warm_up=200, block=64),
+    "flat": Program(arguments=("--flat",), ranks=1, warm_up=1500, block=256),
 }
 
 

@@ -25,6 +25,8 @@ from lmres.adapters.interpose.patches import skip_compilation
 RETURN_LINE = 0
 """The line number that is reported when a watched frame returns."""
 SUSPENDABLE_FLAGS = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
+LineHandler = Callable[[FrameType, int], bool | None]
+"""Returns True for a line that it does not need, if it needs no other line before the next ``rearm`` either."""
 _TOOL_IDS = (4, 3)
 """The ``sys.monitoring`` tool ids that Python does not reserve for a type of tool."""
 
@@ -61,7 +63,7 @@ def preserve_opcode_events() -> Iterator[None]:
 class _MonitoringLineWatcher:
     """The ``LineWatcher`` for Python 3.12 and later, based on ``sys.monitoring``."""
 
-    def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
+    def __init__(self, on_line: LineHandler) -> None:
         self._on_line = on_line
         self._monitoring = vars(sys)["monitoring"]
         self._tool_id: int | None = None
@@ -95,10 +97,11 @@ class _MonitoringLineWatcher:
         while self._codes:
             self._monitoring.set_local_events(self._tool_id, self._codes.pop(), 0)
 
-    def _on_line_event(self, code: CodeType, line: int) -> None:
+    def _on_line_event(self, code: CodeType, line: int) -> object:
         frame = sys._getframe(1)
-        if id(frame) in self._frame_ids:
-            self._on_line(frame, line)
+        if id(frame) in self._frame_ids and self._on_line(frame, line):
+            return self._monitoring.DISABLE  # for this line, until ``stop``
+        return None
 
     def _on_return_event(self, code: CodeType, offset: int, value: object) -> None:
         frame = sys._getframe(1)
@@ -109,7 +112,7 @@ class _MonitoringLineWatcher:
 class _TracingLineWatcher:
     """The ``LineWatcher`` for Python 3.10 and 3.11, based on ``sys.settrace``."""
 
-    def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
+    def __init__(self, on_line: LineHandler) -> None:
         self._on_line = on_line
         self._frame_ids: set[int] = set()
         self._rearm_actions: dict[tuple[int, int], Callable[[], None]] = {}
@@ -151,7 +154,8 @@ class _TracingLineWatcher:
         if id(frame) not in self._frame_ids:
             return
         if event == "line":
-            self._on_line(frame, frame.f_lineno)
+            if self._on_line(frame, frame.f_lineno) and gettrace() == self._on_call:
+                settrace(None)
         elif event == "return":
             self._on_line(frame, RETURN_LINE)
 

@@ -40,6 +40,7 @@ _EXIT_STATEMENTS = (
     "raise SystemExit(0)",
     "raise SystemExit",
 )
+_STEP_WRAPPER_PACKAGES = ("lmres.adapters.program.", "torch.optim.")
 JUMPED = 0
 CANNOT_JUMP = -1
 
@@ -93,6 +94,8 @@ class LoopExitWatcher:
         self._on_header = on_header
         self._line_watcher = LineWatcher(self._on_line)
         self._watched: list[_WatchedLoop] = []
+        self._lines_before_step: tuple[int, range] = (0, range(0))
+        """The id of the innermost loop's frame, and the lines from which it is certain to reach an optimizer step."""
         self.watched_key: list[tuple[int, SourceLoop]] = []
         """The frame ids and loops from which ``_watched`` was built."""
         self.rearm = self._line_watcher.rearm
@@ -112,11 +115,18 @@ class LoopExitWatcher:
         if key != self.watched_key:
             self.watched_key = key
             self._watched = []
+            self._line_watcher.stop()  # the new loops may need lines that the previous ones did not
             for level, (frame, loop) in enumerate(loops):
                 exits = _find_exits(function_for_frame(frame), loop)
                 may_end_early = exits or loop.target is None
                 if level == 0 or (may_end_early and not frame.f_code.co_flags & SUSPENDABLE_FLAGS):
                     self._watched.insert(0, _WatchedLoop(id(frame), loop, exits, level))
+
+        frame, loop = loops[-1]
+        lines = range(0)
+        if _is_in_step_wrapper(frame):
+            lines = _lines_before_step(function_for_frame(frame), loop, frame.f_lineno)
+        self._lines_before_step = (id(frame), lines)
 
         watched_frames = []
         for watched in reversed(self._watched):
@@ -136,7 +146,10 @@ class LoopExitWatcher:
         self._watched = []
         self._line_watcher.stop()
 
-    def _on_line(self, frame: FrameType, line: int) -> None:
+    def _on_line(self, frame: FrameType, line: int) -> bool:
+        frame_id, lines_before_step = self._lines_before_step
+        if line in lines_before_step and id(frame) == frame_id:
+            return True  # the step rearms the watcher
         for watched in self._watched:
             loop = watched.loop
             if watched.frame_id != id(frame):
@@ -165,6 +178,7 @@ class LoopExitWatcher:
                 if loop_exit is not None and _is_raising(frame, line):
                     loop_exit = None
                 self._handle_exit(frame, watched, loop_exit)
+        return False
 
     def _handle_exit(self, frame: FrameType, watched: _WatchedLoop, loop_exit: LoopExit | None) -> None:
         self.watched_key = []
@@ -174,6 +188,35 @@ class LoopExitWatcher:
         if loop_exit is not None:
             with frames.override_position(frame, loop_exit.offset, loop_exit.iterators):
                 self._on_exit(frame, loop_exit._replace(is_inner=watched.level > 0))
+
+
+def _is_in_step_wrapper(loop_frame: FrameType) -> bool:
+    """Return whether only the wrappers of ``Optimizer.step`` lie between a frame and the caller."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_STEP_WRAPPER_PACKAGES):
+        frame = frame.f_back
+    return frame is loop_frame
+
+
+@functools.lru_cache(maxsize=16)
+def _lines_before_step(function: SourceFunction, loop: SourceLoop, step_line: int) -> range:
+    """Return the lines of a loop's body that lead to the call at ``step_line``, unless they raise an exception.
+
+    The range is empty if that call is conditional. It omits its first statement, which shows that the loop goes on.
+    """
+    exit_lines = _find_exits(function, loop)
+    first = None
+    for node in loop.statement.node.body:
+        if any(node.lineno <= line <= node.end_lineno for line in exit_lines) or any(
+            isinstance(inner, ast.Continue) for inner in ast.walk(node)
+        ):
+            first = None
+        elif first is None:
+            first = node
+        elif node.lineno == step_line and isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+            if getattr(node.value.func, "attr", "") == "step":
+                return range((first.lineno if isinstance(first, ast.For) else first.end_lineno) + 1, step_line + 1)
+    return range(0)
 
 
 def _header_exit(frame: FrameType, loop: SourceLoop) -> LoopExit | None:
