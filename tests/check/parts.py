@@ -113,6 +113,7 @@ ALONE = {
     "e2e/stragglers/test_device_stragglers.py",
     "e2e/tools/test_drill.py",
     "e2e/hangs/test_hangs.py",
+    "e2e/hangs/test_late_hangs.py",
     "e2e/recovery/test_hosts.py",
     "e2e/hangs/test_no_false_alarm.py",
     "e2e/recovery/test_nodes_die.py",

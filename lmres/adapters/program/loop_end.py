@@ -213,10 +213,17 @@ def _lines_before_step(function: SourceFunction, loop: SourceLoop, step_line: in
             first = None
         elif first is None:
             first = node
-        elif node.lineno == step_line and isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
-            if getattr(node.value.func, "attr", "") == "step":
-                return range((first.lineno if isinstance(first, ast.For) else first.end_lineno) + 1, step_line + 1)
+        elif node.lineno == step_line and _is_step_call(node):
+            first_end_line = first.lineno if isinstance(first, ast.For) else first.end_lineno
+            return range(first_end_line + 1, step_line + 1)
     return range(0)
+
+
+def _is_step_call(node: ast.stmt) -> bool:
+    match node:
+        case ast.Expr(value=ast.Call(func=ast.Attribute(attr="step"))):
+            return True
+    return False
 
 
 def _header_exit(frame: FrameType, loop: SourceLoop) -> LoopExit | None:
