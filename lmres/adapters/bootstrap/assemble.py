@@ -60,7 +60,7 @@ class Attachment:
         self._stop_seeking()
         if cuda_graphs.is_recording():
             return
-        if self.engine.is_protected and is_program_error:
+        if is_program_error:
             self.checkpointer.check_last_losses()
         self.engine.before_step()
         if self.engine.is_protected:

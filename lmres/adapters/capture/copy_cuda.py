@@ -12,8 +12,8 @@
    before the optimizer step.
 6. Streams share the device's hardware queues, and a waiting operation blocks everything behind it in its queue. With
    ``CUDA_DEVICE_MAX_CONNECTIONS=1``, the program's kernels and copies queue up behind those of the side stream. The
-   checks are therefore queued before the copies, and the copies are *paced*: each batch is queued only after the
-   previous batch has completed.
+   side stream is therefore *paced*: each batch of copies or checks is queued only after the previous one has completed.
+7. The check for NaN follows the copies, so that it also sees a NaN that has appeared during them.
 
 ``tests/device`` tests this module on a simulated device, and ``tests/gpu.sh`` on a real one.
 """
@@ -130,13 +130,6 @@ class DeviceCopy:
             try:
                 if self._options.computes_checksum:
                     self._checksums = async_reads.read_checksums(self._sources)
-                flagged = list(zip(self._sources, self._is_parameter, strict=True))
-                self._parameter_extremes = async_reads.read_extremes(
-                    tensor for tensor, is_parameter in flagged if is_parameter
-                )
-                self._other_extremes = async_reads.read_extremes(
-                    tensor for tensor, is_parameter in flagged if not is_parameter
-                )
 
                 if self._options.stores_shared:
                     for index, (views, sources) in enumerate(split_into_batches(self._views, self._sources)):
@@ -144,9 +137,16 @@ class DeviceCopy:
                         if index > 0:
                             self._await_stream(stop_pacing)
                         copy_all(views, sources, chunk_bytes=self._chunk_bytes, non_blocking=True)
-
-                if self._sums:
                     self._await_stream(stop_pacing)
+
+                flagged = list(zip(self._sources, self._is_parameter, strict=True))
+                self._parameter_extremes = async_reads.read_extremes(
+                    tensor for tensor, is_parameter in flagged if is_parameter
+                )
+                self._other_extremes = async_reads.read_extremes(
+                    tensor for tensor, is_parameter in flagged if not is_parameter
+                )
+                if self._sums:
                     self._sums.append(async_reads.read_bit_sums(self._sources))
             finally:  # some copies may have been queued before an error
                 self._shared_copied_event = self._record_event()

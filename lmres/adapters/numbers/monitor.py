@@ -12,6 +12,7 @@ import functools
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import torch
 
@@ -233,6 +234,8 @@ class NumericsMonitor:
         if steps and not self.report_only and device_waits.has_failed():
             detail = f"in step {steps[0]} the loss was not finite on rank {ranks.env_rank()}, and the GPU then failed"
             fault = NumericalFault(kind="nonfinite", since=max(0, steps[0] - 2), step=steps[0])
+            if self._damage.recovery.should_defer_to_program(fault):  # its time to recover has ended with the device
+                fault = replace(fault, is_left_to_program=True)
             self._damage.fault = NumericalFaultDetected(fault, detail, ranks=(ranks.env_rank(),), waits=True)
 
     def report_missing_loss(self) -> None:

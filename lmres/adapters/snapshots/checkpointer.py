@@ -525,6 +525,7 @@ class Checkpointer(ReleasedCheckpointer):
     def check_last_losses(self) -> None:
         """Report a numerical fault if the device has failed after a loss that is not finite. Call it after a crash."""
         if self._engine.phase == "live":
+            self._suspended.discard(_Activity.NUMERICS)  # an earlier check may have met the device's error
             self._run_numerics_check(self.numerics.check_failed_device)
 
     def _check_before_save(self, _: bool) -> None:

@@ -14,7 +14,7 @@ from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
-from lmres.gemini.protocol.interval import PROPAGATION_DELAY_S, BufferShortage, IntervalConfig, IntervalTuner
+from lmres.gemini.protocol.interval import BufferShortage, IntervalConfig, IntervalTuner
 from lmres.gemini.protocol.messages import CaptureMissed, CaptureOverdue
 from lmres.gemini.protocol.replay_pace import ReplayLoad
 from lmres.link.settings import ResumeSettings
@@ -270,8 +270,8 @@ class SnapshotSchedule:
             self._track_buffer_shortage(step, is_deferred=is_deferred or is_suspended)
 
         step_s = self._step_time_s()
-        if missed_step == self._replaced_miss or tuner.interval * step_s < PROPAGATION_DELAY_S:
-            return  # in the second case, the next regular capture precedes the report
+        if missed_step == self._replaced_miss or not tuner.outlasts_a_message(step_s):
+            return
         extra_step = tuner.extra_step(step, step_s)
         if extra_step is not None and vault.has_grant() and not is_suspended:
             self._replaced_miss = missed_step

@@ -225,6 +225,10 @@ class IntervalTuner:
         """Return the last multiple of the interval before ``step``."""
         return (step - 1) // self.interval * self.interval
 
+    def outlasts_a_message(self, step_s: float) -> bool:
+        """Return whether a message reaches all ranks within one interval, given the duration of a step."""
+        return self.interval * step_s >= PROPAGATION_DELAY_S
+
     def extra_step(self, step: int, step_s: float) -> int | None:
         """Return the step at which to make up for a missed capture, or None if a regular capture is near."""
         lead_steps = 1 + math.ceil(PROPAGATION_DELAY_S / max(step_s, 1e-6))

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from functools import partial
+from unittest import mock
 
 import fakecuda
 import torch
@@ -244,6 +245,19 @@ def values_that_are_not_finite_are_found():
     many = holder(*(torch.ones(3).cuda() for _ in range(async_reads.REDUCTION_BATCH_SIZE + 2)))
     many[-1].data[1] = float("nan")
     assert not Slot(TrainingState(roots=(many,))).start().finish().finite
+
+
+@case
+def a_nan_that_appears_during_the_copy_is_seen():
+    model, copy_all = holder(torch.ones(3).cuda()), copy_cuda.copy_all
+
+    def spoil_and_copy(views, sources, **options):
+        if any(source.data_ptr() == model[0].data_ptr() for source in sources):
+            model[0].data[1:2].fill_(float("nan"))
+        copy_all(views, sources, **options)
+
+    with mock.patch.object(copy_cuda, "copy_all", spoil_and_copy):
+        assert not Slot(TrainingState(roots=(model,))).start().finish().finite
 
 
 @case

@@ -48,6 +48,14 @@ def test_a_nan_in_a_graph_is_undone(tmp_path: Path) -> None:
         assert "in step 8 the loss was not finite" in node.events("fault_detected")[0]["detail"]
 
 
+def test_a_nan_that_trips_an_assertion_again_ends_the_run(tmp_path: Path) -> None:
+    env = {"NAN_AT": "6", "IN_EVERY_START": "1", "ASSERTS": "1"}
+    with kit.running(tmp_path, FORMS, "layers", nnodes="1:1", env=env) as run:
+        node = run.cluster.start("a")
+        assert node.wait_exit() == 76, node.log
+        assert "the non-finite values recurred" in run.plan(3)["reason"], node.log
+
+
 def test_a_graph_with_the_optimizer_skips_a_bad_batch(tmp_path: Path) -> None:
     """The bad batch is the one with which a graph is recorded. That graph must still update in later steps."""
     env = {"NAN_AT": "13", "IN_EVERY_START": "1"}

@@ -5,7 +5,7 @@
 * ``layers``: ``make_graphed_callables`` records two layers in the setup. The rest is eager.
 
 NAN_AT: the step whose batch is NaN. STUCK_AT: the step before which the host of rank 1 hangs. Both happen only in the
-first start, unless IN_EVERY_START is set.
+first start, unless IN_EVERY_START is set. ASSERTS: the device asserts that each loss is finite.
 """
 
 import os
@@ -44,6 +44,8 @@ def is_planted(variable, step):
 def forward_and_backward(x):
     loss = (model(x * 2) - x.flip(1)).pow(2).mean()
     loss.backward()
+    if "ASSERTS" in os.environ:
+        torch._assert_async(loss.isfinite())
     for parameter in model.parameters():
         dist.all_reduce(parameter.grad)
     return loss.detach()
