@@ -69,7 +69,8 @@ FEATURES = {
     ),
     "resume": Feature(
         "returning an unchanged program to its step: loops, variables, loaders, outputs and verification",
-        """*/adapters/*resume* */adapters/loader* */adapters/loop_exits */adapters/outputs */adapters/restore_point
+        """*/adapters/*resume* */adapters/loader* */adapters/loop_exits */adapters/lines_before_step
+        */adapters/outputs */adapters/restore_point
         */adapters/ddp_buckets */adapters/deferred_reads */adapters/clocks */adapters/process_clock
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables
@@ -91,6 +92,7 @@ FEATURES = {
         """golden/detections properties/device_hangs properties/scout_* device/timeline */scout/activity */scout/hangs
         */scout/localize */scout/resume_timeouts */scout/peer_groups_and_links */rendezvous/hang_monitor
         */rendezvous/*inspection */rendezvous/stacks */rendezvous/detectors */adapters/worker_watch
+        */adapters/sampling
         */adapters/progress_page */adapters/call_site_profiler */adapters/timeline */system/thread_frames""",
     ),
     "stragglers": Feature(

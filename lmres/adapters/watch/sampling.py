@@ -11,7 +11,8 @@ therefore goes through three stages:
    the same step, and each begins another survey. It ends after one burst if the steps are no longer slow.
 
 Surveys may take ``SURVEY_SHARE`` of the overhead budget. Beyond that, a survey waits until the slowdown has cost as
-much as the earlier surveys have overspent.
+much as the earlier surveys have overspent. A *regular* survey finds a straggler that has caused no sudden slowdown. Its
+period is a power of two, so ranks that choose different periods still meet at the multiples of the longest.
 
 Collectives are counted in all steps if the policy says so, if the flight recorder does not see them, or if other code
 needs the counts.
@@ -47,6 +48,9 @@ MAX_SLOW_STEPS = 48
 CALM_STEPS = 500
 """Each survey doubles the number of slow steps that the next one needs, unless this many steps lie between them."""
 SURVEY_SHARE = 0.25
+REGULAR_SHARE = 0.1
+"""The share of the overhead budget that regular surveys may take."""
+MIN_REGULAR_PERIOD_NS = 600_000_000_000
 NO_INSPECTOR_REASON = "the program uses the signal with which the agent asks for torch's flight recorder"
 
 
@@ -123,7 +127,9 @@ class StepSampler:
         self._has_reported_budget = False
         self._survey_steps_left = 0
         self._survey_end_ns = 0
-        self._is_first_survey = True
+        self._is_regular_survey = True
+        self._survey_cost_ns = 0
+        self._regular_period = 0
         self._unconfirmed: tuple[float, int, int] | None = None
         """Until a burst has confirmed a slowdown: the exceeded limit, and the rest of the previous survey, if any."""
         self._burst_steps_left = 0
@@ -148,6 +154,9 @@ class StepSampler:
                 self._begin_survey(now_ns)
             else:
                 self._account(*map(int.__sub__, current, previous))
+            if self._regular_period and step % self._regular_period == 0:
+                self._is_regular_survey = True
+                self._begin_survey(now_ns)
             if watch.is_detailed or (self._survey_end_ns and now_ns >= self._next_burst_ns):
                 self._choose_hooks(step, now_ns)
         except Exception as error:
@@ -166,7 +175,8 @@ class StepSampler:
         if not has_peers:
             return
 
-        if not (self._is_first_survey or self._is_counting):
+        self._survey_cost_ns += recording_ns
+        if not (self._is_regular_survey or self._is_counting):
             allowance_ns = SURVEY_SHARE * self._settings.overhead_budget * step_ns
             self._credit_ns = min(0.0, self._credit_ns + allowance_ns) - recording_ns
         if self._watch.is_detailed or not self._survey_end_ns:  # within a survey, compare only the steps of its bursts
@@ -197,7 +207,7 @@ class StepSampler:
         """Begin a survey if the budget allows it after a slowdown has cost ``excess_ns``. Return whether it does."""
         self._credit_ns += excess_ns
         if self._credit_ns >= 0:
-            self._is_first_survey = False
+            self._is_regular_survey = False
             self._begin_survey(self._previous[0])
             return True
         if not self._has_reported_budget:
@@ -213,6 +223,7 @@ class StepSampler:
         self._survey_steps_left = (windows + 1) * WINDOW_STEPS
         self._survey_end_ns = now_ns + windows * MAX_WINDOW_NS
         self._next_burst_ns = 0
+        self._survey_cost_ns = 0
         self._unconfirmed = None
         self._step_times.forget()
         self._round_times.forget()
@@ -233,8 +244,12 @@ class StepSampler:
             self._unconfirmed = None
         if self._burst_steps_left <= 0:
             if not self._collectives.uses or (self._survey_steps_left <= 0 and now_ns >= self._survey_end_ns):
+                if self._survey_end_ns and (self._is_regular_survey or not self._regular_period):
+                    self._regular_period = regular_period(
+                        self._survey_cost_ns, self._step_times.usual_ns, self._settings.overhead_budget
+                    )
                 self._survey_end_ns = 0
-                self._is_first_survey = False
+                self._is_regular_survey = False
             elif self._survey_end_ns and now_ns >= self._next_burst_ns:
                 self._burst_steps_left = BURST_STEPS
                 self._next_burst_ns = now_ns + 1_000_000 * WINDOW_MS
@@ -270,6 +285,14 @@ class StepSampler:
         """Release the backends. The next step is recorded, to find those that remain or replace them."""
         self.reader.release_groups()
         self._record_this_step()
+
+
+def regular_period(survey_cost_ns: int, step_ns: float, budget: float) -> int:
+    """Return the number of steps between two regular surveys, or 0 if the duration of a step is not known."""
+    if not 0 < step_ns < math.inf:
+        return 0
+    period_ns = max(MIN_REGULAR_PERIOD_NS, survey_cost_ns / (REGULAR_SHARE * budget))
+    return 1 << math.ceil(math.log2(max(CALM_STEPS, period_ns / step_ns)))
 
 
 def _log_once_per_run(text: str) -> None:
