@@ -490,13 +490,14 @@ def _watch(note: Callable[..., None]) -> None:
     """Install the patches of ``adapters/watch``, before or after those of ``_attach``."""
     from lmres.adapters.watch.install import build
     from lmres.link.page import PAGE_BYTES
+    from lmres.link.settings import WatchSettings
 
     session = SimpleNamespace(
         page=bytearray(PAGE_BYTES),
         event_counter=itertools.count(1),
         send=lambda message: note(json.loads(message.encode())),
     )
-    watch = build(session)  # type: ignore[arg-type]
+    watch, _ = build(session, WatchSettings(counts_always=True))  # type: ignore[arg-type]
     atexit.register(lambda: note({"marks": next(session.event_counter), "left": watch.phase_stack}))
 
 

@@ -8,13 +8,14 @@ WATCHED = """
     import itertools, time, types
     from lmres.adapters.runtime import gloo_threads
     from lmres.link import page
+    from lmres.link.settings import WatchSettings
     from lmres.adapters.watch import install
     from lmres.rendezvous.workers.progress import decode
 
     memory = bytearray(page.PAGE_BYTES)
     page.HEADER.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
     session = types.SimpleNamespace(page=memory, event_counter=itertools.count(1), send=lambda line: None)
-    watch = install.build(session)
+    watch, _ = install.build(session, WatchSettings(counts_always=True))
     gloo_threads.install()
     dist.init_process_group("nccl")
     x, model = torch.ones(8, device="cuda"), torch.nn.Linear(8, 8).cuda()

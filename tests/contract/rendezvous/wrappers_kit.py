@@ -35,12 +35,13 @@ def make_python(folder: Path, *, has_lmres: bool = True, has_packages: bool = Fa
 
 
 SMALL_TORCH = {
-    "__init__.py": "",
+    "__init__.py": "from torch import nn\n",
+    "nn/__init__.py": "class Module:\n    def __call__(self): pass\n",
     "cuda/__init__.py": "def _lazy_call(call): pass\n",
     "cuda/graphs.py": "",
     "distributed/__init__.py": "def is_available(): return False\n",
     "nn/modules/module.py": "def register_module_parameter_registration_hook(hook): pass\n",
-    "compiler.py": "def is_compiling(): return False\n",
+    "compiler.py": "def is_compiling(): return False\nis_dynamo_compiling = is_compiling\n",
     "optim/optimizer.py": (
         "class Optimizer:\n    profile_hook_step = staticmethod(lambda step: step)\n"
         "def step():\n    Optimizer.profile_hook_step(lambda optimizer: None)(None)\n"

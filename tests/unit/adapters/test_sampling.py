@@ -23,6 +23,7 @@ def train(monkeypatch):
     monkeypatch.setattr(sampling, "CallSiteProfiler", lambda _: SimpleNamespace(due_s=0.0))
     monkeypatch.setattr(sampling, "RecorderReader", lambda *_: Mock(training_backends=[], problem=lambda: ""))
     monkeypatch.setattr(sampling.cuda_graphs, "before_recording", [])
+    monkeypatch.setattr(sampling.step_hooks, "count_users", [])
 
     def train(steps, step_s, recording_s, **settings):
         watch = Mock(is_detailed=True, phase_times_ns=[0] * 9)

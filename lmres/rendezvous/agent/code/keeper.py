@@ -43,6 +43,7 @@ TICK_S = 0.5
 SUMMARY_INTERVAL_S = 2.0
 _DELAY_PER_NODE_S = 0.01
 _CLOSE_TIMEOUT_S = 2.0
+_RECENT_CHANGE_S = 3.0
 _FAILURES = (StoreError, OSError, ValueError, zlib.error, msgspec.MsgspecError)
 
 
@@ -58,6 +59,13 @@ class _Role:
 def _name_of(code: CodeVersion) -> str:
     """Return a version's name. The number alone is ambiguous, because the number of a declined update is reused."""
     return f"{code.number}.{code.request}"
+
+
+def _has_just_changed(path: str) -> bool:
+    try:
+        return abs(time.time() - Path(path).stat().st_mtime) < _RECENT_CHANGE_S
+    except OSError:
+        return False
 
 
 class CodeKeeper:
@@ -287,7 +295,10 @@ class CodeKeeper:
                 version.files.mark_live(path)
 
         if version.is_own:
-            if version.missing or self._disk.differing(version.files):
+            differing = self._disk.differing(version.files)
+            if version.missing or differing:
+                if self._shares_contents and any(map(_has_just_changed, differing)):
+                    time.sleep(TICK_S)  # the node that has written it may not have published that yet
                 with self._logging_failures():
                     self._exchange(version)  # another node may know that the job has written the file
         elif not self._comes_from_others(version, plan):
