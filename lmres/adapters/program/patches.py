@@ -174,7 +174,7 @@ class ForwardPatch:
         known = self._trainable_owners.get(id(module))
         if known is not None and (owner := known[0]()) is not None:
             parameters = owner._parameters  # in TorchScript, this is no dict and has no ``get``
-            parameter = parameters[known[1]] if known[1] in parameters else None  # noqa: SIM401
+            parameter: Any = parameters[known[1]] if known[1] in parameters else None  # noqa: SIM401
             if type(parameter) is torch.nn.Parameter and parameter.requires_grad and not parameter.is_meta:
                 return True
             if parameter is not None and _is_trainable(parameter):
