@@ -53,7 +53,8 @@ def test_a_nan_that_trips_an_assertion_again_ends_the_run(tmp_path: Path) -> Non
     with kit.running(tmp_path, FORMS, "layers", nnodes="1:1", env=env) as run:
         node = run.cluster.start("a")
         assert node.wait_exit() == 76, node.log
-        assert "the non-finite values recurred" in run.plan(3)["reason"], node.log
+        # NCCL's watchdog may abort a worker before it has reported its loss, which takes another attempt.
+        assert "stop: the non-finite values recurred" in node.log
 
 
 def test_a_graph_with_the_optimizer_skips_a_bad_batch(tmp_path: Path) -> None:
