@@ -264,8 +264,8 @@ class Detection(Section):
     )
     record_collectives: Literal["sampled", "always"] = setting(
         "sampled",
-        "When each collective is recorded in Python, which takes 0.1 to 0.3 ms. sampled: in the first steps, and after"
-        " steps have become slower.",
+        "When each collective is recorded in Python, which takes 0.1 to 0.3 ms. sampled: in the first steps, after"
+        " steps have become slower, and at long intervals.",
     )
     straggler: Straggler = Straggler()
     corruption: Corruption = Corruption()

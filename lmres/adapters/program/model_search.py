@@ -26,7 +26,7 @@ def find_owners(parameters: list[torch.Tensor], known_models: Collection[torch.n
     child_ids = {id(child) for module in modules for child in module._modules.values()}
     candidates = [(_held_positions(module, positions), module) for module in modules if id(module) not in child_ids]
     # A traced graph may hold the parameters too, but it has fewer submodules than the model.
-    candidates.sort(key=lambda pair: (-len(pair[0]), min(pair[0], default=0), -len(list(walk_modules(pair[1])))))
+    candidates.sort(key=lambda pair: (-len(pair[0]), min(pair[0], default=0), -len(walk_modules(pair[1]))))
 
     covered: set[int] = set()
     for held, module in candidates:

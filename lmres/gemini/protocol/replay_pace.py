@@ -66,8 +66,8 @@ class ReplayPace:
         """
         if interval == self.interval:
             return self
-        turns = max(0, (after_step - self.first_step) // self.interval + 1)
-        return ReplayPace(interval, self.first_step + turns * self.interval, self.first_turn + turns)
+        first_step = self.next_step(after_step)
+        return ReplayPace(interval, first_step, self.first_turn + (first_step - self.first_step) // self.interval)
 
 
 def choose_replay_interval(
