@@ -14,6 +14,7 @@ parameters with the full shapes instead.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType
 from typing import Any, ClassVar
@@ -31,6 +32,7 @@ from lmres.adapters.spi.layers import PlainLinear
 from lmres.adapters.variables import names, views
 
 _ENGINE_MODULE = "deepspeed.runtime.engine"
+_PIPELINE_MODULE = "deepspeed.runtime.pipe.module"
 _CPU_ADAM_MODULE = "deepspeed.ops.adam.cpu_adam"
 _PROCESS_LOCAL_MODULES = (
     "runtime.zero",
@@ -144,6 +146,9 @@ class DeepSpeed(Framework):
 
     def inner(self, root: Module) -> Module:
         return root.module
+
+    def is_layer_list(self, module: Module) -> bool:
+        return isinstance(module, getattr(sys.modules.get(_PIPELINE_MODULE), "PipelineModule", ()))
 
     def plain_layer_class(self, module: Module) -> type[Module] | None:
         is_partitioned_linear = type(module) is torch.nn.Linear and "ds_id" in vars(module)

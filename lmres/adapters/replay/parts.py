@@ -12,6 +12,7 @@ For sharded models and compiled code, a stand-in is replayed instead of the modu
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field, replace
 from inspect import getattr_static
@@ -34,7 +35,7 @@ from lmres.adapters.replay.stand_ins import (
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.forms import SHARDED_REASON, TensorSpec, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of, plain_layer_class
+from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of, managed_modules, plain_layer_class
 from lmres.adapters.spi.side_effects import is_compiled
 
 MAX_PARAMETER_FRACTION = 0.25
@@ -48,8 +49,6 @@ _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "
 # The torch packages whose modules are replayed. Torch's other module classes are wrappers that act on their children.
 _TORCH_LAYER_PACKAGES = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
-_PIPELINE_STAGES = frozenset({"PipelineModule"})
-"""The classes of parallelism libraries that only call their layers in order, so that the layers can be replayed."""
 _PARALLELISM_LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
 _DISTRIBUTED_TENSOR_CLASSES = frozenset({"DTensor", "AsyncCollectiveTensor"})
 """The tensor classes that tensor parallelism passes between modules."""
@@ -225,7 +224,7 @@ class ReplayCatalog:
 
     def assign_parameter_fractions(self, roots: list[Module]) -> None:
         """Set each covered part's ``parameter_fraction``. A parameter counts for the smallest part that contains it."""
-        sizes = {id(parameter): _size(parameter) for root in roots for parameter in root.parameters()}
+        sizes = {key: size for root in roots for key, size in _parameter_sizes(root).items()}
         total = sum(sizes.values()) or 1
         smallest_first = sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules()))
         for part in smallest_first:
@@ -368,7 +367,8 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
     stand_ins = StandInFactory(root)
     layer_ids = set(map(id, root_framework.replay_layers(unwrap_module(root))))
     compiled_ids = {id(child) for module in root.modules() if _is_compiled(module) for child in module.modules()}
-    max_parameters = MAX_PARAMETER_FRACTION * _count_parameters(model)
+    sizes = _parameter_sizes(root)
+    max_parameters = MAX_PARAMETER_FRACTION * _count_parameters(model, sizes)
     skipped_ids: set[int] = set()
     memo: dict[int, Module] = {}
     check_member = functools.cache(_check_stand_in_member)
@@ -385,14 +385,14 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
         if not is_layer:
             if id(module) in skipped_ids or unwrap_module(module) is not module:
                 continue
-            if type(module).__name__ in _PIPELINE_STAGES:
+            if root_framework.is_layer_list(module):
                 continue
             if reason := _check_wrapper(module):
                 skipped_ids.update(map(id, module.modules()))
                 yield ReplayPart(label, module, reason)
                 continue
             has_children = any(True for _ in module.children())
-            is_large = has_children and (module is model or _count_parameters(module) > max_parameters)
+            is_large = has_children and (module is model or _count_parameters(module, sizes) > max_parameters)
             if is_large or framework.class_of(module).__name__ in _CONTAINERS:
                 continue
 
@@ -432,13 +432,19 @@ def _attach_stand_in(part: ReplayPart, stand_ins: StandInFactory, source: Module
         _set_inputs(part, [input_spec], single_argument, size=0)
 
 
-def _count_parameters(module: Module) -> int:
-    return sum(map(_size, module.parameters()))
+def _count_parameters(module: Module, sizes: dict[int, int]) -> int:
+    return sum(sizes[id(parameter)] for parameter in module.parameters())
 
 
-def _size(parameter: torch.Tensor) -> int:
-    """Return the number of a parameter's elements, even while ZeRO stage 3 has emptied the parameter."""
-    return int(getattr(parameter, "ds_numel", parameter.numel()))
+def _parameter_sizes(root: Module) -> dict[int, int]:
+    """Return the number of elements of each parameter by its id, even while a framework has emptied the parameter."""
+    sizes = {id(parameter): parameter.numel() for parameter in root.parameters()}
+    for framework, module in managed_modules(root):
+        for owner, name, spec in framework.gathered_forms(module):
+            key = id(owner._parameters.get(name))
+            if sizes.get(key) == 0:
+                sizes[key] = math.prod(spec.shape)
+    return sizes
 
 
 def _stand_in_source(framework: Framework, module: Module) -> Module | None:

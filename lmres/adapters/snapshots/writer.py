@@ -32,6 +32,7 @@ from lmres.gemini.client.mapped import Grant
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import Seal, StepNotFinite, Withdraw
 from lmres.gemini.protocol.program_changes import ProgramChanges
+from lmres.system.collector import gc_paused
 
 RESERVE_HEADROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
@@ -229,6 +230,7 @@ class SnapshotWriter:
         self.seal()
         return self.vault.poll_forced(step, capture_and_seal, wait_for_replication=wait_for_replication)
 
+    @gc_paused()
     @cached_lookups()
     def capture(self, step: int, collect: CollectFn) -> bool:
         """Start copying the state of ``step`` into a buffer, requesting larger buffers if necessary.

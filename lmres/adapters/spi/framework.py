@@ -278,6 +278,10 @@ class Framework(ReleasedFramework):
         """Yield layers that can be replayed even though their parent modules are not plain PyTorch."""
         return ()
 
+    def is_layer_list(self, module: Module) -> bool:
+        """Return whether a module of the framework only calls its children in order, so that they can be replayed."""
+        return False
+
     def class_of(self, module: Module) -> type:
         """Return the module's original class, before the framework replaced it."""
         return type(module)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import gc
 import itertools
-import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,6 +31,7 @@ from lmres.adapters.variables.nodes import (
 from lmres.adapters.variables.tensors import TensorCollector
 from lmres.adapters.variables.values import Records
 from lmres.errors import LmresError
+from lmres.system.collector import gc_paused
 
 MAX_SHORT_LENGTH = 64
 """Containers with more items than this are *long*. A long container from the setup is not walked until it changes."""
@@ -49,15 +47,6 @@ _MIN_OBJECT_ID = 1 << 20
 _UNSHARED_REFCOUNT = 3
 """The reference count of an item that only its list holds: the list, a slice of it, and the ``getrefcount`` call."""
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
-_gc_pauses: list[bool] = []
-
-
-def _enable_gc_in_child() -> None:
-    if _gc_pauses:  # another thread may fork during a walk
-        gc.enable()
-
-
-os.register_at_fork(after_in_child=_enable_gc_in_child)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +113,7 @@ def walk(
             return children
         return [child if type(child) in NUMBERS else to_part(child) for child in children]
 
-    with plain_tensor_ops(), _gc_disabled():
+    with plain_tensor_ops(), gc_paused():
         graph = [GraphNode(Kind.SCOPE, "", list(roots), to_parts(list(roots.values())))]
         for value in itertools.islice(objects, 1, None):  # the list grows during the iteration
             baseline_index = None if is_baseline else baseline.index_of(value)
@@ -180,24 +169,6 @@ def _drop_loop_state(node: GraphNode) -> None:
     node.names = list(from_setup)
     node.values = list(from_setup.values())
     node.items = ()
-
-
-@contextlib.contextmanager
-def _gc_disabled() -> Iterator[None]:
-    """Disable the garbage collector during a walk.
-
-    A walk creates no garbage, but allocates enough lists to trigger collections that scan all of the program's objects.
-    """
-    if not gc.isenabled():
-        yield
-        return
-    _gc_pauses.append(True)
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
-        _gc_pauses.pop()
 
 
 def _make_node(

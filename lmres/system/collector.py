@@ -1,0 +1,35 @@
+"""Pause the garbage collector for a short block of code."""
+
+import contextlib
+import gc
+import os
+from collections.abc import Iterator
+
+_pauses: list[bool] = []
+
+
+def _enable_in_child() -> None:
+    if _pauses:  # another thread may fork during a pause
+        gc.enable()
+
+
+os.register_at_fork(after_in_child=_enable_in_child)
+
+
+@contextlib.contextmanager
+def gc_paused() -> Iterator[None]:
+    """Disable the garbage collector in this block, unless it is disabled already.
+
+    Code that creates no garbage may still allocate enough lists to trigger collections that scan all of the program's
+    objects.
+    """
+    if not gc.isenabled():
+        yield
+        return
+    _pauses.append(True)
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+        _pauses.pop()
