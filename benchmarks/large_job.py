@@ -17,7 +17,8 @@ sooner, the policy sets ``detection.straggler.windows`` to 1. Each start is meas
 - ``first steps``: the same ratio for steps 5 to 25
 
 All figures are medians of the blocks or starts. ``--nvrx`` adds NVIDIA's ``ft_launcher`` with a heartbeat in each step,
-which must be installed for this interpreter. Its straggler detector needs a GPU.
+which must be installed for this interpreter. Use it only with a core for each worker of the three products, or the
+ratios are noise. NVIDIA's straggler detector needs a GPU.
 """
 
 from __future__ import annotations
