@@ -35,7 +35,7 @@ from lmres.adapters.replay.stand_ins import (
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.forms import SHARDED_REASON, TensorSpec, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of, managed_modules, plain_layer_class
+from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of, is_layer_list, managed_modules, plain_layer_class
 from lmres.adapters.spi.side_effects import is_compiled
 
 MAX_PARAMETER_FRACTION = 0.25
@@ -385,7 +385,7 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
         if not is_layer:
             if id(module) in skipped_ids or unwrap_module(module) is not module:
                 continue
-            if root_framework.is_layer_list(module):
+            if is_layer_list(module):
                 continue
             if reason := _check_wrapper(module):
                 skipped_ids.update(map(id, module.modules()))

@@ -54,6 +54,11 @@ def plain_layer_class(module: Module) -> type[Module] | None:
     return next(filter(None, (framework.plain_layer_class(module) for framework in _frameworks)), None)
 
 
+def is_layer_list(module: Module) -> bool:
+    """Return whether a module belongs to a framework, and only calls its children in order."""
+    return any(framework.is_layer_list(module) for framework in _frameworks)
+
+
 def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
     """Return the models in ``root`` that need auxiliary files, each with the file contents by name."""
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
