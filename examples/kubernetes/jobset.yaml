@@ -30,6 +30,8 @@ spec:
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
               - action: FailJob        # 1: stopped, or failed for good. 64: wrong configuration. 76: no progress
                 onExitCodes: {containerName: node, operator: In, values: [1, 64, 76]}
+              - action: FailJob
+                onExitCodes: {containerName: progress, operator: In, values: [76]}
           template:
             metadata:
               labels: {app: train}
@@ -51,6 +53,23 @@ spec:
                 runAsGroup: 1000
                 fsGroup: 1000          # may write to the volumes
                 seccompProfile: {type: RuntimeDefault}
+              initContainers:          # ends the JobSet if its restarts save no new step
+                - name: progress
+                  image: registry.example.com/train:1
+                  command: [sh, -c]
+                  args:
+                    - |
+                      mark=/checkpoints/.started-$JOBSET-$(echo /checkpoints/*/step-* | cksum | tr -dc 0-9)
+                      [ -L "$mark" ] || ln -s "$ATTEMPT" "$mark"
+                      [ $((ATTEMPT - $(readlink "$mark"))) -lt 5 ] || { echo "5 jobs have saved no new step"; exit 76; }
+                  env:
+                    - name: JOBSET
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+                    - name: ATTEMPT
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/restart-attempt']"}}
+                  securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+                  volumeMounts:
+                    - {name: checkpoints, mountPath: /checkpoints}
               containers:
                 - name: node
                   image: registry.example.com/train:1   # built from the Dockerfile

@@ -11,6 +11,7 @@
 set -uo pipefail
 
 STANDBYS=${STANDBYS:-1} # how many of the nodes wait
+IDLE_JOBS=${IDLE_JOBS:-3} # how many jobs in a row may end without saving a new step
 FIRST=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 export PET_RDZV_ENDPOINT=$FIRST:29400
 # This script runs on the first node, so after its loss the job must be requeued anyway. To train on with etcd instead,
@@ -44,6 +45,14 @@ agent() { # runs on every node
 
 ended() { grep -rlxE "$1" "$2" | sed 's|.*/||' | sort -u | paste -sd,; } # CODE FOLDER: names the nodes that ended so
 
+is_stuck() { # returns 0 if the saved steps are the same as at the start of the last IDLE_JOBS jobs
+    (($(grep -lxF "$(saved_steps)" "${ENDED%/*}"/*.started | wc -l) >= IDLE_JOBS))
+}
+
+saved_steps() { # prints a digest of the steps in the policy's checkpoint directory
+    lmres checkpoints list "$(lmres policy show policy.yaml | sed -n 's/^ *directory: //p')" --json | grep '"step"' | cksum
+}
+
 finish() { # decides by the exit codes of the agents; returns 0 if the run succeeded
     local sick
     if [[ $(ended 0 "$ENDED") ]]; then
@@ -51,6 +60,8 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
         return 0
     elif [[ $(ended '64|76' "$ENDED") ]]; then
         echo "not requeued: the configuration is wrong (64), or the program fails again and again (76); see above"
+    elif [[ $(ended 75 "$ENDED") ]] && is_stuck; then
+        echo "not requeued: $IDLE_JOBS jobs in a row have saved no new step; see above"
     elif [[ ${warned:-} || $(ended 75 "$ENDED") ]]; then
         sick=$(ended 69 "${ENDED%/*}")
         echo "requeued${sick:+, without $sick}"
@@ -65,8 +76,9 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
 
 ENDED=$PWD/ended/$SLURM_JOB_ID/${SLURM_RESTART_COUNT:-0} # one file for each node, with the exit code of its agent
 mkdir -p "$ENDED"
-export STANDBYS FIRST ENDED
-export -f agent ended finish
+saved_steps >"$ENDED.started"
+export STANDBYS IDLE_JOBS FIRST ENDED
+export -f agent ended is_stuck saved_steps finish
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" bash -c 'agent "$@"' agent "$@" &
 step=$!
 trap 'warned=yes; kill -USR1 "$step"' USR1 # srun passes it on to the agents, which save the state and end

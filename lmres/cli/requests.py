@@ -51,6 +51,10 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
     parse_seconds = positive_duration(86_400, "seconds")
     if name in ("drain", "readmit"):
         parser.add_argument("node", metavar="NODE", help="node id, as shown by lmres status")
+        if name == "drain":
+            parser.add_argument(
+                "--force", action="store_true", help="drain the node even if the run has no snapshot yet"
+            )
     elif name == "stop":
         parser.add_argument(
             "--wait",
@@ -120,7 +124,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
                 message = f"{result.message}; all agents left the run after {waited_s:.1f} s"
                 result = replace(result, ended=True, waited_s=round(waited_s, 3), message=message)
         else:
-            result = hold_node(observer, arguments.node, name, reason)
+            result = hold_node(observer, arguments.node, name, reason, force=name == "drain" and arguments.force)
 
     output.emit(asdict(result), "\n".join(wrap(result.message, width=output_width())))
     return 0 if has_succeeded else 1

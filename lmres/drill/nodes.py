@@ -297,7 +297,7 @@ class DrillNodes:
                 reason = f"made unhealthy by lmres drill at {time.strftime('%H:%M:%S')}\n"
                 write_text_atomically(self.cluster.folder / f"unhealthy-{name}", reason)
             case "drain":
-                hold_node(self.observer, name, "drain", "lmres drill")
+                hold_node(self.observer, name, "drain", "lmres drill", force=True)
             case "stop_agent":
                 agent.signal(signal.SIGSTOP)
             case _:

@@ -1,6 +1,6 @@
 """The layout of the progress page, the shared memory in which a worker publishes its progress.
 
-The agent reads the page in ``lmres.rendezvous.workers.progress``. The worker is the only writer, except for four words.
+The agent reads the page in ``lmres.rendezvous.workers.progress``. The worker is the only writer, except for five words.
 All numbers are native machine words, and times are CLOCK_MONOTONIC nanoseconds.
 
 ========= ==========================================================================================================
@@ -10,7 +10,9 @@ offset    content
 24        completed steps, time of the last step, time of the first step
 48        number of recorded events, time of the last event
 64        the main thread's phase (an index into ``lmres.scout.hangs.report.PHASES``) and its start time
-80        unused
+80        the longest timeout that the program has given a process group, in milliseconds, or 0
+88        written by the agent: 1 while a recovery is being planned
+96        unused
 104       1 while phases and collectives are being recorded
 112       number of process groups in the table at offset 512
 120       written by the agent: the step after which the worker must pause, or 0
@@ -56,6 +58,8 @@ FIRST_STEP_TIME_OFFSET = 40
 EVENT = struct.Struct("@QQ")  # event count, time of the last event
 EVENT_OFFSET = 48
 EVENT_PHASE = struct.Struct("@QQQQ")  # the fields of EVENT, then the current phase and its start time
+GROUP_TIMEOUT_OFFSET = 80
+RECOVERY_OFFSET = 88
 RECORDING = struct.Struct("@Q")
 RECORDING_OFFSET = 104
 GROUP_COUNT = struct.Struct("@Q")

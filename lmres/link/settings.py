@@ -57,6 +57,8 @@ class ResumeSettings:
     """The step that the run had reached before this restart."""
     hands_off: bool = False
     """Whether to end protection once the program has resumed."""
+    withheld_steps: Sequence[int] = ()
+    """The first and the last step without scheduled snapshots and replay. Empty if there are none."""
     adapter: str | None = None
     """The user's framework adapter, as ``package.module:Class``."""
     exact_only: bool = False
@@ -91,6 +93,8 @@ class ResumeSettings:
     """The policy's ``recovery.nonfinite_timeout_s``."""
     program_causes_nonfinite: bool = False
     """Whether an earlier rerun showed that the data or the program itself produces NaNs."""
+    retries_nonfinite: bool = False
+    """Whether NaN that recurs in the repeated steps ends the worker again, so that another node can repeat them."""
     careful_since: int = 0
     """The last numerical fault that caused a rollback began after this step."""
     careful_until: int = 0
@@ -121,6 +125,10 @@ class ResumeSettings:
     def reruns_numerical_fault(self) -> bool:
         """Whether the worker will repeat steps in which a numerical fault may have begun."""
         return self.resume_step < self.careful_until
+
+    def withholds(self, step: int) -> bool:
+        """Return whether ``step`` is one of ``withheld_steps``."""
+        return bool(self.withheld_steps) and self.withheld_steps[0] <= step <= self.withheld_steps[1]
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

@@ -71,7 +71,7 @@ class StopResult:
     waited_s: float | None = None
 
 
-def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> HoldResult:
+def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str, *, force: bool = False) -> HoldResult:
     """Drain or readmit a node by writing a ``NodeOverride``, unless the node is already in that state.
 
     Args:
@@ -79,9 +79,10 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> 
         node_id: The node to drain or readmit.
         kind: The action to request.
         reason: The operator's reason, shown in the status and in the logs.
+        force: Whether to drain a node even if the program would then run from its beginning.
 
     Raises:
-        ConfigError: If the run has no such node.
+        ConfigError: If the run has no such node, or if the node trains and there is no snapshot yet.
         NoSuchRun: If the run is over or unreachable.
     """
 
@@ -98,6 +99,12 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> 
             needs_write = is_drained or view.quarantine_reason(node_id) is not None
         if not needs_write:
             return None
+        entry = observer.read_leases().get(node_id) if kind == "drain" and not force else None
+        if entry is not None and entry.lease is not None and entry.lease.timeout_ms is not None:
+            raise ConfigError(
+                f"{node_id} is not drained, because the run has no snapshot yet and might start again from its "
+                "beginning; wait until 'lmres status' shows a snapshot, or use 'lmres drain --force'"
+            )
 
         override = NodeOverride(node_id=node_id, kind=kind, generation=view.generation, reason=reason)
         # Fail if a new plan was committed meanwhile: a readmission must not undo a later quarantine.

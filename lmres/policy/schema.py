@@ -76,7 +76,8 @@ class HeartbeatPolicy(Section):
         0.5, "Time between two heartbeats of an agent."
     )
     timeout_s: Annotated[float, Meta(ge=0.03, le=MAX_SECONDS)] = setting(
-        5.0, "An agent without a heartbeat for this long counts as lost; at least 3 * interval_s."
+        15.0,
+        "A silent agent whose connections are still open counts as lost after this long; at least 3 * interval_s.",
     )
 
     def problems(self) -> Iterator[tuple[str, str]]:

@@ -22,6 +22,10 @@ ErrorSource = Literal["hardware", "program", "memory", "peer", "unclear"]
 _API_ERROR_PREFIX = r"(?:(?:CUDA|HIP)(?: driver| runtime)? (?:error|failure)|Triton Error \[\w+\])\W+(?:\d+\W+)?"
 """Required prefix for phrases that are too generic to match on their own, such as "invalid argument"."""
 _STATUS = r"(?:CU|HIP)(?:BLAS|DNN|SPARSE|SOLVER)_STATUS_"
+PEER_TIMEOUT = re.compile(
+    r"DeepEP [^\n]{0,80}timeout|SymmetricMemory[^\n]{0,40}: rank \d+ failed to (?:send|receive) signal"
+)
+"""The message of a library that communicates outside NCCL, and has waited too long for another rank."""
 
 _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
     (
@@ -58,6 +62,7 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             r"Failed to CUDA (?:host )?c?alloc",
         ),
     ),
+    ("peer", (PEER_TIMEOUT.pattern,)),  # the kernel then traps, which looks like a launch failure
     (
         "unclear",
         (

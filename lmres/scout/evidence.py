@@ -77,9 +77,18 @@ _OUTAGE_TYPES = (
     r"|RemoteDisconnected|ServerDisconnectedError|IncompleteRead(Error)?|ChunkedEncodingError|SSLEOFError"
     r"|(Remote)?ProtocolError|ClientPayloadError|ServiceUnavailable(Error)?"
 )
+_FULL_DISK = re.compile(
+    rf"No space left on device|Disk quota exceeded|\[Errno ({errno.ENOSPC}|{errno.EDQUOT})\]"
+    r"|\bunexpected pos \d+ vs \d+|PytorchStreamWriter failed writing file[^\n]*file write failed"
+)
+"""Matches a full disk in the words of the C library, which Python and safetensors quote, and of ``torch.save``."""
+FULL_DISK_HINT = "a file could not be written, probably because its disk or quota is full"
+_CHECKPOINT_ERROR = "torch.distributed.checkpoint.api.CheckpointException"
+"""DCP raises this on all ranks, and quotes the errors of those that failed."""
 _OUTAGE_HTTP_STATUS = r"(408|429|50[0234])"
 _OUTAGE = re.compile(
-    rf"\b({_OUTAGE_TYPES})[:(]|\[Errno ({_OUTAGE_ERRNOS}|-3)\]|(TimeoutError|timeout|URLError): .*timed out"
+    rf"\b({_OUTAGE_TYPES})[:(]|\[Errno ({_OUTAGE_ERRNOS}|-3)\]|\(os error ({_OUTAGE_ERRNOS})\)"
+    r"|(TimeoutError|timeout|URLError): .*timed out"
     rf"|(?i:\b(http|status|server error)\w*\b[^\d\n]{{0,16}}){_OUTAGE_HTTP_STATUS}\b"
     rf"|\b{_OUTAGE_HTTP_STATUS} (Server|Client) Error"
     r"|Service Unavailable|Bad Gateway|Gateway Time-?out|Too Many Requests|StatusCode\.UNAVAILABLE"
@@ -133,6 +142,8 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
     if is_address_in_use(message):
         detail += "; give the program a free port, or end the process that has this one"
         return FaultFinding(failure_class="user_exception", weight="primary", detail=detail)
+    if is_disk_full(type_name, message):
+        return FaultFinding(failure_class="user_exception", weight="primary", detail=f"{detail} ({FULL_DISK_HINT})")
     if type_name in _CONNECTION_TYPES or class_name in {"DistNetworkError", "DistStoreError"}:
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
     if type_name == DESYNC_TYPE:
@@ -166,9 +177,16 @@ def is_outage(type_name: str, message: str, last_lines: Sequence[str] = ()) -> b
         message: The exception's ``str()``.
         last_lines: The last lines of the traceback.
     """
-    if type_name.startswith(("torch.", "lmres.")) or any("/multiprocessing/" in line for line in last_lines):
+    is_own_error = type_name.startswith(("torch.", "lmres.")) and type_name != _CHECKPOINT_ERROR
+    if is_own_error or any("/multiprocessing/" in line for line in last_lines):
         return False
-    return _OUTAGE.search(f"{type_name}: {message}") is not None
+    return is_disk_full(type_name, message) or _OUTAGE.search(f"{type_name}: {message}") is not None
+
+
+def is_disk_full(type_name: str, message: str) -> bool:
+    """Return whether an exception of the program reports a full disk. Shared memory does not count as a disk."""
+    is_shared_memory = re.search(r"/dev/shm|file </torch_|shared memory", message) is not None
+    return not (type_name.startswith("lmres.") or is_shared_memory) and _FULL_DISK.search(message) is not None
 
 
 def is_address_in_use(message: str) -> bool:

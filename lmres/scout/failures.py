@@ -54,6 +54,11 @@ class FailureTraits:
     """Whether an agent that observes the failure publishes evidence. If not, it is reported along with the plan."""
     invalidates_state: bool = False
     """Whether the steps since the last certified state can no longer be trusted."""
+    is_verdict: bool = False
+    """Whether lmres has decided to stop workers that plain torchrun would have left running.
+
+    Such a failure spends none of the user's restarts.
+    """
     accumulates: bool = False
     """Whether the failure can build up over a process's lifetime, like a memory leak.
 
@@ -65,15 +70,19 @@ _TRAITS: dict[FailureClass, FailureTraits] = {
     "process_crash": FailureTraits("unclear", "ended", simulated_as="process_crash"),
     "user_exception": FailureTraits("program", "ended", simulated_as="process_crash"),
     "out_of_memory": FailureTraits("unclear", "ended", simulated_as="process_crash", accumulates=True),
-    "hang": FailureTraits("unclear", "stuck", simulated_as="hang"),
-    "collective_desync": FailureTraits("program", "stuck", simulated_as="hang"),
-    "straggler": FailureTraits("node", "running", simulated_as="node_unhealthy"),
-    "silent_corruption": FailureTraits("node", "running", simulated_as="node_unhealthy", invalidates_state=True),
-    "bad_numbers": FailureTraits("unclear", "running", simulated_as="process_crash"),
+    "hang": FailureTraits("unclear", "stuck", simulated_as="hang", is_verdict=True),
+    "collective_desync": FailureTraits("program", "stuck", simulated_as="hang", is_verdict=True),
+    "straggler": FailureTraits("node", "running", simulated_as="node_unhealthy", is_verdict=True),
+    "silent_corruption": FailureTraits(
+        "node", "running", simulated_as="node_unhealthy", invalidates_state=True, is_verdict=True
+    ),
+    "bad_numbers": FailureTraits("unclear", "running", simulated_as="process_crash", is_verdict=True),
     "node_lost": FailureTraits("outside", "ended", simulated_as="node_lost", has_evidence=False),
-    "node_unhealthy": FailureTraits("node", "ended", simulated_as="node_unhealthy", has_evidence=False),
+    "node_unhealthy": FailureTraits(
+        "node", "ended", simulated_as="node_unhealthy", has_evidence=False, is_verdict=True
+    ),
     "drain": FailureTraits("outside", "ended", simulated_as="", has_evidence=False),
-    "store_lost": FailureTraits("outside", "ended", simulated_as="process_crash"),
+    "store_lost": FailureTraits("outside", "ended", simulated_as="process_crash", is_verdict=True),
     "unknown": FailureTraits("program", "ended", simulated_as="process_crash"),
 }
 _TRAITS_BY_NAME: dict[str, FailureTraits] = {kind: _TRAITS[kind] for kind in FAILURE_CLASSES}

@@ -400,7 +400,7 @@ class Process:
         problem = states.prepare(self, plan, workers.slot)
         if not problem:
             self.restored = key
-            workers.vault = None if plan.fallback.hands_off else workers.vault
+            workers.vault = None if plan.fallback.stays_unprotected else workers.vault
             return
         self.world.log(f"{self.name} {problem}")
         workers.state = "failed"

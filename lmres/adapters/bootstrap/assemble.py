@@ -62,11 +62,18 @@ class Attachment:
             return
         if is_program_error:
             self.checkpointer.check_last_losses()
+            self.checkpointer.withdraw_failed_batch()
         self.engine.before_step()
         if self.engine.is_protected:
             self.checkpointer.flush()
             if is_program_error:
                 self.checkpointer.check_numerics_at_end("when the program raises an exception")
+
+    def finish_capture(self) -> None:
+        """Seal the pending capture, because the worker is about to wait for a recovery."""
+        if self.engine.is_protected and self.engine.phase == "live" and not cuda_graphs.is_recording():
+            self.engine.before_step()
+            self.checkpointer.flush()
 
     def start_at_step(self) -> None:
         """Record that the program starts its loop at the resume step itself, so that no seeking is needed."""

@@ -22,6 +22,7 @@ from lmres.adapters.runtime import (
     gloo_threads,
     group_store,
     master_port,
+    peer_errors,
     signals,
     startup_profiler,
     steps,
@@ -69,8 +70,9 @@ def install(
     gloo_threads.install()
     group_store.install(session.environment)
     master_port.install(session.environment)
-    if replica_config is None:  # each replica counts its own generations
+    if replica_config is None:  # each replica counts its own generations, and the others must not wait for it
         file_store.install(session.environment)
+        peer_errors.install(session)
     build_locks.install()
     if threading.current_thread() is threading.main_thread():  # only the main thread may set signal handlers
         session.set_signals(signals.SignalDeferrer(session))

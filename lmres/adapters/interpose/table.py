@@ -95,6 +95,17 @@ NEW_GROUPS = Patch(
     purpose="record that a rank is waiting for the setup of other ranks",
     reason="these functions block on the store or in C++",
 )
+GROUP_TIMEOUTS = Patch(
+    "torch.distributed.distributed_c10d._check_valid_timeout ._set_pg_timeout .set_timeout"
+    " torch.distributed.set_timeout",
+    purpose="wait for a busy worker at least as long as the program's own timeout",
+    reason="a process group does not tell whether the program has chosen its timeout",
+)
+PEER_ERRORS = Patch(
+    "torch.distributed.c10d_logger._get_msg_dict",
+    purpose="withhold the error about a lost peer while a recovery is coming; torch calls it only after an error",
+    reason="no hook fires when a collective raises",
+)
 GROUP_STORE = Patch(
     "torch.distributed.rendezvous._create_c10d_store",
     when=DURING_SETUP,

@@ -270,7 +270,9 @@ class NonFiniteDetector:
         """
         if not self.recovery.is_pending or self._suspicion is None or self._suspicion.finite_loss_period is not None:
             return
-        if self._inspector.has_models:
+        if self.recovery.has_saved_nan:
+            is_damaged = True
+        elif self._inspector.has_models:
             is_damaged = any(finding.role == PARAMETER for finding in self.review())
         else:
             is_damaged = self.recovery.is_still_damaged

@@ -21,6 +21,7 @@ from lmres.adapters.numbers.damage import NonFiniteDetector
 from lmres.adapters.numbers.inspection import TensorInspector
 from lmres.adapters.numbers.losses import LossMonitor, StepMetrics
 from lmres.adapters.numbers.readings import AsyncMetricReader
+from lmres.adapters.numbers.recovery import SelfRecovery
 from lmres.adapters.numbers.validation import SnapshotValidator
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import device_waits
@@ -203,6 +204,10 @@ class NumericsMonitor:
             functools.partial(self._on_update, step, applied_step, learning_rate, is_new_step)
         )
         return isinstance(reading, AsyncRead) or math.isfinite(sum(reading))
+
+    @property
+    def recovery(self) -> SelfRecovery:
+        return self._damage.recovery
 
     def before_save(self) -> None:
         """Scan all tensors for damage before the program saves a user checkpoint.

@@ -1,14 +1,17 @@
 """Give a program that causes NaN time to recover by itself (``recovery.on_nonfinite: auto``).
 
 If NaN recurs when the steps are repeated, the program or its data is the cause. From then on, damage is reported and
-training continues. The worker exits only if the model is still damaged after ``recovery.nonfinite_timeout_s`` or when
-the program ends. The planner then ends the run, or repeats the steps if they have not been repeated yet.
+training continues. The worker exits only if the model is still damaged after ``recovery.nonfinite_timeout_s``, or when
+the program ends without having handled the NaN. The planner then ends the run, or repeats the steps if they have not
+been repeated yet.
 """
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import torch
+from torch.utils import _pytree as pytree
 
 from lmres.adapters.numbers.inspection import count_nonfinite
 from lmres.adapters.runtime.reporter import Reporter
@@ -25,12 +28,16 @@ class _Episode:
         parameter: The local values of one damaged parameter. They show whether the program has recovered, even if it
             has dropped its model by the time the interpreter exits.
         nonfinite_count: The initial number of non-finite elements in ``parameter``.
+        has_saved_nan: Whether the program has saved tensors with NaN in this period.
+        has_saved_finite: Whether it has saved tensors without NaN.
     """
 
     damage: NumericalFaultDetected
     parameter: torch.Tensor | None
     nonfinite_count: int
     start_s: float = field(default_factory=time.monotonic)
+    has_saved_nan: bool = False
+    has_saved_finite: bool = False
 
 
 class SelfRecovery:
@@ -53,6 +60,10 @@ class SelfRecovery:
         return episode is not None and time.monotonic() - episode.start_s > self._settings.nonfinite_timeout_s
 
     @property
+    def has_saved_nan(self) -> bool:
+        return self._episode is not None and self._episode.has_saved_nan
+
+    @property
     def is_still_damaged(self) -> bool:
         """Whether the tracked parameter has at least as many non-finite elements as when the damage was found."""
         episode = self._episode
@@ -60,9 +71,29 @@ class SelfRecovery:
             return False
         return count_nonfinite(episode.parameter) >= episode.nonfinite_count
 
+    def record_save(self, contents: Sequence[object]) -> None:
+        """Record whether the arguments of a call that saves a checkpoint contain NaN. Scalars are not weights."""
+        episode = self._episode
+        if episode is None:
+            return
+        leaves = pytree.tree_leaves(list(contents))
+        leaves += [each for leaf in leaves if isinstance(leaf, torch.nn.Module) for each in leaf.parameters()]
+        tensors = [getattr(leaf, "_local_tensor", leaf) for leaf in leaves if isinstance(leaf, torch.Tensor)]
+        weights = [each for each in tensors if each.dim() and each.is_floating_point() and not each.is_meta]
+        if any(bool(each.isnan().any()) for each in weights):
+            episode.has_saved_nan = True
+        elif weights:
+            episode.has_saved_finite = True
+
+    def is_handled(self, *, has_stopped_early: bool) -> bool:
+        """Return whether a program that exits has dealt with the NaN: it has stopped or saved other weights instead."""
+        episode = self._episode
+        return episode is not None and not episode.has_saved_nan and (has_stopped_early or episode.has_saved_finite)
+
     def should_defer_to_program(self, fault: NumericalFault) -> bool:
         """Return whether training should continue despite ``fault``, instead of rolling back to repeat the steps."""
-        return self._settings.on_nonfinite == "auto" and (self._program_causes_nan or self._has_recurred(fault))
+        is_proved = self._has_recurred(fault) and not self._settings.retries_nonfinite
+        return self._settings.on_nonfinite == "auto" and (self._program_causes_nan or is_proved)
 
     def expect_nan(self) -> None:
         """Record that the program is known to cause NaN, although no steps were repeated to show it."""

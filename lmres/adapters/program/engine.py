@@ -46,10 +46,9 @@ from lmres.adapters.program.call_path import LoopTracker
 from lmres.adapters.program.loop_end import LoopExit
 from lmres.adapters.program.model_search import find_owners
 from lmres.adapters.program.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
-from lmres.adapters.program.setup_loops import would_handle_errors
 from lmres.adapters.program.skips import SkippedSteps
 from lmres.adapters.program.source import StatementId
-from lmres.adapters.runtime import device_waits, peer_errors, step_hooks
+from lmres.adapters.runtime import device_waits, step_hooks
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.steps import MultiOptimizerCounter
 from lmres.adapters.spi.engine import Phase
@@ -689,9 +688,6 @@ class ProgramEngine(ReleasedEngine):
         should_watch_exit = self.is_protected and self.resumer is None
         is_in_loop = loops.on_step(frame, should_watch_exit)
 
-        is_first_step = self.steps == self.started_at and self.is_protected and not self.is_followed
-        if is_first_step and would_handle_errors(frame):
-            peer_errors.delay_next()
         if not self.resume_step and loops.exit_watcher.is_watching:
             self.learned.setdefault(ITERATION_START_KEY, self.steps)
 

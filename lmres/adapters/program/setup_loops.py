@@ -197,12 +197,6 @@ class SetupLoopDetector:
         return self.calls[: setup_frames[-1].depth + 1]
 
 
-def would_handle_errors(frame: FrameType) -> bool:
-    """Return whether a retry loop or a sweep encloses the innermost loop. Both react to a failed training."""
-    loop_frames = [caller for caller in program_stack(frame) if _runs_loop(caller)]
-    return any(_is_retry_loop(caller) or _uses_database(caller) for caller in loop_frames[:-1])
-
-
 def _runs_loop(frame: FrameType) -> bool:
     return bool(function_for_frame(frame).active_loops(frame))
 

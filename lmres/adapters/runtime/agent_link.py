@@ -39,6 +39,14 @@ _S_IFMT = 0o170000
 _S_IFSOCK = 0o140000
 
 
+def hold_timeout_s() -> float:
+    """Return how long a worker that cannot continue waits for its agent before it exits."""
+    try:
+        return float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S))
+    except ValueError:
+        return DEFAULT_HOLD_S
+
+
 class WorkerSession:
     """The state of a worker process that is attached to its agent.
 
@@ -158,12 +166,7 @@ class WorkerSession:
         if not self.send(AwaitingRelease()):
             return
 
-        try:
-            hold_s = float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S))
-        except ValueError:
-            hold_s = DEFAULT_HOLD_S
-        deadline_s = time.monotonic() + hold_s
-
+        deadline_s = time.monotonic() + hold_timeout_s()
         reader = LinkReader()
         while self._is_channel_valid():
             remaining_s = deadline_s - time.monotonic()

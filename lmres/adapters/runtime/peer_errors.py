@@ -1,32 +1,93 @@
-"""Delays errors caused by a lost peer, in programs that would catch them and move on.
+"""Withhold the error about a lost peer from the program while a recovery is coming.
 
-When a rank dies, collectives on the other ranks fail immediately. A hyperparameter sweep would record the trial as
-failed, and a retry loop would rerun the setup, just before the agent stops the worker to resume that same training.
-Delaying the error gives the agent time to stop the worker first.
+When a rank dies, collectives on the other ranks fail at once. The program would react to that just before the agent
+stops it to resume the same training: a sweep would mark its trial as failed, and a tracker its run. The worker
+therefore waits where the error arises, until it is stopped. If the agent announces no recovery in time, the program
+gets the error.
+
+An error is seen in the functions of ``torch.distributed``, and at the end of a forward pass, backward pass or optimizer
+step. Elsewhere, as in ``Work.wait``, it is seen only in the steps whose collectives are recorded.
 """
 
+import contextlib
+import os
+import re
+import sys
+import threading
 import time
+from collections.abc import Callable
 
-from lmres.scout.evidence import was_closed_by_peer
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.runtime.agent_link import WorkerSession, hold_timeout_s
+from lmres.link.page import RECOVERY_OFFSET, STOPPED_OFFSET, WORD
+from lmres.scout.evidence import classify_exception
 
-DELAY_S = 30.0
-"""How long an error is delayed. If no recovery has stopped the worker by then, the program receives the error."""
-_should_delay = False
-
-
-def delay_next() -> None:
-    """Enable the delay for the next error that a lost peer causes."""
-    global _should_delay
-    _should_delay = True
-
-
-def is_delay_due() -> bool:
-    return _should_delay
+ANNOUNCEMENT_S = 5.0
+"""How long the agents may take to notice a death. A large process closes its connections seconds before it exits."""
+_POLL_S = 0.005
+_TIMEOUT = re.compile("timed out|timeout", re.IGNORECASE)
+_session: WorkerSession | None = None
+_released_step = -1
+"""The step in which the program last got such an error. Further errors of that step do not wait for an announcement."""
 
 
-def delay_if_peer_lost(error: RuntimeError) -> None:
-    """Sleep for ``DELAY_S`` if a gloo peer closed its connection, at most once per call to ``delay_next``."""
-    global _should_delay
-    if _should_delay and "gloo" in str(error) and was_closed_by_peer(str(error)):
-        _should_delay = False
-        time.sleep(DELAY_S)
+def install(session: WorkerSession) -> None:
+    """Enable ``withhold``, and call it for each error that leaves a function of ``torch.distributed``."""
+    global _session
+    _session = session
+
+    def wrap(original: Callable[..., object]) -> Callable[..., object]:
+        def describe_error(*args: object, **kwargs: object) -> object:
+            _, error, _ = sys.exc_info()
+            if isinstance(error, RuntimeError):
+                withhold(error)
+            return original(*args, **kwargs)
+
+        return describe_error
+
+    logger_module = sys.modules.get("torch.distributed.c10d_logger")
+    if hasattr(logger_module, "_get_msg_dict"):
+        patches.wrap(table.PEER_ERRORS, logger_module, "_get_msg_dict", wrap)
+
+
+def withhold(error: RuntimeError) -> None:
+    """If a lost peer explains the error, wait for the recovery. Return only if none is coming."""
+    global _released_step
+    session = _session
+    if session is None or not session.owns_page or not type(error).__module__.startswith(("builtins", "torch")):
+        return
+    message = str(error)
+    if classify_exception(type_name=type(error).__name__, message=message).weight != "secondary":
+        return
+
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and session.attachment is not None:
+        session.attachment.finish_capture()
+    start_s = time.monotonic()
+    may_be_announced = session.step != _released_step and not _TIMEOUT.search(message.partition("\n")[0])
+    while True:
+        waited_s = time.monotonic() - start_s
+        is_announced = _is_set(session, RECOVERY_OFFSET)
+        is_overdue = is_announced and waited_s >= hold_timeout_s()
+        if is_main and (is_overdue or _is_set(session, STOPPED_OFFSET)):  # the program may handle the agent's signal
+            _exit()
+        if is_announced:
+            session.mark_progress()
+        elif not may_be_announced or waited_s >= ANNOUNCEMENT_S:
+            _released_step = session.step
+            return
+        time.sleep(_POLL_S)
+
+
+def _is_set(session: WorkerSession, offset: int) -> bool:
+    return bool(WORD.unpack_from(session.page, offset)[0])
+
+
+def _exit() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # the program has closed or removed it
+            stream.flush()
+    os._exit(1)
+
+
+patches.skip_compilation(withhold.__code__, recursive=True)

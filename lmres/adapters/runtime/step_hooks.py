@@ -18,6 +18,7 @@ import torch
 from torch.compiler import is_compiling, is_dynamo_compiling
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.runtime import peer_errors
 from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
@@ -42,7 +43,11 @@ class HookCost:
 def _run_unrecorded(
     phase: int, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
 ) -> object:
-    return function(*args, **kwargs)
+    try:
+        return function(*args, **kwargs)
+    except RuntimeError as error:
+        peer_errors.withhold(error)
+        raise
 
 
 cost = HookCost()

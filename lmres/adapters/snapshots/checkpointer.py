@@ -9,7 +9,7 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from types import FrameType
 
@@ -47,6 +47,7 @@ from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks, optimizer_step_count
 from lmres.adapters.snapshots.writer import POLL_S, SnapshotWriter, WriterState, verify_assumptions
 from lmres.adapters.spi.released import ReleasedCheckpointer
+from lmres.adapters.variables.scopes import scope_of
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, hash_batch, resolve_hash
 from lmres.adapters.verification.verifier import ResumeVerifier
@@ -153,12 +154,17 @@ class Checkpointer(ReleasedCheckpointer):
         """The assumptions of the dry run that still await their values from the device."""
         self._defer_reason = ""
         self._inexact_reason = ""
+        self._is_batch_untried = False
+        """Whether the pending capture may hold a batch that has not reached a backward pass yet."""
+        self._batch_step = -1
+        """The last captured step whose snapshot may hold the next batch, if an older snapshot exists."""
         self._due_step = 0.0
         self._quiet_until_s = 0.0
 
         user_checkpoints.register_training_save_hook(self._on_training_save)
         user_checkpoints.register_save_hook(self._background.on_save)
         user_checkpoints.register_save_hook(self._check_before_save)
+        user_checkpoints.on_saved_contents = self._record_saved_contents
 
     @property
     def saved_step(self) -> int:
@@ -265,7 +271,7 @@ class Checkpointer(ReleasedCheckpointer):
         is_pause_requested = self._pause.is_requested(step)
         if urgency is not Urgency.NONE or is_pause_requested:
             self._defer_reason = self._handlers.defer_reason(frame) or self._background.defer_reason()
-        is_unconfirmed = self._verifier.is_verifying or schedule.is_in_trial(step)
+        is_unconfirmed = self._verifier.is_verifying or schedule.is_withheld(step)
         if self._pause.is_past_saved_step() or (is_unconfirmed and not schedule.is_forced(step)):
             schedule.record_skipped(step)
         elif urgency is not Urgency.NONE and not self._defer_reason:
@@ -349,7 +355,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(self.numerics.inspect_new_model, _Activity.NUMERICS)
         if self.numerics.is_check_due:
             self.check_numerics()
-        if self._writer.state is not WriterState.COPYING or self._gradients.is_check_pending:
+        if self._writer.state is not WriterState.COPYING or self._gradients.is_check_pending or self._is_batch_untried:
             return
         if not self._engine.boundaries.may_be_crossed(len(self._engine.objects.optimizers)):
             self._run_guarded(self._writer.seal_early, _Activity.SNAPSHOTS)
@@ -370,6 +376,7 @@ class Checkpointer(ReleasedCheckpointer):
             return
 
         self.poll_capture()
+        self._is_batch_untried = False
         if self.divergence.is_observing:
             self._run_guarded(self.divergence.before_backward)
         if accumulates_grad and self._engine.phase == "live":
@@ -533,6 +540,11 @@ class Checkpointer(ReleasedCheckpointer):
         if self._engine.is_protected and self._engine.phase == "live" and self._engine.outside():
             self._run_numerics_check(self.numerics.before_save)
 
+    def _record_saved_contents(self, contents: Sequence[object]) -> None:
+        recovery = self.numerics.recovery
+        if recovery.is_pending and self._engine.is_protected and self._engine.outside():
+            self._run_guarded(lambda: recovery.record_save(contents), _Activity.NUMERICS)
+
     def _report_divergence(self, reason: str) -> None:
         self._reporter.report_comparison_status(f"the program's replicas can differ by design: {reason}", armed=False)
 
@@ -572,6 +584,14 @@ class Checkpointer(ReleasedCheckpointer):
             if player is not None and model_count < player.model_count:
                 player.reset()
 
+    def withdraw_failed_batch(self) -> None:
+        """Withdraw a pending capture that may hold the batch on which the program has just failed.
+
+        From the older snapshot, the program fetches that batch anew, so that a repair of the data takes effect.
+        """
+        if self._writer.state is WriterState.COPYING and self._batch_step == self._engine.steps:
+            self._run_guarded(lambda: self._writer.withdraw([self._batch_step]))
+
     def flush(self) -> None:
         """Wait up to ``FLUSH_TIMEOUT_S`` for a pending device copy and seal it. Call it after ``before_step``."""
         deadline_s = time.monotonic() + FLUSH_TIMEOUT_S
@@ -608,8 +628,23 @@ class Checkpointer(ReleasedCheckpointer):
             self._schedule.clear_request()
             with profiled("lmres::capture"):
                 collect = functools.partial(self._collect_if_ready, capture_point)
-                self._run_guarded(lambda: self._writer.capture(step, collect), _Activity.SNAPSHOTS)
+                if self._run_guarded(lambda: self._writer.capture(step, collect), _Activity.SNAPSHOTS):
+                    has_older = self._writer.saved_step > 0 or self._engine.resume_step > 0
+                    self._is_batch_untried = has_older and self._may_hold_batch(capture_point)
+                    self._batch_step = step if self._is_batch_untried else -1
                 self.poll_capture()
+
+    def _may_hold_batch(self, capture_point: CapturePoint) -> bool:
+        """Return whether the program may have fetched its next batch. A loop that only counts has not."""
+        frame, arguments = capture_point
+        loops = self._engine.loops.training_loops
+        if arguments is not None or not loops or any(True for _ in self._contents.passes):
+            return True
+        names = loops[-1].loop.target_names
+        variables = self._run_guarded(lambda: scope_of(frame).variables())
+        return not (
+            names and isinstance(variables, Mapping) and all(type(variables.get(name)) is int for name in names)
+        )
 
     def _force_snapshot(self, step: int, capture_point: CapturePoint, *, wait_for_replication: bool) -> bool:
         """Capture ``step``, blocking for at most the pause timeout. Return whether the vault holds the snapshot."""

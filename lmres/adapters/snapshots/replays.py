@@ -29,6 +29,7 @@ class ReplayRunner:
 
     def __init__(self, engine: ProgramEngine, settings: ResumeSettings, vault: WorkerVault, reporter: Reporter) -> None:
         self._engine = engine
+        self._withholds = settings.withholds
         self._vault = vault
         self._reporter = reporter
         self._replayed_step = -1
@@ -57,7 +58,7 @@ class ReplayRunner:
         player.pace = self._vault.agreed_steps.replays or player.pace
         if player.is_recording_inputs:
             self._run_guarded(player.stop_recording_inputs)
-        if not step or not player.is_due(step) or step == self._replayed_step:
+        if not step or not player.is_due(step) or step == self._replayed_step or self._withholds(step):
             return 0.0
 
         self._replayed_step = step

@@ -98,6 +98,8 @@ class SnapshotSchedule:
             return Urgency.BEST_EFFORT
         if step == self.user_saves.step:  # rank 0 saved a user checkpoint
             return Urgency.BEST_EFFORT
+        if 0 < step == self._step_after_withheld():
+            return Urgency.BEST_EFFORT
         if step == agreed.extra_step:  # a rank missed a snapshot or requested an extra snapshot
             return Urgency.BEST_EFFORT
         return Urgency.NONE
@@ -108,7 +110,8 @@ class SnapshotSchedule:
             return step
         settings = self._settings
         extra_step = self._vault.agreed_steps.extra_step
-        single_steps = (self.user_saves.step, extra_step, settings.differed_at_step or 0, settings.trial_until_step)
+        planned_steps = (settings.differed_at_step or 0, settings.trial_until_step, self._step_after_withheld())
+        single_steps = (self.user_saves.step, extra_step, *planned_steps)
         return min([self.tuner.next_due_step(step), *(single for single in single_steps if single > step)])
 
     def is_forced(self, step: int) -> bool:
@@ -117,9 +120,16 @@ class SnapshotSchedule:
             return True
         return self.tuner.is_permanent(step)  # a multiple of ``keep_every``
 
-    def is_in_trial(self, step: int) -> bool:
-        """Return whether an update is on trial, so that the old code's snapshot must remain the newest one."""
-        return step < self._settings.trial_until_step
+    def is_withheld(self, step: int) -> bool:
+        """Return whether an older snapshot must remain the newest: during the trial of an update, or near a failure."""
+        return step < self._settings.trial_until_step or self._settings.withholds(step)
+
+    def _step_after_withheld(self) -> int:
+        """Return the step that makes up for withheld snapshots, or 0 if no snapshot is due among those steps."""
+        if not self._settings.withheld_steps:
+            return 0
+        first, last = self._settings.withheld_steps
+        return last + 1 if self.tuner.previous_due_step(last + 1) >= first else 0
 
     def request(self) -> None:
         """Request a best-effort snapshot at the next step boundary at which a capture is possible."""
@@ -248,7 +258,9 @@ class SnapshotSchedule:
         due_step = max(self.tuner.previous_due_step(step), past_extra_step)
         if due_step < self._settings.trial_until_step < step:
             due_step = self._settings.trial_until_step
-        if due_step > max(self._last_step, start_step):
+        if due_step < self._step_after_withheld() < step:
+            due_step = self._step_after_withheld()
+        if due_step > max(self._last_step, start_step) and not self._settings.withholds(due_step):
             return due_step
         if self._holder_pid != self._vault.pid:
             return self._last_step

@@ -54,6 +54,8 @@ class TrainingEndHandler:
         self._handlers = handlers
         self._on_empty_loop: Callable[[], None] | None = None
         self._classifier = LoopStopClassifier(contents)
+        self._has_completed_loop = False
+        """Whether the training loop has run all its iterations."""
         self._captured_step = -1
         """The step at which the end of an inner loop was captured."""
 
@@ -78,6 +80,7 @@ class TrainingEndHandler:
                 self._capture_final_step(self._classifier.classify_inner, frame, loop_exit)
             return
 
+        self._has_completed_loop = loop_exit.is_count_exhausted
         if signals is not None:
             changed_flag = self._handlers.changed_flag(frame)
             if changed_flag or signals.is_interrupted:
@@ -115,9 +118,10 @@ class TrainingEndHandler:
         return was_cut_short or not (loop_exit.is_count_exhausted or was_handled)
 
     def on_exit(self) -> None:
-        """Run the final numerical check at interpreter exit, unless a signal or an exception ended training early."""
+        """Run the final numerical check at interpreter exit, unless training was interrupted or has handled its NaN."""
         is_interrupted = self._signals is not None and self._signals.is_interrupted
-        if not is_interrupted and not self.has_failed:
+        is_handled = self._checkpointer.numerics.recovery.is_handled(has_stopped_early=not self._has_completed_loop)
+        if not (is_interrupted or self.has_failed or is_handled):
             self._checkpointer.check_numerics_at_end("at the end of the program")
 
     def _capture_final_step(

@@ -4,7 +4,7 @@ import contextlib
 import io
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
 from types import FrameType
 from typing import Any
@@ -19,6 +19,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.variables import frames
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.scopes import module_of, scopes
 from lmres.adapters.verification.step_hashes import StepHashes
@@ -47,6 +48,8 @@ class UserCheckpointHooks:
     ) -> None:
         self.variables_before_load: set[tuple[str, object]] | None = None
         self._on_load = on_load
+        self.on_saved_contents: Callable[[Sequence[object]], None] = lambda _: None
+        """Called with the arguments of every save, after the hooks."""
         self._save_hooks: list[Callable[[bool], None]] = []
         self._training_save_hooks: list[Callable[[], None]] = []
         self._engine = engine
@@ -85,6 +88,7 @@ class UserCheckpointHooks:
                     self._before_load(path)
                 else:
                     self._before_save(path, is_async=getattr(original, "__name__", "") == "async_save")
+                    self.on_saved_contents((*args, *kwargs.values(), *_torch_save_contents(sys._getframe(1))))
             return original(*args, **kwargs)
 
         return wrapper
@@ -117,6 +121,13 @@ class UserCheckpointHooks:
                 training_hook()
         if path and self._engine.phase != "seek":
             self._reporter.report_user_save(path)
+
+
+def _torch_save_contents(caller: FrameType) -> Iterable[object]:
+    """Return the object that ``torch.save`` is writing, if that function is the caller. It is the first argument."""
+    if module_of(caller) != "torch.serialization":
+        return ()
+    return frames.variables(caller, frozenset(caller.f_code.co_varnames[:1])).values()
 
 
 def _is_pickling(frame: FrameType | None) -> bool:

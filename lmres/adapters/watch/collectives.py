@@ -13,7 +13,9 @@ wrappers of waits are therefore installed only for some steps (see ``sampling``)
 
 from __future__ import annotations
 
+import dis
 import sys
+import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -386,6 +388,17 @@ class CollectiveRecorder:
             with torch._C.DisableTorchFunction():
                 return _describe(tensors, dtype_only)
         return _describe(tensors, dtype_only)
+
+
+def is_launching_at(innermost: FrameType) -> bool:
+    """Return whether a thread is in a function of ``torch.distributed``, on a line that waits for no result."""
+    for frame, line in traceback.walk_stack(innermost):
+        code = frame.f_code
+        if code.co_filename.startswith(_WAITING_FILES):
+            spans = [range(start, end) for start, end, number in code.co_lines() if number == line]
+            on_line = (each for each in dis.get_instructions(code) if any(each.offset in span for span in spans))
+            return not any(each.opcode in dis.hasname and each.argval in _WAITING_NAMES for each in on_line)
+    return False
 
 
 def _skip_operator_frames(frame: FrameType) -> FrameType:

@@ -39,12 +39,17 @@ _DESCRIPTORS_ABOVE = 32
 _START_TIMEOUT_S = 10.0
 
 
-def start_inspector(uses_gpu: Callable[[], bool], after_request: Callable[[], None] = lambda: None) -> int:
+def start_inspector(
+    uses_gpu: Callable[[], bool],
+    after_request: Callable[[], None] = lambda: None,
+    is_connecting: Callable[[], bool] = lambda: False,
+) -> int:
     """Start the thread that serves stack requests, and return the file descriptor that it writes the stacks to.
 
     Args:
         uses_gpu: Returns whether the program has initialized CUDA.
         after_request: Called in that thread after each answer.
+        is_connecting: Returns the value of ``WorkerStacks.is_connecting``.
 
     Raises:
         OSError: The file could not be created.
@@ -54,12 +59,18 @@ def start_inspector(uses_gpu: Callable[[], bool], after_request: Callable[[], No
     faulthandler.register(SIGNAL, file=descriptor, all_threads=False, chain=False)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
 
+    def inspect() -> WorkerStacks:
+        stacks = other_thread_stacks()
+        main = stacks.pop(threading.main_thread().ident or 0, ThreadStack(frames=()))
+        others = tuple(stacks.values())[:MAX_THREADS]
+        return WorkerStacks(main=main, others=others, uses_gpu=uses_gpu(), is_connecting=is_connecting())
+
     is_ready = threading.Event()
     # The thread inherits this mask, so it never receives the program's signals. Starting it through ``_thread`` hides
     # it from ``threading``.
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        _thread.start_new_thread(_serve, (descriptor, uses_gpu, after_request, is_ready))
+        _thread.start_new_thread(_serve, (descriptor, inspect, after_request, is_ready))
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     is_ready.wait(_START_TIMEOUT_S)
@@ -102,7 +113,7 @@ def _create_file() -> int:
 
 
 def _serve(
-    descriptor: int, uses_gpu: Callable[[], bool], after_request: Callable[[], None], is_ready: threading.Event
+    descriptor: int, inspect: Callable[[], WorkerStacks], after_request: Callable[[], None], is_ready: threading.Event
 ) -> None:
     """Write a stack dump to ``descriptor`` each time this thread receives ``SIGNAL``. Never returns."""
     original_file = os.fstat(descriptor)
@@ -112,18 +123,12 @@ def _serve(
 
     while True:
         signal.sigwait({SIGNAL})
-        answer = _inspect(uses_gpu()).encode()
+        answer = inspect().encode()
         # The program may have closed and reused the descriptor, so check that it still refers to the same file.
         with contextlib.suppress(OSError):
             if os.path.samestat(os.fstat(descriptor), original_file):
                 os.write(descriptor, answer)
         after_request()
-
-
-def _inspect(uses_gpu: bool) -> WorkerStacks:
-    stacks = other_thread_stacks()
-    main = stacks.pop(threading.main_thread().ident or 0, ThreadStack(frames=()))
-    return WorkerStacks(main=main, others=tuple(stacks.values())[:MAX_THREADS], uses_gpu=uses_gpu)
 
 
 def _format_frames(innermost: FrameType) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from lmres.adapters.runtime import step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.signals import is_in_kernel_mask
 from lmres.adapters.runtime.step_hooks import BACKWARD, COLLECTIVE, FORWARD, LOADER
+from lmres.adapters.watch import group_timeouts
 from lmres.adapters.watch.collectives import CollectiveRecorder
 from lmres.adapters.watch.inspector import SIGNAL, start_inspector
 from lmres.adapters.watch.sampling import StepSampler
@@ -42,12 +43,15 @@ def build(session: WorkerSession, settings: WatchSettings) -> tuple[WorkerWatch,
     collectives = CollectiveRecorder(watch, session.page)
     sampler = StepSampler(watch, collectives, session, settings)
     _wrap_phases(watch, sampler)
+    group_timeouts.install(session)
     collectives.install()
     collectives.measure_dispatch()
 
     status = WatchStatus(armed=True)
     if not is_in_kernel_mask(SIGNAL, b"SigCgt", b"SigIgn"):
-        stacks_fd = start_inspector(torch.cuda.is_initialized, sampler.reader.request_read)
+        stacks_fd = start_inspector(
+            torch.cuda.is_initialized, sampler.reader.request_read, sampler.reader.is_connecting
+        )
         status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=stacks_fd)
         sampler.has_inspector = True
     watch.start()

@@ -23,7 +23,7 @@ import torch
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch import flight_recorder, terminate_handler
-from lmres.adapters.watch.collectives import CollectiveRecorder
+from lmres.adapters.watch.collectives import CollectiveRecorder, is_launching_at
 from lmres.adapters.watch.flight_recorder import DEVICE, HOST, RecordedOp
 from lmres.adapters.watch.groups import WatchedGroup, global_ranks, write_header, write_op
 from lmres.adapters.watch.worker_watch import WorkerWatch, sequence_number
@@ -133,6 +133,31 @@ class RecorderReader:
     def request_read(self) -> None:
         """Make the background thread bring the table up to date."""
         self._requested.set()
+
+    def is_connecting(self) -> bool:
+        """Return the value of ``WorkerStacks.is_connecting``.
+
+        A launch also blocks while a stalled GPU's queue is full, and a barrier waits inside its launch.
+        """
+        timeline = self._watch.timeline
+        try:
+            frame = current_frames().get(self._watch.main_thread_id)
+            is_launching = frame is not None and is_launching_at(frame)
+            del frame  # a reference would keep the program's locals alive
+            if not (is_launching and torch.cuda.is_initialized()) or timeline.has_earlier_work:
+                return False
+            with timeline.querying() as may_query:
+                operations = DEVICE.operations() if may_query else []
+        except Exception as error:
+            self._watch.disable(error)
+            return False
+
+        operations = [op for op in operations if op.created_ns > self._graph_recorded_ns]
+        if not operations or operations[-1].has_ended:  # a communicator is created before its first entry
+            return all(op.has_ended for op in operations)
+        *earlier, newest = operations
+        is_first = all((op.group, op.name) != (newest.group, newest.name) for op in earlier)
+        return is_first and "barrier" not in newest.name and all(op.has_ended for op in earlier)
 
     def _read_now(self) -> None:
         if self._thread.is_alive():

@@ -24,7 +24,7 @@ import statistics
 import time
 
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.runtime import cuda_graphs, peer_errors, step_hooks
+from lmres.adapters.runtime import cuda_graphs, step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.step_hooks import CHECKPOINT_IO, COLLECTIVE, LOADER, cost
 from lmres.adapters.watch.call_site_profiler import CallSiteProfiler
@@ -266,10 +266,8 @@ class StepSampler:
         problem = self.reader.problem() if self.has_inspector or not self._collectives.uses else NO_INSPECTOR_REASON
         if problem:
             _log_once_per_run(f"each collective is recorded in Python, which takes 0.1 to 0.3 ms, because {problem}")
-        # The peers of a failed rank get their error in a collective, where only the hooks can delay it.
-        is_delaying = peer_errors.is_delay_due() and any(device == "cpu" for _, device in self._collectives.uses)
         is_needed = any(needs_counts() for needs_counts in step_hooks.count_users)
-        if problem or is_delaying or is_needed or self._collectives.graphed.has_collectives:
+        if problem or is_needed or self._collectives.graphed.has_collectives:
             self._counted_steps_left = math.inf
             return
         self._is_counting = False

@@ -312,6 +312,12 @@ class DeviceTimeline:
         return self._reader.completed_events
 
     @property
+    def has_earlier_work(self) -> bool:
+        """Whether the device has yet to complete a span, other than that of a launch which is still running."""
+        spans = self._spans.copy()
+        return any(span.kind != LAUNCH or span.end is not None for span in spans)
+
+    @property
     def last_tag(self) -> object:
         """The tag of the last span that the device has completed."""
         return self._reader.last_tag

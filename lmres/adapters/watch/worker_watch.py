@@ -198,6 +198,9 @@ class WorkerWatch:
             if is_marked and self.transfers and phase != OPTIMIZER:  # see ``RecorderReader._device_state``
                 self.timeline.mark(time.clock_gettime_ns(time.CLOCK_REALTIME))
             return function(*args, **kwargs)
+        except RuntimeError as error:
+            peer_errors.withhold(error)
+            raise
         finally:
             del stack[1:], self._timed_stack[1:]
             now_ns = time.monotonic_ns()
@@ -227,7 +230,7 @@ class WorkerWatch:
             self._enter(phase)
             return function(*args, **kwargs)
         except RuntimeError as error:
-            peer_errors.delay_if_peer_lost(error)
+            peer_errors.withhold(error)
             raise
         finally:
             try:

@@ -435,6 +435,12 @@ def _open_run(directory: str | StoragePath, run_id: str) -> tuple[_Scanner, Stor
     return _Scanner(open_storage(run), run_id), run
 
 
+def has_steps(directory: str | StoragePath, run_id: str) -> bool:
+    """Return whether a run has a folder for any step."""
+    reader, run = _open_run(directory, run_id)
+    return bool(reader.list_steps(run))
+
+
 def with_markers(copy: SnapshotInfo, names: Collection[str]) -> SnapshotInfo:
     """Return a snapshot's description with its flags set from the marker files among ``names``."""
     return replace(

@@ -45,6 +45,7 @@ class VaultOptions:
         ports: The range from which the vault takes its two ports, or (0, 0) for any ports.
         copy_address: The vault's address in a separate network for transferring parts, where it uses the same port.
         copy_bytes_per_s: The limit on the total rate at which the vault sends peer copies, or None.
+        other_mode: The policy's other ``mode``, and the run's name for rank 0 in that mode and in this mode.
     """
 
     run_id: str
@@ -64,6 +65,7 @@ class VaultOptions:
     ports: tuple[int, int] = (0, 0)
     copy_address: str | None = None
     copy_bytes_per_s: float | None = None
+    other_mode: tuple[str, str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,7 @@ from functools import partial
 from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRanges
-from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.protocol.messages import Assignment, VaultOptions
 from lmres.gemini.vault.progress import SnapshotProgress
 from lmres.gemini.vault.services import VaultServices
 
@@ -115,6 +115,18 @@ class CheckpointCatalog:
                 self.persisted.add(key)
 
 
+def _scan(directory: str, options: VaultOptions, ranks: frozenset[int] | None) -> layout.ScanResult:
+    """Scan the run's checkpoints. If it has none, report any that it has written in another mode as unreadable."""
+    scan = layout.scan(directory, options.run_id, ranks)
+    if scan.copies or scan.unlisted or scan.unreadable or options.other_mode is None:
+        return scan
+    mode, other_name, own_name = options.other_mode
+    if layout.has_steps(directory, other_name) and not layout.has_steps(directory, own_name):
+        reason = f"the checkpoints were written in another mode; set 'mode: {mode}' in the policy to continue from them"
+        return replace(scan, unreadable=reason)
+    return scan
+
+
 class CheckpointScanner:
     """Scans the checkpoint directory on a background thread, and records each result in the catalog.
 
@@ -155,7 +167,7 @@ class CheckpointScanner:
             self.is_scanning = True
             self._is_outdated = False
             self._catalog.on_scan_started()
-            scan = partial(layout.scan, directory, self._services.options.run_id, self.ranks)
+            scan = partial(_scan, directory, self._services.options, self.ranks)
             self._services.scan_executor.run(scan, partial(self._on_scan_done, directory))
 
     def _on_scan_done(self, directory: str, scan: layout.ScanResult | None, error: Exception | None) -> None:

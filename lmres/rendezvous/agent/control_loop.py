@@ -177,6 +177,7 @@ class ControlLoop:
         """The outcome of the latest control cycle. Written by the control thread."""
         self._vault_plan: VaultPlan | None = None  # Derived from the plan in ``outcome``.
         self._control_thread = threading.Thread()
+        self._lease_timeout_ms: int | None = None
         self._guardian_closed = threading.Event()
         self._action_needed = threading.Event()
 
@@ -248,17 +249,17 @@ class ControlLoop:
 
     def begin_generation(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
         """Prepare all components for the plan's workers, and add their variables to the workers' ``env``."""
-        hands_off = plan.fallback.hands_off
+        fallback = plan.fallback
         if self._vault is not None:
             assert self._vault_plan is not None
             self._vault.begin_generation(self._vault_plan)
-            if plan.recovery_step or not hands_off:
+            if plan.recovery_step or not fallback.stays_unprotected:
                 env[CHECKPOINT_VARIABLE] = worker_settings(self.context, plan).encode()
-        if self._detectors.is_enabled and not hands_off:
+        if self._detectors.is_enabled:
             env[WATCH_VARIABLE] = self._detectors.watch_settings(plan).encode()
-        # Workers that restore a state report the loss of protection themselves, after the restore.
-        if hands_off and not plan.recovery_step:
-            reason = plan.fallback.reason or "protection may have caused the recent failures"
+        # Workers that stay unprotected after a restore report that themselves.
+        if fallback.hands_off and not (plan.recovery_step and fallback.stays_unprotected):
+            reason = fallback.reason or fallback.hands_off_text
             self.context.events.emit(
                 "protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason
             )
@@ -424,6 +425,9 @@ class ControlLoop:
         clock_s = round(time.time(), 3)
         if outcome is not None and outcome.slot == 0 and not outcome.group:
             self._progress_history = with_progress_point(self._progress_history, clock_s, step)
+        if (timeout_ms := self._longer_timeout_ms()) != self._lease_timeout_ms:
+            self._lease_timeout_ms = timeout_ms
+            self._send_guardian_heartbeat()
 
         return CycleInputs(
             now_ms=now_ms(),
@@ -448,6 +452,7 @@ class ControlLoop:
                 participation=self._reporter.recoveries.participation,
                 facts=workers.status_facts or None,
                 worker_pids=tuple(worker.pid for worker in workers.current) or None,
+                timeout_ms=self._lease_timeout_ms,
             ),
             reports=(
                 *workers.reports,
@@ -463,6 +468,22 @@ class ControlLoop:
             notice=self._lifecycle.preemption_notice,
             leave=self._lifecycle.leave_request,
         )
+
+    def _longer_timeout_ms(self) -> int | None:
+        """Return ``join_timeout`` while replacing this node would run the program from its beginning, otherwise None.
+
+        A job without snapshots that is not wrapped by ``lmres run`` is expected to restart that way.
+        """
+        settings = self.context.agent.settings
+        plan = self.outcome.plan if self.outcome is not None else None
+        workers = self.workers
+        if plan is None or plan.recovery_step or self.context.is_quorum_mode or not workers.alive or workers.stopping:
+            return None
+        summary = self._vault.summary if self._vault is not None else None
+        if summary is not None and summary.safe_step is not None:
+            return None
+        expects_snapshots = self._vault is not None and any(worker.reported.has_torch for worker in workers.current)
+        return settings.join_timeout_ms if expects_snapshots or settings.config.is_from_lmres_run else None
 
     def _apply_outcome(self, outcome: CycleOutcome) -> None:
         """Pass the outcome of a control cycle to all components, then execute its commands."""
@@ -498,6 +519,18 @@ class ControlLoop:
             workers.deliver_signals(delivery.revision)
         for command in outcome.commands:
             self._execute(command)
+        is_plan_due = outcome.find_command(FreezeVault) is not None or agent.view.has_failed()
+        leases = agent.cache.leases
+        is_peer_lost = any(leases.is_silent(node_id, now_ms()) for node_id in agent.view.peer_losses())
+        workers.announce_recovery(is_coming=is_plan_due or is_peer_lost)
+        for node_id in leases.awaited_nodes(now_ms(), leases.timeout_ms):
+            if self._reporter.is_first_time((node_id, leases.last_seen(node_id).revision)):
+                log.warning(
+                    "%s is silent, but its connections are open and there is no snapshot yet, so the run waits for it"
+                    " for up to %.0f s (join_timeout)",
+                    node_id,
+                    leases.timeout_of(node_id) / 1000,
+                )
 
         self._store_watch.on_cycle(agent)
         with self._outcome_changed:
@@ -613,10 +646,13 @@ class ControlLoop:
 
     def _send_guardian_heartbeats(self) -> None:
         heartbeat = self.context.policy.heartbeat
-        guardian = self.context.guardian
         while not self._guardian_closed.wait(min(heartbeat.interval_s, heartbeat.timeout_s / 4)):
-            if (frozen_s := guardian.heartbeat()) is not None:
-                log.warning("this agent was frozen for %.1f s, so its guardian process killed the workers", frozen_s)
+            self._send_guardian_heartbeat()
+
+    def _send_guardian_heartbeat(self) -> None:
+        frozen_s = self.context.guardian.heartbeat((self._lease_timeout_ms or 0) / 1000)
+        if frozen_s is not None:
+            log.warning("this agent was frozen for %.1f s, so its guardian process killed the workers", frozen_s)
 
 
 def run_cleanup_steps(*steps: Callable[[], object]) -> None:

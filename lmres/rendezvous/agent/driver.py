@@ -59,12 +59,19 @@ class LeaseFence:
     """Probes whether the store may be working but unreachable from this host. Takes a timeout in milliseconds."""
     on_fence: Callable[[float], None]
     """Stops the workers. Receives the seconds since the last acknowledged heartbeat."""
+    _lease_s: float = 0.0
+    """The longer timeout that the other agents are certain to have read in the lease, or 0."""
     _heartbeat_sent_s: float | None = None
     _has_probed: bool = False
     """Whether ``is_cut_off`` has been called since the last acknowledged heartbeat."""
 
-    def record_heartbeat(self, sent_s: float) -> None:
+    def before_heartbeat(self, lease_s: float) -> None:
+        """Record the timeout of a lease that is about to be sent. It may reach the store without an acknowledgement."""
+        self._lease_s = min(self._lease_s, lease_s)
+
+    def record_heartbeat(self, sent_s: float, lease_s: float = 0.0) -> None:
         """Record that the store acknowledged the heartbeat that was sent at the monotonic time ``sent_s``."""
+        self._lease_s = lease_s
         self._heartbeat_sent_s = sent_s
         self._has_probed = False
 
@@ -85,7 +92,8 @@ class LeaseFence:
 
     def _remaining_ms(self, sent_s: float) -> int:
         """Return the time that remains for requests until the partition probe is due."""
-        return round((sent_s + self.timeout_s * REQUEST_LEASE_FRACTION - time.monotonic()) * 1000)
+        extra_s = max(0.0, self._lease_s - self.timeout_s)
+        return round((sent_s + extra_s + self.timeout_s * REQUEST_LEASE_FRACTION - time.monotonic()) * 1000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,13 +204,16 @@ class CycleDriver:
     def _try_cycle(self, inputs: CycleInputs, failures: int) -> CycleOutcome:
         requests = self.agent.run_cycle(inputs)
         lease = self.fence
+        lease_s = (inputs.lease.timeout_ms or 0) / 1000
+        if lease is not None:
+            lease.before_heartbeat(lease_s)
         try:
             txn = next(requests)
             sent_s = time.monotonic()
             while True:
                 result = self.store.transact(txn, timeout_ms=self._request_timeout_ms(inputs, failures))
                 if lease is not None:
-                    lease.record_heartbeat(sent_s)  # The first request of a cycle is the heartbeat.
+                    lease.record_heartbeat(sent_s, lease_s)  # The first request of a cycle is the heartbeat.
                 txn = requests.send(result)
         except StopIteration as stop:
             outcome: CycleOutcome = stop.value

@@ -24,6 +24,7 @@ from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, log_tail
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import ProcessInfo, scan_processes, with_descendants
+from lmres.scout.device_errors import PEER_TIMEOUT, classify_device_error
 from lmres.scout.evidence import (
     ABORT_TYPE,
     LMRES_MEMORY_MARKER,
@@ -252,7 +253,7 @@ class NodeFaults:
             self._ban([self._restored], reason, logging.DEBUG)  # The fault and the next plan are logged anyway.
 
         type_name = crash.type.removeprefix("builtins.")[:300]
-        message = crash.message[:4000]
+        message = _with_peer_timeout(crash.message[:4000], worker)
         lines = tuple(line[:MAX_CHARS] for line in crash.last_lines[-MAX_LINES:])
         loader_pid = killed_loader_pid(message)
         oom_reason = ""
@@ -312,7 +313,7 @@ class NodeFaults:
         is_signal_hidden = failed_process is not None and failed_process.is_signal_unknown
         # A GPU or NCCL error may have aborted the process.
         if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:
-            message = _read_abort_message(worker)[:4000]
+            message = _with_peer_timeout(_read_abort_message(worker)[:4000], worker)
 
         if status == 0:
             detail = f"{worker.reported.signal} interrupted the training (exit code 0)"
@@ -495,6 +496,15 @@ def _read_abort_message(worker: WorkerProcess) -> str:
         if message:
             return message
     return abort_message(log_tail(worker.logs))
+
+
+def _with_peer_timeout(message: str, worker: WorkerProcess) -> str:
+    """Add to an unclear GPU error that a kernel has printed a timeout before it trapped, if the logs show it."""
+    if classify_device_error(message) == "unclear":
+        for path in worker.logs:
+            if timeout := PEER_TIMEOUT.search(log_tail([path])):
+                return f"{message[:3000]}\nA kernel has printed: {timeout[0]}"
+    return message
 
 
 def _similarity_key(evidence: Evidence) -> object:

@@ -101,7 +101,12 @@ class VaultSupervisor:
         copy_bytes_per_s = None
         if checkpoint.max_copy_gbps is not None:
             copy_bytes_per_s = checkpoint.max_copy_gbps * 1e9 / 8
+        whole = self.context.vault_name(None)
+        first_replica = self.context.vault_name(0)
         return VaultOptions(
+            other_mode=("restart", whole, first_replica)
+            if self.context.is_quorum_mode
+            else ("quorum", first_replica, whole),
             run_id=self.context.vault_name(self.group),
             node_id=self.context.me.node_id,
             address=self.context.me.address,

@@ -161,6 +161,7 @@ class WorkerGroup:
         self._user_checkpoints = UserCheckpointMonitor(context)
         self._device_memory = DeviceMemory()
         self._delivered_revision = 0
+        self._has_announced_recovery = False
         self._stop_signal = signal.SIGTERM
         self._final_save_deadline_s = math.inf
         """The deadline for user checkpoints in any generation. Finite only if this agent must exit soon."""
@@ -440,6 +441,14 @@ class WorkerGroup:
         self.limit_stop_time(timeout_s - KILL_TIMEOUT_S)
         if (stop_thread := self._generation.stop.thread) is not None:
             stop_thread.join(timeout_s)
+
+    def announce_recovery(self, *, is_coming: bool) -> None:
+        """Tell the workers whether a recovery is being planned. It also is while they are being stopped."""
+        is_coming = is_coming or self.stopping
+        if is_coming or self._has_announced_recovery:
+            self._has_announced_recovery = is_coming
+            for worker in self.current:
+                worker.progress.announce_recovery(is_coming=is_coming)
 
     def deliver_signals(self, revision: int) -> None:
         """Tell the workers to deliver their deferred signals to the program, once per ``SignalDelivery`` revision."""

@@ -29,7 +29,7 @@ from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.groups import group_of, group_view, records_before_start
 from lmres.rendezvous.protocol.joining import RunJoiner
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
+from lmres.rendezvous.protocol.peer_loss import PeerLossTracker, disconnected_nodes, is_undisturbed
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.replica_rules import Decisions
@@ -389,6 +389,8 @@ class Agent:
         """Yield each member that must be declared lost, with its witnesses."""
         leases = self.cache.leases
         self.peer_losses.observe(self.view, leases, now_ms)
+        leases.disconnected = disconnected_nodes(self.view, leases)
+        leases.allows_longer_timeouts = is_undisturbed(self.view)
         for member in self.cache.watched_members():
             if leases.is_expired(member.node_id, now_ms):
                 yield member, ()

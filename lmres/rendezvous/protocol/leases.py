@@ -4,10 +4,14 @@ A lease is a counter that its owner increments with each heartbeat. An observer 
 last saw the lease change, so the clocks of different hosts are never compared. Time during which the observer could not
 read the store, because it was suspended or the store did not respond, does not count against other agents. All timeouts
 for other agents use ``LeaseTable.online_ms``, which excludes that time.
+
+Replacing a node before the first snapshot would restart the program from its beginning. Until then, a node therefore
+asks for a longer timeout in its lease. That request counts only for an agent that has seen the lease change, because
+the lease may be left from an earlier job, and only while the workers could still continue (``allows_longer_timeouts``).
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from lmres.errors import RecordError
@@ -16,6 +20,8 @@ from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.records import Lease, LossCurve, LossPoint, ProgressPoint, VaultSummary
 from lmres.store.api import StoreEntry
 
+DISCONNECTED_INTERVALS = 10
+"""The timeout, in heartbeat intervals, of a node whose connection any agent has seen close."""
 MAX_PROGRESS_POINTS = 40
 """The maximum number of points in ``Lease.trail``."""
 MAX_FINITE_LOSSES = 40
@@ -33,12 +39,14 @@ class ObservedLease:
         revision: The store revision of the lease's last change.
         timeout_start_ms: ``heartbeat_ms``, moved forward by the time during which this agent could not read the store.
         heartbeat_ms: When this agent last saw the lease change.
+        has_changed: Whether this agent has read an earlier version of the lease.
     """
 
     lease: Lease = field(default_factory=lambda: Lease(incarnation="", counter=0))
     revision: int = 0
     timeout_start_ms: int = 0
     heartbeat_ms: int = 0
+    has_changed: bool = False
 
 
 _NO_LEASE = ObservedLease()
@@ -51,10 +59,14 @@ class LeaseTable:
     Attributes:
         interval_ms: The heartbeat interval, which is also how often this agent reads the leases.
         timeout_ms: The time without a change after which a lease expires.
+        allows_longer_timeouts: Whether a lease's own timeout applies. It does not after a failure or a request to stop.
+        disconnected: The nodes whose connection an agent has seen close since their last heartbeat.
     """
 
     interval_ms: int
     timeout_ms: int
+    allows_longer_timeouts: bool = False
+    disconnected: Collection[str] = ()
     _leases: dict[str, ObservedLease] = field(default_factory=dict)
     _last_read_ms: int | None = None
     _offline_ms: int = 0
@@ -76,7 +88,11 @@ class LeaseTable:
                     continue
                 lease = _NO_LEASE.lease
             self._leases[node_id] = ObservedLease(
-                lease=lease, revision=entry.mod_revision, timeout_start_ms=now_ms, heartbeat_ms=now_ms
+                lease=lease,
+                revision=entry.mod_revision,
+                timeout_start_ms=now_ms,
+                heartbeat_ms=now_ms,
+                has_changed=previous is not None and previous.lease.incarnation == lease.incarnation,
             )
 
     def start_tracking(self, node_ids: Iterable[str], now_ms: int) -> None:
@@ -128,8 +144,28 @@ class LeaseTable:
             return now_ms - self._leases[node_id].timeout_start_ms
         return 0
 
+    def timeout_of(self, node_id: str) -> int:
+        """Return the time without a change after which this node's lease expires."""
+        if node_id in self.disconnected:
+            return min(self.timeout_ms, DISCONNECTED_INTERVALS * self.interval_ms)
+        seen = self.last_seen(node_id)
+        if self.allows_longer_timeouts and seen.has_changed:
+            return max(self.timeout_ms, seen.lease.timeout_ms or 0)
+        return self.timeout_ms
+
+    def awaited_nodes(self, now_ms: int, min_silence_ms: int = 0) -> frozenset[str]:
+        """Return the silent nodes that get a longer timeout and have been silent for at least ``min_silence_ms``."""
+        return frozenset(
+            node_id
+            for node_id, seen in self._leases.items()
+            if seen.lease.timeout_ms
+            and self.is_silent(node_id, now_ms)
+            and self.timeout_of(node_id) > max(self.timeout_ms, self.silence_ms(node_id, now_ms))
+            and self.silence_ms(node_id, now_ms) >= min_silence_ms
+        )
+
     def is_expired(self, node_id: str, now_ms: int) -> bool:
-        return self.silence_ms(node_id, now_ms) >= self.timeout_ms
+        return self.silence_ms(node_id, now_ms) >= self.timeout_of(node_id)
 
     def may_be_alive(self, node_id: str, now_ms: int) -> bool:
         """Return whether the node has a lease that has not expired."""
@@ -145,7 +181,9 @@ class LeaseTable:
     def next_expiry_ms(self, node_ids: Iterable[str], now_ms: int) -> int:
         """Return the time until the first of these leases expires, or the timeout if none is known."""
         remaining_ms = [
-            self.timeout_ms - self.silence_ms(node_id, now_ms) for node_id in node_ids if node_id in self._leases
+            self.timeout_of(node_id) - self.silence_ms(node_id, now_ms)
+            for node_id in node_ids
+            if node_id in self._leases
         ]
         return max(0, min(remaining_ms, default=self.timeout_ms))
 

@@ -163,6 +163,24 @@ class PeerLossTracker:
         return max(report_wait_ms, silence_wait_ms, 0)
 
 
+def disconnected_nodes(view: StoreView, leases: LeaseTable) -> frozenset[str]:
+    """Return the nodes that at least one witness has reported since their last heartbeat."""
+    return frozenset(node_id for node_id in view.peer_losses() if _reports_since_heartbeat(view, leases, node_id))
+
+
+def is_undisturbed(view: StoreView) -> bool:
+    """Return whether the workers are running and could simply continue if a silent node returned."""
+    plan = view.newest_plan()
+    if plan is None or view.formed(plan.generation) is None or view.has_failed() or view.stop_request() is not None:
+        return False
+    return view.memoize(
+        "all nodes stay",
+        lambda: all(
+            view.is_live(n.node_id, n.incarnation) and view.preemption_notice(n.node_id) is None for n in plan.active
+        ),
+    )
+
+
 def needed_witnesses(view: StoreView) -> int:
     """Return how many witnesses are needed: one if only the member and its witness are alive, else two."""
     return REQUIRED_WITNESSES if len(view.live_members()) > 2 else 1

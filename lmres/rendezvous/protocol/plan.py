@@ -176,7 +176,8 @@ class Fallback:
             this is 0 in a plan that restores a snapshot.
         direct: Whether workers restore the snapshot at the first training forward pass, because seeking failed to find
             the loop.
-        hands_off: Whether snapshots and monitoring are disabled in the workers, because they may cause the failure.
+        hands_off: Whether snapshots and replay are disabled in the workers, because they may cause the failure.
+        withheld_steps: The first and the last step that get no scheduled snapshot. ``hands_off`` ends after them.
         failures: The number of consecutive failed resumes. After the first, call sites are matched loosely.
         own_failure: The ``FailureStreak.signature`` of the latest failure that is not attributed to a restore.
     """
@@ -188,6 +189,18 @@ class Fallback:
     hands_off: bool = False
     failures: int = 0
     own_failure: str = ""
+    withheld_steps: tuple[int, int] | None = None
+
+    @property
+    def stays_unprotected(self) -> bool:
+        """Whether the workers take no snapshots until their next restart."""
+        return self.hands_off and self.withheld_steps is None
+
+    @property
+    def hands_off_text(self) -> str:
+        """Describes ``hands_off`` to the user."""
+        until = "" if self.withheld_steps is None else f" until step {self.withheld_steps[1] + 1}"
+        return f"the workers run without snapshots{until}, to rule out lmres as the cause"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -300,6 +313,7 @@ class Plan:
             the training.
         skipped: The first and last step of each range whose optimizer updates are skipped, across all plans and jobs.
         troubles: The recent numerical faults for which the run rolled back (see ``planner/numerical_faults.py``).
+        suspected_node: The only node that had the NaN whose steps are repeated, if a standby could repeat them again.
         code: The code version that the workers run, or None for the version with which the job started.
         trial: Set if this plan starts ``code`` because of ``lmres update``.
         rejected_code: The code version that this plan rolls back, because it failed its trial.
@@ -358,6 +372,7 @@ class Plan:
     has_stopped_itself: bool | None = None
     skipped: tuple[tuple[int, int], ...] = ()
     troubles: tuple[NumericalFault, ...] = ()
+    suspected_node: str | None = None
     code: CodeVersion | None = None
     trial: UpdateTrial | None = None
     rejected_code: CodeVersion | None = None

@@ -694,6 +694,8 @@ class Lease:
     """The workers' entries for ``lmres status`` (see ``lmres.link.messages.WorkerStatusEntry``)."""
     worker_pids: tuple[int, ...] | None = None
     losses: LossCurve | None = None
+    timeout_ms: int | None = None
+    """How long the other agents wait for the next heartbeat. Set only while the workers have no snapshot."""
 
 
 @store_record("reg/gone/{node_id}")

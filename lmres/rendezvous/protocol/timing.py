@@ -182,6 +182,7 @@ class DecisionTimers:
             unconfirmed=self._unconfirmed_nodes(plan),
             late=self._late_nodes(online_ms),
             silent=silent,
+            awaited=leases.awaited_nodes(now_ms) if silent else frozenset(),
             unreadable=frozenset(
                 node_id for node_id in view.unreadable_members() if leases.may_be_alive(node_id, now_ms)
             ),

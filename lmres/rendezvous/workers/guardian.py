@@ -82,8 +82,11 @@ class Guardian:
         set_oom_score(process.pid, CRITICAL_SCORE)
         self._running = process, agent_end
 
-    def heartbeat(self) -> float | None:
+    def heartbeat(self, longer_timeout_s: float = 0.0) -> float | None:
         """Tell the guardian that this agent is alive. Never blocks, even if the guardian is not reading.
+
+        Args:
+            longer_timeout_s: Replaces the guardian's timeout until the next heartbeat, if it is longer.
 
         Returns:
             The number of seconds for which the agent was silent, if that made the guardian kill the workers. Otherwise
@@ -99,7 +102,7 @@ class Guardian:
                         silent_s = max(float(message), now_s - self._last_heartbeat_s)
 
             self._last_heartbeat_s = now_s
-            self._send("pulse")
+            self._send(f"pulse={longer_timeout_s}")
             return silent_s
 
     def register(self, pid: int) -> None:

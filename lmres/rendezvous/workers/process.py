@@ -158,6 +158,11 @@ class ReportedState:
     has_exited: bool = False
     """Whether the exit has been handled, which implies that all of the process's messages have been read."""
 
+    @property
+    def has_torch(self) -> bool:
+        """Whether the process is known to have imported torch, at which point it sends its ``WatchStatus``."""
+        return self.unwatched_reason is not None or self.stepped
+
     def record(self, message: messages.LinkMessage) -> None:
         """Update the state from one of the process's messages."""
         match message:

@@ -67,6 +67,7 @@ class PageView:
         in_loop: Whether the first forward pass has begun.
         saves: The number of calls that are currently saving a checkpoint, in any thread.
         saved_ns: When the last such call returned.
+        group_timeout_ms: The longest timeout that the program has given a process group, or 0 if it has given none.
         in_exit_handlers: Whether the main module has returned, no thread has completed a step since, and the
             interpreter is joining the program's threads or running exit handlers.
         device: The progress of the worker's device, or None if no device work was recorded.
@@ -94,6 +95,7 @@ class PageView:
     in_loop: bool = False
     saves: int = 0
     saved_ns: int = 0
+    group_timeout_ms: int = 0
     in_exit_handlers: bool = False
     device: DeviceObservation | None = None
     device_times: tuple[int, ...] = ()
@@ -162,6 +164,10 @@ class ProgressPage:
             revision: The store revision of the ``SignalDelivery`` record that requests the delivery.
         """
         self._write(page.SIGNAL_DELIVERY_OFFSET, revision)
+
+    def announce_recovery(self, *, is_coming: bool) -> None:
+        """Tell the worker whether a recovery is being planned, so that it withholds errors about lost peers."""
+        self._write(page.RECOVERY_OFFSET, int(is_coming))
 
     def mark_stopping(self) -> None:
         """Tell the worker that it is being stopped, so that it no longer defers any signal."""
@@ -297,6 +303,7 @@ def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageVie
         in_loop=bool(_read_word(data, page.IN_LOOP_OFFSET)),
         saves=_read_word(data, page.ACTIVE_SAVES_OFFSET),
         saved_ns=_read_word(data, page.LAST_SAVE_TIME_OFFSET),
+        group_timeout_ms=_read_word(data, page.GROUP_TIMEOUT_OFFSET),
         in_exit_handlers=has_main_returned and PHASES[phase] != "end",
         device=_decode_device(data),
         device_times=device_times if has_device_times else (),

@@ -59,6 +59,18 @@ def read_status(pid: int, thread_id: int) -> dict[str, str]:
     return _read_fields(pid, thread_id, "status")
 
 
+def transferred_bytes(pid: int) -> int | None:
+    """Return a counter of the bytes that a process has read and written, or None if it cannot be read.
+
+    Reads from a device are added, because a file that is mapped into memory is read without a system call.
+    """
+    try:
+        counters = psutil.Process(pid).io_counters()
+    except (psutil.Error, OSError, AttributeError):  # the process is gone, or the kernel does not count
+        return None
+    return int(counters.read_chars + counters.write_chars + counters.read_bytes)
+
+
 def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | None:
     """Combine the Python stacks of a worker with the kernel's view of its threads. None if the worker is gone."""
     children = _descendants(pid)
@@ -89,6 +101,7 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
         main=main,
         others=tuple(others),
         uses_gpu=stacks.uses_gpu,
+        is_connecting=stacks.is_connecting,
         children_cpu_ms=sum(map(_cpu_ms, children)),
     )
 

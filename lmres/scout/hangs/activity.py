@@ -49,6 +49,7 @@ class Activity(Enum):
     THREAD_WORKS = "has a thread that is working"
     CHILD_WORKS = "has a child process that is working"
     TRANSFERS = "is transferring data"
+    CONNECTS = "launches its first operation of this kind on a process group, for which NCCL connects"
     DEBUGGER = "is stopped in a debugger"
     NOT_INSPECTED = "cannot be inspected, for example because native code holds the GIL"
 
@@ -80,12 +81,13 @@ class ThreadSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSample:
-    """The threads and child processes of a worker at one moment."""
+    """The threads and child processes of a worker at one moment. See ``WorkerStacks`` for ``is_connecting``."""
 
     at_ms: int
     main: ThreadSample
     others: tuple[ThreadSample, ...] = ()
     uses_gpu: bool = False
+    is_connecting: bool = False
     children_cpu_ms: int = 0
 
 
@@ -108,6 +110,8 @@ def detect_activity(
     """
     if any(_DEBUGGER.search(frame) for frame in after.main.frames):
         return Activity.DEBUGGER
+    if after.is_connecting:
+        return Activity.CONNECTS
 
     previous_by_id = {thread.thread_id: thread for thread in before.others}
     sample_pairs = [

@@ -16,6 +16,8 @@ member has missed, while that member neither waits nor is ahead of any other ran
 
 from dataclasses import replace
 
+from lmres.scout.hangs.activity import Activity
+from lmres.scout.hangs.report import HangReport, WorkerObservation
 from lmres.scout.hangs.wait_graph import (
     GroupProgress,
     ObservedRank,
@@ -27,6 +29,7 @@ from lmres.scout.hangs.wait_graph import (
 
 MAX_OBSERVATION_AGE_MS = 2_000
 """Age at which a GPU observation becomes stale. If the GPU had already stalled for longer, that duration applies."""
+_LAUNCHING_PHASES = ("forward", "backward", "optimizer")
 _STATE_TEXTS = {
     "waits": "wait for other ranks",
     "works": "have not reached their next collective",
@@ -44,6 +47,32 @@ def device_state(rank: ObservedRank) -> str:
     if is_current and device.state in _STATE_TEXTS:
         return device.state
     return "unknown"
+
+
+def with_blocked_hosts(reports: list[HangReport]) -> list[HangReport]:
+    """Give a host that may be blocked in a kernel launch the timeout of a GPU that is known to have stalled.
+
+    Behind a stalled GPU, the host runs on until the launch queue is full. A compiled kernel's launch then blocks with
+    the GIL held, so the worker can neither be inspected nor poll its GPU. That is no sign of work.
+    """
+    stalled_ms = [
+        worker.timeout_ms
+        for report in reports
+        for worker in report.workers
+        if worker.device is not None
+        and worker.device.state != "idle"
+        and 0 < worker.timeout_ms <= worker.device.quiet_ms
+    ]
+    if not stalled_ms:
+        return reports
+
+    def adjust(worker: WorkerObservation) -> WorkerObservation:
+        is_frozen = worker.activity == Activity.NOT_INSPECTED.value and worker.device is not None
+        if is_frozen and worker.phase in _LAUNCHING_PHASES:
+            return replace(worker, activity="", timeout_ms=min(worker.timeout_ms, *stalled_ms))
+        return worker
+
+    return [replace(report, workers=tuple(map(adjust, report.workers))) for report in reports]
 
 
 class DeviceGraph:
@@ -129,6 +158,15 @@ class DeviceGraph:
         if not all_others_wait:
             return []
         return [rank for rank in self.unblocked if not rank.observation.blind]
+
+    def waits_for(self) -> dict[int, set[int]]:
+        """Return for each waiting GPU the waiting GPUs that have not started a collective which it has started."""
+        blockers: dict[int, set[int]] = {rank: set() for rank, state in self.states.items() if state == "waits"}
+        for name, started in self._started.items():
+            behind = {rank for rank in started.keys() & blockers.keys() if started[rank] < self._max_started[name]}
+            for rank in (started.keys() & blockers.keys()) - behind:
+                blockers[rank] |= behind
+        return blockers
 
     def is_certain(self, roots: list[ObservedRank]) -> bool:
         """Return whether the observations prove that these roots are at fault.

@@ -19,7 +19,7 @@ matching rule decides:
     a user-defined timeout, this tolerance ends after ``MAX_WAIT_FACTOR`` times the timeout, and a root is then at fault
     even if it makes progress. With ``auto``, it lasts while the root makes progress, although the program's collective
     timeout still applies. While a GPU has unfinished collectives, the collectives that it has started count instead of
-    those that its host has entered (``devices.py``). If they reveal no root, the verdict is inconclusive.
+    those that its host has entered (``devices.py``). If they reveal no root, there may be a cycle too.
 (d) **Uneven steps.** All ranks entered the same collectives, but entered one of them at different optimizer steps. The
     deviating ranks are suspects, but the verdict is inconclusive, because uneven inputs and local steps look the same.
     Only ranks that agreed at the previous collective are compared, because some ranks may have no optimizer.
@@ -52,7 +52,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from lmres.scout.hangs.devices import DeviceGraph, device_state
+from lmres.scout.hangs.devices import DeviceGraph, device_state, with_blocked_hosts
 from lmres.scout.hangs.recorded import complete_reports
 from lmres.scout.hangs.report import EMPTY_PAGE_REASON, CollectiveRecord, HangReport
 from lmres.scout.hangs.timeout import LONG_TIMEOUT_MIN_MS
@@ -135,7 +135,7 @@ def localize(
         unreported: The ranks of each node that sent no report, by node id.
         is_replica: Whether the reports cover a single replica group in quorum mode.
     """
-    graph = WaitGraph(complete_reports(hang_reports), unreported or {}, is_replica=is_replica)
+    graph = WaitGraph(with_blocked_hosts(complete_reports(hang_reports)), unreported or {}, is_replica=is_replica)
     direct_diagnosis = _diagnose_single_rank(graph) or _find_stopped_ranks(graph, direct=True) or _find_desync(graph)
     if direct_diagnosis is not None:
         return _tolerate_if_working(graph, direct_diagnosis)
@@ -484,13 +484,8 @@ def _find_waiting_roots(graph: WaitGraph) -> HangDiagnosis | None:
     if not behind:
         return None
 
-    cycle = _find_cycle(graph.waits_for)
-    if cycle:
-        chain = ", which waits for ".join(graph.ranks[member].label for member in (*cycle, cycle[0]))
-        summary = f"ranks wait for each other in collectives of different groups: {chain}"
-        return _make_diagnosis(
-            "inconclusive", [graph.ranks[member] for member in cycle], summary + silent_nodes_text(graph)
-        )
+    if cycle := _diagnose_cycle(graph, graph.waits_for):
+        return cycle
 
     groups = [
         group
@@ -513,6 +508,18 @@ def _find_waiting_roots(graph: WaitGraph) -> HangDiagnosis | None:
         )
     detail = f"{summary}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
     return _find_silent_nodes(graph, summary) or _make_diagnosis("inconclusive", [], detail, is_network=True)
+
+
+def _diagnose_cycle(graph: WaitGraph, waits: Mapping[int, set[int]]) -> HangDiagnosis | None:
+    """Diagnose a deadlock of the program, if ranks wait for each other."""
+    cycle = _find_cycle(waits)
+    if not cycle:
+        return None
+    chain = ", which waits for ".join(graph.ranks[member].label for member in (*cycle, cycle[0]))
+    summary = f"ranks wait for each other in a cycle, in collectives of different groups: {chain}"
+    return _make_diagnosis(
+        "inconclusive", [graph.ranks[member] for member in cycle], summary + silent_nodes_text(graph)
+    )
 
 
 def _find_cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
@@ -544,7 +551,12 @@ def _diagnose_from_devices(graph: WaitGraph) -> HangDiagnosis:
         verdict: _Verdict = "attributed" if devices.is_certain(suspects) else "inconclusive"
         return _make_diagnosis(verdict, suspects, detail, tolerated=_may_keep_waiting(graph, roots))
 
-    diagnosis = _find_stopped_ranks(graph, direct=False) or _find_uneven_steps(graph) or _find_silent_nodes(graph)
+    diagnosis = (
+        _find_stopped_ranks(graph, direct=False)
+        or _diagnose_cycle(graph, devices.waits_for())
+        or _find_uneven_steps(graph)
+        or _find_silent_nodes(graph)
+    )
     if diagnosis is not None:
         return diagnosis
 

@@ -39,11 +39,14 @@ class WorkerStacks:
 
     Attributes:
         uses_gpu: Whether the worker has initialized CUDA.
+        is_connecting: Whether the main thread is inside the first launch of an operation on a group, and nothing else
+            is in flight. NCCL connects there, which takes minutes on thousands of GPUs.
     """
 
     main: ThreadStack
     others: tuple[ThreadStack, ...] = ()
     uses_gpu: bool = False
+    is_connecting: bool = False
 
     def encode(self) -> bytes:
         return json.dumps(asdict(self)).encode() + b"\n"

@@ -7,11 +7,11 @@ default policy, ``hang_timeout_s: auto``, uses two timeouts:
   no activity (see ``activity``). It is ten times the longest such stall that has resolved itself in this run, and at
   least one minute. It does not apply before the third step, while the usual call sites are still unknown.
 - The **long timeout** applies to any quiet worker. It is ten times the longest gap in this run, and at least ten
-  minutes. It is two hours before the first forward pass, when a program may be preparing its data or loading a
-  checkpoint, and in a debugger.
+  minutes. It is two hours before the first forward pass, when a program may be preparing its data, and in a debugger.
 
-Neither timeout scales beyond 30 minutes. If the policy sets a number instead, that fixed timeout applies regardless of
-activity. Before the first step and during interpreter exit, it is tripled and raised to at least ten minutes.
+Neither timeout scales beyond 30 minutes, but the long one is never shorter than a timeout that the program has given a
+process group. If the policy sets a number instead, that fixed timeout applies regardless of activity. Before the first
+step and during interpreter exit, it is tripled and raised to at least ten minutes.
 
 A resuming worker repeats the setup and a first step. If their durations are known from earlier workers on the same
 node, ``resume_timeout_ms`` replaces the short or fixed timeout until the first new step.
@@ -104,6 +104,8 @@ def timeout_ms(
     steps: int = SETTLED_STEPS,
     stopped: bool = False,
     in_loop: bool = True,
+    group_timeout_ms: int = 0,
+    computed_ms: int = 0,
 ) -> int:
     """Return how long a worker may go without progress even if it shows activity: the long or the fixed timeout.
 
@@ -114,15 +116,20 @@ def timeout_ms(
         steps: The number of steps that the worker has completed since it started.
         stopped: Whether the process is stopped by a signal, in which case it gets no extra time to start or exit.
         in_loop: Whether the first forward pass has begun.
+        group_timeout_ms: The longest timeout that the program has given a process group, or 0.
+        computed_ms: Until when in this gap the main thread was seen computing. A load in the setup gets that time in
+            addition, because it may be unpickling what it has read.
     """
     if setting_s == "auto":
-        long_ms = max(_scaled_ms(history.longest_ms), LONG_TIMEOUT_MIN_MS)
+        long_ms = max(_scaled_ms(history.longest_ms), LONG_TIMEOUT_MIN_MS, group_timeout_ms)
         is_setting_up = phase == "start" or (phase in ("loader", "checkpoint_io") and not in_loop)
         if not is_setting_up or steps > 0 or stopped:
             return long_ms
         if phase == "loader" and history.has_stepped:  # an earlier worker has shown how long the first batch takes
             return max(long_ms, START_FACTOR * history.first_step_ms)
-        return SETUP_TIMEOUT_MS
+        if phase == "checkpoint_io":
+            return long_ms + min(computed_ms, SETUP_TIMEOUT_MS)
+        return max(long_ms, SETUP_TIMEOUT_MS)
     fixed_ms = max(1, round(setting_s * 1000))
     if (steps == 0 or phase == "end") and not stopped:
         return max(LONG_TIMEOUT_MIN_MS, START_FACTOR * fixed_ms)

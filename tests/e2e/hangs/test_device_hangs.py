@@ -60,3 +60,13 @@ def test_the_hung_rank_is_named_if_the_watchdog_of_nccl_is_quicker(tmp_path: Pat
     faults = ["1:gpu:forward:first", "1:gpu:optimizer:all", "0:host:backward:none"]
     reasons = assert_each_is_named(tmp_path, kind, 2, faults, hang_timeout_s=600, nccl_timeout_s=10)
     assert all("was aborted" in reason for reason in reasons), reasons
+
+
+@pytest.mark.gpus(2)
+def test_a_deadlock_of_the_program_is_named_as_a_cycle_and_asks_for_no_new_job(tmp_path: Path) -> None:
+    policy = "detection: {hang_timeout_s: 3}\n"
+    with kit.running(tmp_path, kit.PROGRAMS / "crossed_groups.py", nnodes="2:2", policy=policy) as run:
+        nodes = run.cluster.form("a", "b")
+        assert [node.wait_exit() for node in nodes] == [76, 76], run.logs()
+        reasons = [plan["reason"] for plan in nodes[0].events("plan_committed")[1:]]
+        assert all("in a cycle" in reason and "network or" not in reason for reason in reasons), reasons

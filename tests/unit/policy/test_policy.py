@@ -25,7 +25,7 @@ from tests.support.messages import mentions
 CONTRACT = """
 schema_version: 1
 mode: restart                 # restart | quorum
-heartbeat: {interval_s: 0.5, timeout_s: 5.0}
+heartbeat: {interval_s: 0.5, timeout_s: 15.0}
 workers:
   stop_grace_s: 5.0
   warm: true
@@ -154,7 +154,7 @@ def test_fields_are_read() -> None:
         ("checkpoint.copy_network: 10.1.0.5", ["line 2: checkpoint.copy_network", "subnets"]),
         ("checkpoint.copy_network: ib,10.1.0.0/33", ["line 2: checkpoint.copy_network", "subnets"]),
         ("heartbeat: {timeout_s: 1}", ["line 2: heartbeat.timeout_s", "3 * interval_s = 1.5"]),
-        ("heartbeat:\n  interval_s: 2", ["line 3: heartbeat.timeout_s", "at least 3 * interval_s = 6"]),
+        ("heartbeat:\n  interval_s: 6", ["line 3: heartbeat.timeout_s", "at least 3 * interval_s = 18"]),
         (
             "checkpoint: {interval_steps: 200, durable: {directory: /d, interval_steps: 100}}",
             ["checkpoint.durable.interval_steps: found 100; allowed: at least"],
@@ -231,8 +231,8 @@ def test_the_order_of_fields_does_not_matter_to_the_digest() -> None:
     one = parse_policy("schema_version: 1\nmode: quorum\nobserve: {log_level: debug}", source="1")
     two = parse_policy("observe: {log_level: debug}\nmode: quorum\nschema_version: 1", source="2")
     assert policy_digest(one) == policy_digest(two) != policy_digest(Policy())
-    whole = parse_policy("schema_version: 1\nheartbeat: {timeout_s: 5}", source="3")
-    assert policy_digest(whole) == policy_digest(Policy()), "5 and 5.0 seconds are the same"
+    whole = parse_policy("schema_version: 1\nheartbeat: {timeout_s: 15}", source="3")
+    assert policy_digest(whole) == policy_digest(Policy()), "15 and 15.0 seconds are the same"
 
 
 def test_the_default_digest_is_stable_between_processes() -> None:
@@ -265,7 +265,7 @@ def test_differences_name_both_sides() -> None:
     theirs = policy_to_dict(Policy(heartbeat=HeartbeatPolicy(timeout_s=9.0)))
     theirs["later"] = {"field": 1}
     assert diff_policies(mine, theirs) == [
-        "heartbeat.timeout_s: mine 5.0, theirs 9.0",
+        "heartbeat.timeout_s: mine 15.0, theirs 9.0",
         "later.field: mine absent, theirs 1",
         "mode: mine 'quorum', theirs 'restart'",
     ]

@@ -85,7 +85,10 @@ def test_a_bad_gpu_during_the_resume_counts_against_its_node_not_the_state(messa
     raised = ExceptionInfo(type_name="RuntimeError", message=message)
     failure = cause(failure_class="process_crash", exception=raised, on_way_back=True)
     choice = after(failure, streak=FailureStreak(signature="s", count=count, after_restore=True))
-    assert (choice.is_counted, replace(choice.fallback, hands_off=False)) == (not failures, Fallback(failures=failures))
+    assert (choice.is_counted, replace(choice.fallback, hands_off=False, withheld_steps=None)) == (
+        not failures,
+        Fallback(failures=failures),
+    )
 
 
 def test_a_broken_gpu_does_not_end_the_run_as_the_programs_fault() -> None:

@@ -41,7 +41,7 @@ def test_a_resume_is_tried_twice_and_then_directly_without_spending_a_restart(fa
 
 def test_a_new_step_resets_the_count():
     choice = after(cause(step=31), Fallback(failures=2, direct=True))
-    assert (choice.fallback, choice.is_counted) == (Fallback(), True)
+    assert (choice.fallback, choice.is_counted) == (Fallback(withheld_steps=(31, 31)), True)
 
 
 @pytest.mark.parametrize("failure", [None, cause(exception=None, exit_status=-9, on_way_back=True)])
@@ -51,7 +51,14 @@ def test_a_replacement_or_a_kill_during_the_resume_keeps_the_strategy(failure):
 
 def test_the_programs_own_failure_never_leads_down():
     own = FailureStreak(signature="own", count=2)
-    assert after(cause(), streak=own).fallback == Fallback(hands_off=True, own_failure="own")
+    assert after(cause(), streak=own).fallback == Fallback(hands_off=True, own_failure="own", withheld_steps=(0, 39))
+
+
+def test_a_failure_that_returns_with_the_snapshots_leaves_the_run_unprotected():
+    previous = Fallback(hands_off=True, withheld_steps=(0, 39))
+    choice = after(cause(step=40), previous, streak=FailureStreak(signature="new", count=1))
+    assert choice.fallback.stays_unprotected and choice.streak.count == 2
+    assert not after(cause(step=45), previous, state=(40, 2)).fallback.hands_off
 
 
 def test_the_last_attempt_after_a_storage_error_stays_protected():

@@ -428,8 +428,8 @@ def test_a_replica_that_comes_back_has_a_short_limit_if_it_is_stuck_in_its_loop(
 @pytest.mark.parametrize(
     ("phase", "in_loop", "history", "limit_s"),
     [
-        ("checkpoint_io", False, StallHistory(), 7_200),
-        ("checkpoint_io", False, StallHistory(has_stepped=True), 7_200),
+        ("checkpoint_io", False, StallHistory(), 600),
+        ("checkpoint_io", False, StallHistory(has_stepped=True), 600),
         ("checkpoint_io", True, StallHistory(), 600),
         ("loader", False, StallHistory(), 7_200),
         ("loader", False, StallHistory(has_stepped=True), 600),

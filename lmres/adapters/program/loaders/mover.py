@@ -331,7 +331,7 @@ class LoaderRestorer:
 
         # A shorter loader may mean that the program omits the batches that precede its user checkpoint.
         remaining = position.length - position.delivered
-        if remaining < length < position.length:
+        if self.has_user_checkpoint and remaining < length < position.length:
             return length - remaining
         return position.delivered
 

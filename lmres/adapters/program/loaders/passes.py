@@ -113,6 +113,7 @@ class LoaderPass:
         self.rng_at_creation = rng_at_creation
         self.rng_at_first_index = b""
         self.sampler = b""
+        self.sampler_sizes = _sampler_sizes(loader)
         self.start_time_s = time.time()
         self.delivered = 0
         self.requested = 0
@@ -182,12 +183,22 @@ class LoaderPass:
         self.indices = self.draws.draw(lambda: next(indices, self.indices), self.pending.draws)
 
     def restore_sampler(self, position: LoaderPosition, loader: DataLoader) -> None:
-        """Reset the sampler to the start of the captured pass, unless its class or the batch size has changed."""
+        """Reset the sampler to the start of the captured pass, unless its class or the batch size has changed.
+
+        If the user has changed its size, for example to remove a bad batch, only its random generators are reset.
+        """
         if not position.sampler or (loader.batch_size or 0) != position.batch_size:
             return
         # The first two classes are those of the batch sampler and the sampler.
-        if not self.sampler or root_classes(position.sampler)[:2] == root_classes(self.sampler)[:2]:
-            restore_objects(position.sampler, sampling_objects(loader))
+        if self.sampler and root_classes(position.sampler)[:2] != root_classes(self.sampler)[:2]:
+            return
+        samplers = [getattr(sampler, "__dict__", {}) for sampler in (loader.batch_sampler, loader.sampler)]
+        attributes = [dict(sampler) for sampler in samplers]
+        sizes = _sampler_sizes(loader)
+        restore_objects(position.sampler, sampling_objects(loader))
+        if self.sampler_sizes == sizes != _sampler_sizes(loader):
+            for sampler, own_attributes in zip(samplers, attributes, strict=True):
+                sampler.update(own_attributes)
 
     def set_probation_end(self, batch: int) -> None:
         self.pending.probation_end = batch
@@ -261,6 +272,14 @@ def loader_length(loader: DataLoader) -> int:
         return len(loader._index_sampler)
     except (TypeError, NotImplementedError):
         return 0
+
+
+def _sampler_sizes(loader: DataLoader) -> tuple[int, int]:
+    """Return the number of batches and of samples per pass. Either is 0 if it is unknown."""
+    try:
+        return loader_length(loader), len(loader.sampler)
+    except (TypeError, NotImplementedError):
+        return loader_length(loader), 0
 
 
 def sampling_objects(loader: DataLoader) -> dict[str, object]:

@@ -276,11 +276,7 @@ class HangMonitor:
             and reported.unwatched_reason is None
             and at_ms - watched.start_ms > TORCH_IMPORT_TIMEOUT_MS
         ):
-            if self._plan.fallback.hands_off:
-                reason = "it runs without protection"
-            else:
-                reason = "the program has not imported torch"
-            self._report_off_once(watched, "torch", f"{reason}, so its progress is unknown")
+            self._report_off_once(watched, "torch", "the program has not imported torch, so its progress is unknown")
         elif watched.in_exit_handlers and watched.quiet.quiet_ms >= watched.timeout_ms:
             self._report_off_once(
                 watched, "exit", "its program finished; the run waits for its threads or exit handlers"

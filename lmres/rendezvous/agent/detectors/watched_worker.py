@@ -10,8 +10,9 @@ from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.stacks import MAX_WAIT_S, StackReader
+from lmres.rendezvous.workers.threads import transferred_bytes
 from lmres.scout.hangs import timeout
-from lmres.scout.hangs.activity import Activity
+from lmres.scout.hangs.activity import BULK_BYTES, Activity
 from lmres.scout.hangs.report import (
     EMPTY_PAGE_REASON,
     MAX_STACK_LINES,
@@ -35,8 +36,36 @@ from lmres.system.stacks import truncate_stack
 _UNKNOWN_COUNT = -1
 """Placeholder for the progress count of a worker whose progress page cannot be read."""
 _RECORDER_POLL_S = 0.01
+_FLOW_WINDOW_MS = 900
+"""The least time between two readings of a worker's I/O counters."""
 _STABLE_STATES = frozenset("TtZX")
 """Process states that are accepted immediately. Other states change quickly, and must be seen twice in a row."""
+
+
+class _CheckpointFlow:
+    """Counts the moments at which data was flowing while a worker saved or loaded a checkpoint.
+
+    Attributes:
+        count: The number of such moments. It adds to the worker's progress events.
+        last_ms: The time of the latest one.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self.count = 0
+        self.last_ms = 0
+        self._pid = pid
+        self._bytes: int | None = None
+        self._read_ms = 0
+
+    def update(self, view: PageView, at_ms: int) -> None:
+        if view.phase != "checkpoint_io" and not view.saves:
+            self._bytes = None
+        elif at_ms - self._read_ms >= _FLOW_WINDOW_MS:
+            previous_bytes, self._bytes = self._bytes, transferred_bytes(self._pid)
+            self._read_ms = at_ms
+            if previous_bytes is not None and self._bytes is not None and self._bytes - previous_bytes >= BULK_BYTES:
+                self.count += 1
+                self.last_ms = at_ms
 
 
 class WatchedWorker:
@@ -80,6 +109,10 @@ class WatchedWorker:
         self.stall = StallInspector()
         self._stack_reader: StackReader | None = None
         self._has_answered = False
+        self._flow = _CheckpointFlow(self._pid)
+        self._progress_count: int | None = None
+        self._computed_ms = 0
+        """Until when in the current stall the main thread was seen computing."""
         self._raw_state = ""
         self._first_step_view: PageView | None = None
         self._was_stopped = False
@@ -126,13 +159,18 @@ class WatchedWorker:
             return
 
         self.read_error = ""
-        has_progressed = self.view is None or _progress_count(view) != _progress_count(self.view)
-        ended_stall_ms = self.quiet.update(_progress_count(view), view.event_ns // 1_000_000, at_ms)
+        self._flow.update(view, at_ms)
+        count = view.event_count + view.step + self._flow.count  # only the main thread records events, but any may step
+        has_progressed = count != self._progress_count
+        self._progress_count = count
+        ended_stall_ms = self.quiet.update(count, max(view.event_ns // 1_000_000, self._flow.last_ms), at_ms)
         self._record_stall(ended_stall_ms)
         self.view = view
         if has_progressed:
             self.stall = StallInspector()
             self._was_stopped = False
+        if has_progressed or self.state == "R":
+            self._computed_ms = self.quiet.quiet_ms
         if self.is_stopped:
             self._was_stopped = True
         if self._first_step_view is None and view.first_ns:
@@ -175,8 +213,16 @@ class WatchedWorker:
         view = self.view
         phase = view.phase if view is not None else "start"
         in_loop = view is not None and view.in_loop
+        group_timeout_ms = view.group_timeout_ms if view is not None else 0
         limit_ms = timeout_ms(
-            setting_s, self._history, phase=phase, steps=self.steps, stopped=self.is_stopped, in_loop=in_loop
+            setting_s,
+            self._history,
+            phase=phase,
+            steps=self.steps,
+            stopped=self.is_stopped,
+            in_loop=in_loop,
+            group_timeout_ms=group_timeout_ms,
+            computed_ms=self._computed_ms,
         )
 
         restore_ms = 0
@@ -188,7 +234,7 @@ class WatchedWorker:
                 resume_ms = resume_timeout_ms(setting_s, self._history, phase=phase, in_loop=view.in_loop)
         # Earlier workers have shown how long the setup takes, so the timeout of several hours is not needed.
         if setting_s == "auto" and resume_ms is not None:
-            limit_ms = max(resume_ms, timeout_ms(setting_s, self._history))
+            limit_ms = max(resume_ms, timeout_ms(setting_s, self._history, group_timeout_ms=group_timeout_ms))
 
         if self.is_watched and not self.is_stopped:
             # The code locations that normal steps visit are known only after the first steps.
@@ -213,6 +259,8 @@ class WatchedWorker:
         """Return the short timeout if there is evidence that the worker is stuck, and otherwise the long one."""
         if self.state == "t" or self.stall.activity is Activity.DEBUGGER:
             return max(long_ms, SETUP_TIMEOUT_MS)
+        if self.stall.activity is Activity.CONNECTS and not self.is_stopped:
+            return long_ms
         if resume_ms is not None:
             short_ms = resume_ms
         elif self.steps >= timeout.SETTLED_STEPS:
@@ -313,6 +361,8 @@ class WatchedWorker:
         if view is not None and not read_error:
             groups = _group_observations(view)
             device = view.device
+        if device is not None and self.activity is Activity.CONNECTS:  # no kernel has been launched yet
+            device = replace(device, state="idle")
 
         return WorkerObservation(
             rank=identity.rank,
@@ -413,8 +463,3 @@ def _group_observations(view: PageView) -> tuple[GroupObservation, ...]:
         else:
             groups.append(group)
     return tuple(groups)
-
-
-def _progress_count(view: PageView) -> int:
-    """Return a counter that grows with any progress. Steps are added, since only the main thread records events."""
-    return view.event_count + view.step

@@ -88,6 +88,8 @@ class ProtectionReporter:
             self._monitor = ProtectionMonitor(
                 restored_step=plan.recovery_step, interval_steps=interval, summary=summary
             )
+            if plan.fallback.hands_off and not plan.fallback.stays_unprotected:  # Reported when the workers start.
+                self._monitor.mark_unprotected(plan.fallback.hands_off_text)
 
     def on_worker_message(self, generation: int, rank: int, message: LinkMessage) -> None:
         with self._lock:
@@ -146,11 +148,9 @@ class ProtectionReporter:
             if worker_group.stopping or worker_group.has_failure:
                 return
 
-            if plan.fallback.hands_off and not plan.recovery_step:  # Already reported when the workers started.
+            if plan.fallback.stays_unprotected and not plan.recovery_step:  # Already reported when the workers started.
                 monitor.mark_unprotected(DISABLED_REASON)
-            elif untracked := self._untracked_ranks(
-                worker_group, now_ms - started_ms, is_watched=not plan.fallback.hands_off
-            ):
+            elif untracked := self._untracked_ranks(worker_group, now_ms - started_ms):
                 self._report(monitor.mark_unprotected(NOT_ATTACHED_REASON.format(format_ranks(untracked))))
             elif self._no_vault_reason and summary is None:
                 monitor.mark_unprotected(self._no_vault_reason)
@@ -185,19 +185,15 @@ class ProtectionReporter:
             standbys = len(healthy_standbys(view))
         self._summary_logger.on_safe_step(step, summary, standbys=standbys, replicas=replicas)
 
-    def _untracked_ranks(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
+    def _untracked_ranks(self, worker_group: WorkerGroup, age_ms: int) -> list[int]:
         """Return the ranks whose steps cannot be tracked, because they have not attached or imported torch in time."""
         has_finished = worker_group.succeeded_generation == worker_group.generation
-        needs_torch = (
-            is_watched and self._context.policy.detection.enabled and (has_finished or age_ms > TORCH_IMPORT_TIMEOUT_MS)
-        )
+        needs_torch = self._context.policy.detection.enabled and (has_finished or age_ms > TORCH_IMPORT_TIMEOUT_MS)
         needs_attach = has_finished or age_ms > ATTACH_TIMEOUT_MS
 
         untracked_ranks = []
         for worker in worker_group.current:
-            # A worker sends its ``WatchStatus`` as soon as it imports torch.
-            has_torch = worker.reported.unwatched_reason is not None
-            if (needs_attach and not worker.reported.attached) or (needs_torch and not has_torch):
+            if (needs_attach and not worker.reported.attached) or (needs_torch and not worker.reported.has_torch):
                 untracked_ranks.append(worker.identity.rank)
         return untracked_ranks
 

@@ -36,7 +36,7 @@ LOW_PROGRESS_STEPS = 2
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
 _STEP_SEPARATOR = " | step "
 _DEVICE_ERROR_SIGNATURE = "an error on the device"
-_HOST_LEAD_STEPS = 2
+HOST_LEAD_STEPS = 2
 """Kernel errors are reported asynchronously. The host may be this many steps ahead of the device when it sees one."""
 
 
@@ -221,7 +221,7 @@ def _is_same_failure(signature: str, step: int | None, newest: Plan) -> bool:
         candidate_steps = [step]
         if newest.fallback.direct:
             candidate_steps.append(step - newest.recovery_step)
-        offsets = range(-_HOST_LEAD_STEPS, _HOST_LEAD_STEPS + 1)
+        offsets = range(-HOST_LEAD_STEPS, HOST_LEAD_STEPS + 1)
         return any(
             previous == f"{failure}{_STEP_SEPARATOR}{base + offset}" for base in candidate_steps for offset in offsets
         )
@@ -284,6 +284,12 @@ def charged_node(first_fault: ObservedFault | None, newest: Plan, missing: froze
     if first_fault.cause.after_loop or first_fault.cause.exit_status == 0:
         return None
     return next((n for n in newest.active if n.node_id == first_fault.cause.node_id and n.node_id not in missing), None)
+
+
+def is_verdict(cause: Cause) -> bool:
+    """Return whether lmres has stopped workers that plain torchrun would have left running, or left waiting."""
+    traits = failure_traits(cause.failure_class)
+    return traits.is_verdict and not (traits.worker_state == "stuck" and cause.exception is not None)
 
 
 def next_strikes(

@@ -56,6 +56,7 @@ from lmres.rendezvous.protocol.planner import (
     preemption,
     restart_budget,
     restarts,
+    saved_size,
     signals,
     store_host,
     trials,
@@ -243,6 +244,8 @@ class RecoveryRules(PlannerContext):
         slots = replace(slots, reverted=case.reverted)
         remaining = len(newest.active) - len(slots.empty)
         can_shrink = self.policy.on_no_standby == "shrink" and elastic.may_shrink_to(self.config, remaining)
+        if newest.reshard_refused and case.state is not None and case.state.step:
+            can_shrink = can_shrink and not saved_size.is_required(self, newest, steps_made)
 
         pause = False
         if case.first_fault is None:
@@ -389,7 +392,6 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         checkpoints cannot be read or restored.
     """
     state = rules.resume_point(None, active)
-    fallback = Fallback()
     if state is not None and rules.checkpointing.directory is not None:
         if unreadable := rules.reports.index.unreadable:
             node_id = min(unreadable)
@@ -401,10 +403,6 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         if wait := rules.wait_for_state(None, needed):
             return wait
 
-    if state is not None and state.has_topology_mismatch and rules.policy.on_no_standby == "shrink":
-        state = rules.resume_point(None, active, without_snapshot=True)
-        fallback_reason = "the existing checkpoints have a different world size, so they are kept but not loaded"
-        fallback = Fallback(reason=fallback_reason, begins_again=True)
     if state is not None and state.is_lost:
         return _startup_failure(_cannot_resume_message(rules, state.description), ExitCode.BAD_CONFIGURATION)
 
@@ -425,7 +423,6 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         reason=reason,
         recovery_source={str(n.slot): "none" for n in active},
         origin=1,
-        fallback=fallback,
         is_new_job=state is not None and state.step > 0,
         skipped=skipped,
     )
@@ -710,6 +707,10 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     to_fill = [v for v in vacant if v.node.node_id not in done]
     has_alarm = rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None
 
+    if has_alarm and observed.awaited and not faults:
+        return Wait(
+            reason=f"waiting for a heartbeat from {format_names(sorted(observed.awaited))}: there is no snapshot yet"
+        )
     if is_trial:  # planned restarts wait for the end of the trial
         to_fill = [v for v in to_fill if v.hard or v.is_leaving]
         if not faults and not to_fill and not has_alarm:
@@ -778,6 +779,14 @@ def _handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCa
         case: The recovery that is being planned.
         fault: The numerical fault that a worker reported.
     """
+    lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
+    origin = blame.charged_node(case.first_fault, newest, lost)
+    has_standby = len(vacancies.healthy_standbys(rules.view)) > len(case.vacancies)
+    if origin is not None and has_standby and numerical_faults.recurs_on_node(newest, fault, origin.node_id):
+        vacant = [*case.vacancies, vacancies.evict_for_nan(origin, rules.policy)]
+        case = replace(case, vacancies=vacancies.merge_by_slot(vacant), remark=numerical_faults.STANDBY_MESSAGE)
+        return rules.fill_slots(newest, case)
+
     restore_step = case.state.step if case.state is not None else 0
     response = numerical_faults.respond(newest, fault, rules.policy, restore_step)
     newest = response.base_plan
@@ -795,10 +804,9 @@ def _handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCa
             failure=reason,
         )
 
-    charged = None
-    if response.is_new:
-        lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
-        charged = blame.charged_node(first_fault, newest, lost)
+    charged = origin if response.is_new else None
+    if charged is not None and has_standby and newest.group is None:
+        case = replace(case, suspected_node=charged.node_id)
     strikes = blame.next_strikes(newest, first_fault, charged, case.streak, case.run_ms, policy)
     vacant = list(case.vacancies)
     if charged is not None:
@@ -825,6 +833,8 @@ def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> D
     if cause and blame.recurs_across_nodes(cause, newest, streak):
         newest = vacancies.without_strike_quarantine(newest)
     reverted = growth.slots_to_revert(rules, newest, case)
+    if not reverted and (decision := saved_size.restore(rules, newest, case)) is not None:
+        return decision
     is_network = network.is_at_fault(view, newest, first_fault, streak)
     outage = network.next_outage(newest, restore_step, cause, generation_ms, is_network=is_network)
     low_progress_count = 0 if is_network else fallback.next_low_progress_count(newest, cause)
@@ -846,6 +856,9 @@ def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> D
         choice = fallback.next_fallback(
             newest, cause, streak, key, limit=policy.no_progress_limit, exact=rules.checkpointing.exact
         )
+
+    if is_network and first_fault is not None and first_fault.is_network and not is_avoided:
+        choice = fallback.with_streak(choice, streak)
 
     pause_ms = 0
     if outage is not None:
@@ -899,7 +912,11 @@ def _with_strikes(
         charged = blame.charged_node(case.first_fault, newest, lost)
     node_to_strike = charged if case.is_conclusive else None
     strikes = blame.next_strikes(newest, case.first_fault, node_to_strike, streak, case.run_ms, rules.policy)
-    evictions = vacancies.evict_if_over_limit(rules.view, newest, charged, strikes, rules.policy)
+    if charged is not None and case.cause is not None and blame.is_verdict(case.cause):
+        evictions = vacancies.evict_for_strikes(charged, strikes, rules.policy)
+        charged = None
+    else:
+        evictions = vacancies.evict_if_over_limit(rules.view, newest, charged, strikes, rules.policy)
     return replace(
         case, charged=charged, strikes=strikes, vacancies=vacancies.merge_by_slot([*case.vacancies, *evictions])
     )
@@ -1034,7 +1051,7 @@ def plan_restart(
     drops_state = bool(slots.empty) and not rules.may_reshard(newest)
     if drops_state and not resume_failed:
         reason = f"snapshots from {pluralize(len(newest.active), 'node')} cannot be resharded to {len(active)}"
-        case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
+        case = replace(case, fallback=replace(case.fallback, reason=reason, direct=False, failures=0, own_failure=""))
 
     if active == newest.active or drops_state:
         state = case.state
@@ -1141,11 +1158,12 @@ def _stop_instead_of_fallback(
     else:
         is_by_policy = shrinks and not resume_failed
     is_inherited_state = is_from_previous_job(rules.view, newest, steps_made)
-    is_new_job = is_inherited_state and not is_by_policy
     resume_failure = cause if resume_failed else None
-    code = fallback.exit_code_instead_of_fallback(resume_failure, case.streak, exact=exact, is_new_job=is_new_job)
+    code = fallback.exit_code_instead_of_fallback(
+        resume_failure, case.streak, exact=exact, is_new_job=is_inherited_state
+    )
 
-    has_only_copy = case.state is not None and case.state.step > 0 and not rules.donors and not is_inherited_state
+    has_only_copy = case.state is not None and case.state.step > 0 and not rules.donors
     # After a failed resume the program has been restarted, so it is known whether it loads the checkpoints it saves.
     if resume_failed and not is_by_policy:
         user_checkpoint = rules.view.get(UserCheckpointUse, "loaded")
@@ -1161,7 +1179,7 @@ def _stop_instead_of_fallback(
 
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; stopping the run after step {steps_made}, because workers.resume is exact"
-    is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # its only state is the existing checkpoint
+    is_refused = code == ExitCode.BAD_CONFIGURATION and is_inherited_state  # its only state is the existing checkpoint
     if is_refused:
         reason = _cannot_resume_message(rules, reason)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)

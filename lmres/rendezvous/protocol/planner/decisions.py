@@ -31,6 +31,7 @@ class ClockObservations:
     Attributes:
         unconfirmed: Active nodes that have sent no heartbeat since the evidence arrived.
         silent: Nodes whose heartbeat is late, but whose lease has not expired.
+        awaited: Silent nodes that get more time, because there is no snapshot yet.
         unreadable: Nodes whose registration cannot be read, but whose lease has not expired.
         late: Active nodes that did not become ready in time.
         generation_ms: How long the current generation has lasted.
@@ -55,6 +56,7 @@ class ClockObservations:
 
     unconfirmed: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()
+    awaited: frozenset[str] = frozenset()
     unreadable: frozenset[str] = frozenset()
     late: frozenset[str] = frozenset()
     generation_ms: int = 0

@@ -25,8 +25,10 @@ These failures skip straight to the last row:
 A *program failure* (``Fallback.own_failure``) is one that occurred in a generation that restored nothing, that first
 occurred long after the restore (``blame.RESTORE_WINDOW_STEPS``), or for which a snapshot was already abandoned. It
 never triggers a fallback, and neither does an error during setup or after the training loop. Before a program failure
-stops the run for lack of progress (exit code 76), one attempt runs without snapshots or monitoring (``hands_off``).
-Storage errors are exempt: they often clear by themselves, and that attempt would then train on unprotected.
+stops the run for lack of progress (exit code 76), one attempt runs without snapshots or replay (``hands_off``) until
+it has passed the failing step. It stays unprotected only if the failure then returns before a snapshot, if lmres itself
+has failed, or if the program has never completed a step. Storage errors are exempt, because they often clear by
+themselves. The other attempts take no snapshot at the failing step, which may already hold the batch that fails.
 
 External failures (a signal, a lost host, a stopped process) are blamed on the program or the resume only if they keep
 recurring. GPU hardware errors and network failures (``network.py``) never are.
@@ -39,7 +41,7 @@ from dataclasses import dataclass, replace
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import describe_topology
 from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Fallback, Plan
-from lmres.rendezvous.protocol.planner.blame import LOW_PROGRESS_STEPS, device_error_source
+from lmres.rendezvous.protocol.planner.blame import HOST_LEAD_STEPS, LOW_PROGRESS_STEPS, device_error_source
 from lmres.scout.evidence import is_address_in_use
 from lmres.scout.failures import failure_traits
 
@@ -63,6 +65,8 @@ _STORAGE_ERRNOS = (errno.ENOENT, errno.EIO, errno.EACCES, errno.EROFS, errno.EST
 DIRECT_AFTER_FAILURES = 2
 MAX_FAILURES = 3
 """The number of consecutive failed resumes after which the snapshot is abandoned."""
+HANDS_OFF_STEPS = 10
+"""The attempt that rules out lmres takes its first snapshot this many steps after the failing one."""
 LOW_PROGRESS_LIMIT_FACTOR = 2
 """Multiplies ``recovery.no_progress_limit`` for restarts that each gain only a step or two."""
 EXTERNAL_LIMIT_FACTOR = 5
@@ -127,6 +131,10 @@ def next_fallback(
             newest, f"the state of step {newest.recovery_step} fits only {shape}: {full_headline(cause)}"
         )
 
+    if _has_returned_with_protection(previous, cause, state):
+        fallback = replace(fallback, own_failure=streak.signature, hands_off=True)
+        return FallbackChoice(fallback=fallback, streak=replace(streak, count=max(1, limit - 1)))
+
     follows_restores = streak.after_restore and streak.is_late and not is_external(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
     if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, STATE_MISMATCH) and newest.recovery_step):
@@ -135,9 +143,31 @@ def next_fallback(
         if streak.count and not is_external(cause):  # the program has failed
             program_failure = fallback.own_failure if streak.after_restore else streak.signature
             hands_off = streak.count == limit - 1 and not _is_storage_error(cause)
-            fallback = replace(fallback, own_failure=program_failure, hands_off=hands_off)
+            fallback = replace(fallback, own_failure=program_failure)
+            if hands_off:
+                fallback = _hands_off(fallback, cause, state[0])
+            elif cause.step is not None and cause.step > state[0]:
+                lead_steps = HOST_LEAD_STEPS if device_error_source(cause) else 0
+                fallback = replace(fallback, withheld_steps=(cause.step - lead_steps, cause.step))
         return FallbackChoice(fallback=fallback, streak=streak)
     return _escalate(newest, cause, streak, failures + 1, exact=exact)
+
+
+def _hands_off(fallback: Fallback, cause: Cause, restore_step: int) -> Fallback:
+    """Make an attempt rule out lmres as the cause: until it has passed the failing step, or else for good."""
+    failing_step = max(cause.step or 0, restore_step)
+    is_own_error = cause.exception is not None and cause.exception.type_name.startswith("lmres.")
+    if is_own_error or not failing_step:
+        return replace(fallback, hands_off=True)
+    return replace(fallback, hands_off=True, withheld_steps=(0, failing_step + HANDS_OFF_STEPS - 1))
+
+
+def _has_returned_with_protection(previous: Fallback, cause: Cause, state: tuple[int, int]) -> bool:
+    """Return whether an attempt ran well without snapshots, and then failed before it had completed one."""
+    if not previous.hands_off or previous.withheld_steps is None or is_external(cause):
+        return False
+    _, last_step = previous.withheld_steps
+    return state[0] <= last_step < (cause.step or 0)
 
 
 def _is_storage_error(cause: Cause) -> bool:
@@ -183,19 +213,14 @@ def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, 
 
     if failures < MAX_FAILURES:
         is_last = failures >= DIRECT_AFTER_FAILURES
-        fallback = Fallback(
-            failures=failures,
-            direct=is_last and not exact,
-            hands_off=is_last and exact and had_resumed,
-            own_failure=program_failure,
-        )
+        fallback = Fallback(failures=failures, direct=is_last and not exact, own_failure=program_failure)
+        if is_last and exact and had_resumed:
+            fallback = _hands_off(fallback, cause, newest.recovery_step)
         return FallbackChoice(fallback=fallback, streak=program_streak or streak, is_counted=False)
     if had_resumed:  # the run stops if the failure recurs without a restore and without lmres
         reason = f"the same failure occurred after each restore: {cause.headline()}"
-        fallback = Fallback(
-            reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or program_failure
-        )
-        return FallbackChoice(fallback=fallback, streak=streak, is_counted=False)
+        fallback = Fallback(reason=reason, failures=failures, own_failure=streak.signature or program_failure)
+        return FallbackChoice(fallback=_hands_off(fallback, cause, 0), streak=streak, is_counted=False)
 
     reason = full_headline(cause)
     if not _has_raised(cause, STATE_MISMATCH):
@@ -324,6 +349,12 @@ def same_fallback(newest: Plan) -> FallbackChoice:
     """Keep the current resume strategy and do not count the failure. Snapshots taken since the plan stay usable."""
     fallback = replace(newest.fallback, reason="", begins_again=False, steps_made=0)
     return FallbackChoice(fallback=fallback, streak=newest.streak, is_counted=False)
+
+
+def with_streak(choice: FallbackChoice, streak: FailureStreak) -> FallbackChoice:
+    """Remember a failure that is not counted, in case it recurs and turns out to be the program's."""
+    own_failure = choice.fallback.own_failure if streak.after_restore else streak.signature
+    return replace(choice, fallback=replace(choice.fallback, own_failure=own_failure), streak=streak)
 
 
 def next_low_progress_count(newest: Plan, cause: Cause | None) -> int:

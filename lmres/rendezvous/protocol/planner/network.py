@@ -3,7 +3,8 @@
 These are broken connections, collectives that no rank completes, and outages of the servers and file systems that the
 program uses (``lmres.scout.evidence``). They are not the program's fault, so they count neither against
 ``--max-restarts`` nor as failed resumes. The workers restart with exponential backoff. After ``join_timeout`` without
-progress, the run stops with an exit code that asks for a new job.
+progress, the run stops with an exit code that asks for a new job. A hang that recurs at the same step is the program's
+instead, if the ranks have completed steps or passed the host checks in between. A new job would fail there too.
 
 After two consecutive failures without a faulty host, the plan sets ``checks_hosts``. The hosts then run pairwise test
 collectives before the group forms (``lmres.scout.health.pairs``). A host that fails the test publishes evidence, and
@@ -36,13 +37,13 @@ def is_at_fault(view: StoreView, newest: Plan, first_fault: blame.ObservedFault 
     """
     if first_fault is None:
         return False
-    if first_fault.is_network:
-        return True
     is_service_error = is_service_outage(first_fault.cause)
     if is_service_error and first_fault.weight == "primary":
         return True
     if newest.fallback.hands_off and streak.count > 1:
-        return False  # monitoring is off now, but the same failure was blamed on the program while it was on
+        return False  # the same failure was already blamed on the program
+    if first_fault.is_network:
+        return not _follows_the_program(newest, first_fault.cause, streak)
 
     error = first_fault.cause.exception
     if error is not None and error.type_name in PYTHON_CONNECTION_TYPES and not is_service_error:
@@ -53,6 +54,12 @@ def is_at_fault(view: StoreView, newest: Plan, first_fault: blame.ObservedFault 
         and not view.by_node(Done, newest.generation)
         and not hang_reports.is_caused_by_peer(view, newest)
     )
+
+
+def _follows_the_program(newest: Plan, cause: Cause, streak: FailureStreak) -> bool:
+    """Return whether a hang has recurred at the same step, although the network has worked in between."""
+    has_worked = (cause.step or 0) > newest.recovery_step or bool(newest.checks_hosts)
+    return streak.count > 1 and streak.is_late and has_worked
 
 
 def is_service_outage(cause: Cause | None) -> bool:

@@ -6,8 +6,10 @@ Repeating the affected steps distinguishes a hardware fault from bad data.
 fault                response
 ==================== ================================================================================================
 NaN at a new step    Repeat the steps since the last snapshot. The node where the NaN originated gets a strike.
-NaN at the same step Revoke that strike. Skip the update (``on_nonfinite: skip``) or stop the run (``retry``). With
-                     ``auto``, the workers leave the NaN to the program and keep training, without a new plan.
+NaN at the same step If the same node alone has it again, repeat the steps once more, with a standby in its place.
+                     Otherwise, or if that does not help, revoke the strike. Skip the update (``on_nonfinite: skip``)
+                     or stop the run (``retry``). With ``auto``, the workers leave the NaN to the program and keep
+                     training, without a new plan.
 NaN that was left to With ``auto``, the workers stop if the program does not recover in time. Repeat the steps, or
 the program          stop the run if they were already repeated.
 loss spike           Roll back to before the spike, and skip the updates until its cause has passed.
@@ -36,6 +38,7 @@ MAX_SKIPPED_UPDATES = 500
 SPIKE_RECURRENCE_STEPS = 32
 """A loss spike within this many steps after a skipped range counts as a recurrence."""
 _RETRY_MESSAGE = "the steps are repeated to distinguish a hardware fault from bad data"
+STANDBY_MESSAGE = "the non-finite values recurred on the same node, so a standby repeats the steps"
 _POLICY_HINTS = {
     "auto": "auto (keep training for a limited time, so that the program can recover)",
     "skip": "skip (skip that optimizer update)",
@@ -127,6 +130,11 @@ def respond(newest: Plan, fault: NumericalFault, policy: Recovery, restore_step:
     return replace(response, is_recurrence=is_recurrence)
 
 
+def recurs_on_node(newest: Plan, fault: NumericalFault, node_id: str) -> bool:
+    """Return whether the repeated steps have had non-finite values again, on the only node that had them before."""
+    return node_id == newest.suspected_node and not fault.is_left_to_program and _is_recurrence(newest, fault)
+
+
 def _is_recurrence(newest: Plan, fault: NumericalFault) -> bool:
     """Return whether the fault repeats the non-finite values for which the run last rolled back."""
     if not newest.troubles:
@@ -134,7 +142,7 @@ def _is_recurrence(newest: Plan, fault: NumericalFault) -> bool:
     last = newest.troubles[-1]
     if last.kind != "nonfinite" or fault.kind != "nonfinite":
         return False
-    if fault.is_left_to_program:
+    if fault.is_left_to_program or (newest.suspected_node is not None and last.since < fault.step <= last.step):
         return fault.overlaps(last.since, last.step)
     return last.step == fault.step
 

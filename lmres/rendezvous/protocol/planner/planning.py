@@ -62,6 +62,7 @@ class RecoveryCase:
         pause_ms: The delay before the workers restart.
         checks_hosts: Whether the hosts run pairwise network checks first.
         low_progress_count: The number of consecutive restarts that each gained only a step or two.
+        suspected_node: The value of ``Plan.suspected_node``.
         remark: An additional clause for the plan's reason.
     """
 
@@ -80,6 +81,7 @@ class RecoveryCase:
     pause_ms: int = 0
     checks_hosts: bool = False
     low_progress_count: int = 0
+    suspected_node: str | None = None
     remark: str = ""
 
     @property
@@ -175,6 +177,7 @@ def recovery_plan(
         restarts_without_state=newest.restarts_without_state,
         skipped=newest.skipped,
         troubles=newest.troubles,
+        suspected_node=case.suspected_node,
         code=newest.code,
         rejected_until_step=newest.rejected_until_step,
     )
@@ -479,7 +482,7 @@ def with_resume_point(plan: Plan, state: ResumePoint | None) -> Plan:
     if plan.set_aside is not None:
         parts.append(describe_set_aside(plan.set_aside))
     if fallback.hands_off:
-        parts.append("the workers run without snapshots or monitoring, to rule out lmres as the cause")
+        parts.append(fallback.hands_off_text)
 
     return replace(
         plan,

@@ -1,16 +1,16 @@
 """Limit the restarts that cannot continue from a saved state (``RunConfig.restarts_without_state``).
 
 Such a restart runs the program from its beginning, which may overwrite the program's own checkpoints. ``lmres run``
-therefore allows only as many as the wrapped command asked for with ``--max-restarts``.
+therefore allows only as many as the wrapped command asked for with ``--max-restarts``. A verdict of lmres does not
+count, because the wrapped command would have kept running.
 """
 
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner import blame
 from lmres.rendezvous.protocol.planner.decisions import PlannerContext
 from lmres.rendezvous.protocol.planner.planning import RecoveryCase
 from lmres.rendezvous.protocol.records import UserCheckpointUse
-
-_NOT_SEEN_BY_TORCHRUN = frozenset({"bad_numbers", "silent_corruption"})
-"""The wrapped command would have kept running after these failures, so they must not end the run."""
+from lmres.scout.failures import failure_traits
 
 
 def is_counted(context: PlannerContext, newest: Plan, case: RecoveryCase) -> bool:
@@ -23,7 +23,11 @@ def is_counted(context: PlannerContext, newest: Plan, case: RecoveryCase) -> boo
         return any(vacancy.is_leaving for vacancy in case.vacancies)
     if case.fallback.reason and context.view.get(UserCheckpointUse, "loaded") is not None:
         return False  # the program has shown that it continues from its own checkpoint
-    return case.cause.failure_class not in _NOT_SEEN_BY_TORCHRUN
+    if not blame.is_verdict(case.cause):
+        return True
+    # A hang counts if the backend's own timeout has ended a worker.
+    is_hang = failure_traits(case.cause.failure_class).worker_state == "stuck"
+    return is_hang and any(evidence.weight != "primary" for evidence in context.view.failures(newest.generation))
 
 
 def exhausted_reason(context: PlannerContext, newest: Plan, case: RecoveryCase) -> str:

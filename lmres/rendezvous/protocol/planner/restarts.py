@@ -83,7 +83,7 @@ def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpoin
         return "the state is not protected: no policy is given, or it disables checkpoint or workers.resume"
     if view.awaited_update() is not None:
         return _AWAITS_UPDATE
-    if newest.fallback.hands_off:
+    if newest.fallback.stays_unprotected:
         return "the state is not protected: the workers run without lmres, because the same failure kept recurring"
     if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"

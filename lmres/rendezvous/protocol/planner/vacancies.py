@@ -217,6 +217,12 @@ def evict_for_strikes(node: ActiveNode, strikes: tuple[Strike, ...], policy: Rec
     return [Vacancy(node, reason, quarantine=True, is_reserve=is_reserve)]
 
 
+def evict_for_nan(node: ActiveNode, policy: Recovery) -> Vacancy:
+    """Vacate the only node that has had a NaN twice. It stays a reserve, because its data may be at fault."""
+    reason = f"{node.node_id} had 2 {_STRIKE_MARKER} (non-finite values at the same step)"
+    return Vacancy(node, reason, quarantine=True, is_reserve=policy.quarantined == "park")
+
+
 def without_strike_quarantine(newest: Plan) -> Plan:
     """Revoke the quarantine that the newest plan imposed for strikes, once the program has proved to be at fault."""
     if newest.cause is None:
