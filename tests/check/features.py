@@ -37,7 +37,8 @@ FEATURES = {
     "recovery": Feature(
         "crashed workers, lost hosts and standbys: the agent, the planner and the simulator",
         """stories/failures golden/* properties/decide_* sim/seeds sim/mutants sim/determinism sim/racks sim/reach
-        sim/replay sim/size unit/rendezvous/* unit/link/* contract/rendezvous/worker* contract/rendezvous/peer_monitor
+        sim/replay sim/size sim/survivable
+        unit/rendezvous/* unit/link/* contract/rendezvous/worker* contract/rendezvous/peer_monitor
         */scout/evidence */scout/outages */scout/oom */scout/leaks */system/internal_errors */system/linux
         */system/oom_score */system/program_frame */system/silence""",
     ),

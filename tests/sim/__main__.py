@@ -12,7 +12,7 @@ from tests.sim.mutants import MUTANTS
 from tests.sim.oracle import Violation
 from tests.sim.quorum import mutants as quorum_mutants
 from tests.sim.quorum import run as quorum_run
-from tests.sim.run import run_replay, run_resizing, run_seed, run_updates
+from tests.sim.run import run_replay, run_resizing, run_seed, run_survivable, run_updates
 
 
 def main() -> int:
@@ -25,11 +25,12 @@ def main() -> int:
     parser.add_argument("--resizing", action="store_true", help="the seeds in which the group shrinks and grows")
     parser.add_argument("--replay", action="store_true", help="the seeds in which replay certifies checkpoints")
     parser.add_argument("--updates", action="store_true", help="the seeds in which the operator updates the code")
+    parser.add_argument("--survivable", action="store_true", help="the seeds with a long setup and a passing error")
     parser.add_argument("--mutant", choices=sorted(MUTANTS | quorum_mutants.MUTANTS))
     args = parser.parse_args()
     play = quorum_run.run_seed if args.quorum else partial(run_seed, everything=args.everything)
     play = run_resizing if args.resizing else run_replay if args.replay else play
-    play = run_updates if args.updates else play
+    play = run_updates if args.updates else run_survivable if args.survivable else play
     began, bad = time.monotonic(), 0
     for seed in range(args.seed, args.seed + args.count):
         try:

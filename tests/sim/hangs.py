@@ -116,7 +116,8 @@ class Hangs:
         if workers.state not in ("starting", "running", "stuck", "hung"):
             return False
         ending = self.world.program.step >= self.world.scenario.total_steps
-        return not ending and self._quiet_ms(workers) >= self._limit_ms(workers)
+        setup_ms = self.world.scenario.setup_ms if workers.generation == 1 else 0
+        return not ending and self._quiet_ms(workers) >= self._limit_ms(workers) + setup_ms
 
     def _quiet_ms(self, workers: Workers) -> int:
         stop = self.stop_of(workers)

@@ -110,6 +110,9 @@ class Invariant:
     def trains(self, plan: Plan, group: dict[int, tuple[Process, Workers]]) -> None:
         """A group begins to train."""
 
+    def made_step(self, plan: Plan, step: int, *, is_protected: bool) -> None:
+        """A group has completed a step. ``is_protected``: its plan lets the workers take a snapshot of it."""
+
     def stops(self, process: Process, outcome: CycleOutcome) -> None:
         """An agent stops living workers because it was told to."""
 
@@ -348,6 +351,10 @@ class Oracle:
     def trains(self, plan: Plan, group: dict[int, tuple[Process, Workers]]) -> None:
         for invariant in self.invariants:
             invariant.trains(plan, group)
+
+    def made_step(self, plan: Plan, step: int, *, is_protected: bool) -> None:
+        for invariant in self.invariants:
+            invariant.made_step(plan, step, is_protected=is_protected)
 
     def stops(self, process: Process, outcome: CycleOutcome) -> None:
         self.world.log(f"{process.name} stops its workers of generation {process.workers_generation}")

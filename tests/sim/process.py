@@ -145,6 +145,7 @@ class Process:
             policy=None,
             written_by=self.node_id,
             version="sim",
+            elastic=s.elastic,
         )
         me = Member(
             node_id=self.node_id,
@@ -201,6 +202,15 @@ class Process:
         """The newest that its workers have completed."""
         return self.world.program.step
 
+    @property
+    def longer_timeout_ms(self) -> int | None:
+        """As the agent: ``join_timeout`` while its workers run and have no snapshot to continue from."""
+        workers, plan = self.workers, self.outcome.plan if self.outcome is not None else None
+        if not self.world.scenario.setup_ms or workers is None or plan is None or plan.recovery_step:
+            return None
+        is_in_setup = workers.state in ("starting", "running") and not self.world.program.steps_in(workers.group)
+        return self.world.scenario.join_timeout_ms if is_in_setup else None
+
     # -- time ---------------------------------------------------------------------------------------------------------
 
     def later(self, delay_ms: int, action: Callable[[], None]) -> None:
@@ -248,7 +258,7 @@ class Process:
             succeeded=self.succeeded,
             restarts_left=self.restarts_left,
             master_port=self._port,
-            lease=Lease(incarnation="", counter=0, step=self.step),
+            lease=Lease(incarnation="", counter=0, step=self.step, timeout_ms=self.longer_timeout_ms),
             reports=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *peer_losses),
             inventory=self.holdings,
             notice=self.notice,
@@ -533,7 +543,7 @@ class Process:
                 self._kill_workers()
                 self._deferred.append(lambda: self.worker_failed(workers, exit_status=-9))
 
-        self.world.after(self.world.scenario.timeout_ms, guardian)
+        self.world.after(self.longer_timeout_ms or self.world.scenario.timeout_ms, guardian)
 
     def resume(self) -> None:
         if self.alive and self.paused:

@@ -38,18 +38,20 @@ class Program:
         self.resizing = chance.choices(RESIZINGS, weights=(5, 2, 1, 1))[0]
         self._tried: set[tuple[int, int]] = set()
         self._standing: set[Group] = set()
+        self._poisoned_attempts = 0
 
     def joined(self, process: Process, workers: Workers) -> None:
         group = self._groups.setdefault(workers.group, {})
         group[workers.slot] = (process, workers)
         world = self.world
+        setup_ms = world.scenario.setup_ms if workers.generation == 1 else 0  # later starts are warm
 
         def started() -> None:
             if workers.state == "starting":
                 workers.state = "running"
                 self._try_step(workers.group)
 
-        process.later(world.rng.randint(100, 800), started)
+        process.later(world.rng.randint(100, 800) + setup_ms, started)
 
     def members(self) -> list[tuple[Process, Workers]]:
         """All workers that run now."""
@@ -102,14 +104,20 @@ class Program:
         self._moved(name)
         plan = world.oracle.plans[name]
         is_hurt = self.flaw == "hurts the end" and plan.recovery_step > 0
-        has_bug = self.step == world.scenario.poison_step or world.updates.raises(plan, self.step)
+        is_poisoned = self.step == world.scenario.poison_step
+        is_poisoned &= self._poisoned_attempts != world.scenario.poison_attempts
+        self._poisoned_attempts += is_poisoned
+        has_bug = is_poisoned or world.updates.raises(plan, self.step)
         if has_bug or (is_hurt and self.step == world.scenario.total_steps):
             self.step -= 1
             process, workers = group[0]
             process.worker_failed(workers, exception=("ValueError", "this sample can not be read"))
             return
+        first, last = plan.fallback.withheld_steps or (0, -1)
+        is_withheld = first <= self.step <= last
+        world.oracle.made_step(plan, self.step, is_protected=not is_withheld and not plan.fallback.stays_unprotected)
         for _, (_, workers) in sorted(group.items()):
-            if world.updates.capture_in_trial(plan, workers, self.step):
+            if world.updates.capture_in_trial(plan, workers, self.step) or is_withheld:
                 continue
             if workers.vault is not None and world.states.chance.random() > 0.05:
                 workers.vault.capture(self.step)

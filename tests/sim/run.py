@@ -12,7 +12,7 @@ from unittest import mock
 
 from lmres.rendezvous.protocol import records, store_cache
 from tests.sim import faults
-from tests.sim.scenario import Scenario, large_scenario_of, resizing_scenario_of, scenario_of
+from tests.sim.scenario import Scenario, large_scenario_of, resizing_scenario_of, scenario_of, survivable_scenario_of
 from tests.sim.world import World
 
 REST_MS = 25_000
@@ -62,6 +62,11 @@ def run_replay(seed: int, *, trace: bool = False) -> World:
 def run_resizing(seed: int, *, trace: bool = False) -> World:
     """A run that keeps states, shrinks when it loses hosts, and grows when they return."""
     return run_seed(seed, scenario=resizing_scenario_of(random.Random(seed)), trace=trace)
+
+
+def run_survivable(seed: int, *, trace: bool = False) -> World:
+    """A run whose faults plain torchrun would survive, or after which a saved state must not be given up."""
+    return run_seed(seed, scenario=survivable_scenario_of(random.Random(seed)), trace=trace, everything=True)
 
 
 def run_updates(seed: int, *, trace: bool = False) -> World:

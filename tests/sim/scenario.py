@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass, replace
 
 from lmres.policy.schema import Quorum, Recovery
+from lmres.rendezvous.protocol.records import ElasticRange
 
 THEMES = ("workers", "pauses", "store", "comings", "ends", "success", "garbage")
 
@@ -16,6 +17,8 @@ class Scenario:
 
     ``poison_step``: at this step one rank raises the same exception each time. ``theme``: the kind of fault that this
     seed has more of. ``has_spares``: in the end the scheduler brings more nodes, if too few are left.
+    ``setup_ms``: how long the program's setup takes. If it is set, nodes ask for a longer timeout until their first
+    snapshot. ``poison_attempts``: the number of attempts that fail at ``poison_step``, if not all do.
     """
 
     agents: int
@@ -42,6 +45,9 @@ class Scenario:
     rack_size: int | None = None
     quorum: Quorum | None = None
     has_spares: bool = True
+    setup_ms: int = 0
+    poison_attempts: int | None = None
+    elastic: ElasticRange | None = None
 
     @property
     def client_timeout_ms(self) -> int:
@@ -104,6 +110,25 @@ def resizing_scenario_of(rng: random.Random) -> Scenario:
         faults=rng.choice((0, 1, 3)),
         theme="resizing",
         poison_step=drawn.poison_step and rng.randint(30, 60),
+    )
+
+
+def survivable_scenario_of(rng: random.Random) -> Scenario:
+    """A long setup in which hosts stand still, an error that passes at the last attempt, and perhaps an elastic run."""
+    drawn = rng.choice((scenario_of, scenario_of, resizing_scenario_of))(rng)
+    is_resizing = drawn.theme == "resizing"
+    return replace(
+        drawn,
+        recovery=replace(drawn.recovery, no_progress_limit=3),
+        setup_ms=rng.choice((3_000, 12_000)),
+        poison_step=None if is_resizing else 12,
+        poison_attempts=2,
+        max_restarts=10,
+        total_steps=drawn.total_steps + 20,
+        faults=rng.randint(0, 3),
+        theme=drawn.theme if is_resizing else "pauses",
+        elastic=ElasticRange(min_nodes=1, standbys=0) if is_resizing else None,
+        patience_ms=300_000,
     )
 
 

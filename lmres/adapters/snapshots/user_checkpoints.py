@@ -125,7 +125,7 @@ class UserCheckpointHooks:
 
 def _torch_save_contents(caller: FrameType) -> Iterable[object]:
     """Return the object that ``torch.save`` is writing, if that function is the caller. It is the first argument."""
-    while caller.f_back is not None and module_of(caller).startswith("lmres."):  # other wrappers of the same function
+    while caller.f_back is not None and module_of(caller).startswith(("lmres.", "contextlib")):  # other wrappers
         caller = caller.f_back
     if module_of(caller) != "torch.serialization":
         return ()

@@ -138,3 +138,4 @@ def test_a_replica_returns_into_a_later_fold(tmp_path: Path, env: dict[str, str]
         run.end()
         assert {note["pid"] for note in run.notes(0)} == {other}
         assert {note["fold"] for note in run.notes(1) if note["pid"] != victim} == {1, 2}
+        assert {event["failure_class"] for event in run.agents.all_events("fault_detected")} == {"process_crash"}

@@ -27,6 +27,7 @@ from tests.sim.invariants.only_the_fit import OnlyTheFit
 from tests.sim.invariants.only_the_stuck import OnlyTheStuck
 from tests.sim.invariants.only_trusted_states import OnlyTrustedStates
 from tests.sim.invariants.other_histories_stay import OtherHistoriesStay
+from tests.sim.invariants.protection_returns import ProtectionReturns
 from tests.sim.invariants.quarantine_holds import QuarantineHolds
 from tests.sim.invariants.quiet_standbys import QuietStandbys
 from tests.sim.invariants.same_state import SameState
@@ -35,6 +36,7 @@ from tests.sim.invariants.stable_slots import StableSlots
 from tests.sim.invariants.state_in_reach import StateInReach
 from tests.sim.invariants.state_is_newest import StateIsNewest
 from tests.sim.invariants.store_ends_last import StoreEndsLast
+from tests.sim.invariants.verdicts_cost_nothing import VerdictsCostNothing
 from tests.sim.invariants.witnesses_and_lease import WitnessesAndLease
 from tests.sim.oracle import Invariant
 
@@ -70,6 +72,8 @@ ALL: tuple[type[Invariant], ...] = (
     FailedResumeEndsNothing,
     NothingDropped,
     NeverStep0,
+    VerdictsCostNothing,
+    ProtectionReturns,
     GrowsWithoutLoss,
     OtherHistoriesStay,
     AnchorStays,

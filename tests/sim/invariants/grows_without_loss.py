@@ -35,7 +35,8 @@ class GrowsWithoutLoss(Invariant):
     def _check_growth(self, plan: Plan, previous: Plan) -> None:
         scenario, read = self.world.scenario, self.oracle.read(plan)
         was_refused = previous.reshard_refused or previous.growth_refused
-        if not scenario.recovery.grow or len(plan.active) > scenario.min_nodes or was_refused:
+        most_nodes = scenario.min_nodes if scenario.elastic is None else scenario.max_nodes
+        if not scenario.recovery.grow or len(plan.active) > most_nodes or was_refused:
             self.fail(f"{plan.plan_id} grows to {len(plan.active)} nodes, which is not allowed")
         asked, declined = (
             {r.number for r in self.oracle.of_kind(kind) if r.generation == previous.generation}

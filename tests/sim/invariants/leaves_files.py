@@ -68,7 +68,7 @@ class LeavesFiles(Invariant):
         read, group = self.oracle.read(plan), (self.oracle.run_number, previous.generation)
         asked_ms = self.world.pauses.asked_ms.get(group)
         late = asked_ms is None or self.world.now_ms - asked_ms >= MIN_PAUSE_TIMEOUT_MS * 0.93
-        failed = any(e.reaction == "recover" for e in read.evidence) or self.world.states.lost_at_ms
+        failed = any(e.reaction == "recover" for e in read.evidence) or read.alarms or self.world.states.lost_at_ms
         lives = all(self.oracle.is_live(n.node_id, n.incarnation) for n in previous.active)
         trains = read.formed and read.step > previous.recovery_step  # as far as the writer of the plan knew
         return trains and lives and not (late or failed or any(p.problem for p in read.paused.values()))

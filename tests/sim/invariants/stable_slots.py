@@ -1,9 +1,10 @@
 """Slots are stable: from one plan to the next a slot changes hands only if its node was vacated (gone, drained,
 quarantined, dismissed, preempted, or one of two of which one is wrong), the others keep theirs, and no node holds
 two. A plan that shrinks the group drops such slots, and the others keep their order. One that grows it adds
-slots at the end, and may be undone by the next."""
+slots at the end, and may be undone by the next. An elastic run that cannot reshard returns to the saved size."""
 
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.fallback import is_reshard_refusal
 from tests.sim.invariants.truth import given_back, one_of_two
 from tests.sim.oracle import Invariant
 
@@ -13,7 +14,10 @@ class StableSlots(Invariant):
         if previous is None:
             return
         shrinks, slots, before = plan.action == "shrink", len(plan.active), len(previous.active)
-        if (slots >= before) if shrinks else (slots != before + len(plan.newcomers)):
+        if plan.recovery_step and is_reshard_refusal(plan.cause) and self.world.scenario.elastic is not None:
+            if slots != self.world.states.sizes[plan.recovery_origin]:
+                self.fail(f"{plan.plan_id} has {slots} slots, but its state cannot be resharded")
+        elif (slots >= before) if shrinks else (slots != before + len(plan.newcomers)):
             self.fail(f"{plan.plan_id} ({plan.action}) has {slots} slots, the one before {before}")
         if shrinks and self.world.scenario.recovery.on_no_standby != "shrink":
             self.fail(f"{plan.plan_id} shrinks the group against the policy")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -16,6 +18,7 @@ from lmres.system.container import leave_exit_code
 from tests.support.kubernetes_kit import POD_ENDS, PodEnd, manifests
 from tests.support.repository import EXAMPLES
 
+SBATCH = EXAMPLES / "slurm" / "train.sbatch"
 SCHEMAS = json.loads(Path(__file__).with_name("kubernetes_schemas.json").read_text())
 
 
@@ -54,13 +57,15 @@ def jobset_of(name: str) -> dict[str, Any]:
     return dict((found["JobSet"] if "JobSet" in found else found["TrainingRuntime"]["spec"]["template"])["spec"])
 
 
-def job_reaction(job: dict[str, Any], end: PodEnd) -> str:
+def job_reaction(job: dict[str, Any], end: PodEnd, container: str = "node") -> str:
     """The first rule that matches counts."""
     if end.code == 0:
         return "SuccessPolicy" if job["successPolicy"]["rules"] == [{"succeededCount": 1}] else "waits"
     for rule in job["podFailurePolicy"]["rules"]:
         if codes := rule.get("onExitCodes"):
-            matches = (end.code in codes["values"]) == (codes["operator"] == "In")
+            matches = codes["containerName"] == container and (end.code in codes["values"]) == (
+                codes["operator"] == "In"
+            )
         else:
             matches = end.is_disrupted and {"type": "DisruptionTarget", "status": "True"} in rule["onPodConditions"]
         if matches and rule["action"] == "FailIndex":
@@ -79,6 +84,37 @@ def test_what_follows_the_end_of_a_pod(name: str, end: PodEnd) -> None:
         rules = jobset["failurePolicy"]["rules"]
         actions = (rule["action"] for rule in rules if end.job in rule.get("onJobFailureReasons", [end.job]))
         assert next(actions, "RestartJobSet") == end.jobset
+
+
+def test_a_jobset_ends_when_its_restarts_save_no_new_step(tmp_path: Path) -> None:
+    pod, job = pod_and_job(jobset_of("jobset.yaml"))
+    (container,) = pod["initContainers"]
+    command = [*container["command"], container["args"][0].replace("/checkpoints", str(tmp_path))]
+
+    def start(attempt: int) -> int:
+        env = {"PATH": os.environ["PATH"], "JOBSET": "train", "ATTEMPT": str(attempt)}
+        return subprocess.run(command, env=env, timeout=60, check=False).returncode
+
+    assert [start(attempt) for attempt in (0, 0, 1, 2, 3, 4)] == [0] * 6
+    (tmp_path / "train" / "step-0000000100").mkdir(parents=True)
+    assert [start(attempt) for attempt in range(5, 11)] == [0, 0, 0, 0, 0, 76]
+    assert job_reaction(job, PodEnd(76, False, ""), container["name"]) == "PodFailurePolicy"
+
+
+def test_slurm_stops_requeueing_jobs_that_save_no_new_step(tmp_path: Path) -> None:
+    functions = re.findall(r"^(?:ended\(\) .*?$|(?:is_stuck|finish)\(\) .*?^})", SBATCH.read_text(), re.M | re.S)
+    stand_ins = 'saved_steps() { echo "$STEP"; }; scontrol() { :; }'
+    job = 'mkdir -p "$ENDED"; saved_steps >"$ENDED.started"; echo 75 >"$ENDED/a"; finish'
+
+    def ends(number: int, step: int) -> str:
+        env = {"ENDED": f"{tmp_path}/{number}", "STEP": str(step), "IDLE_JOBS": "3", "SLURM_JOB_ID": "1"}
+        command = ["bash", "-c", "\n".join([*functions, stand_ins, job])]
+        return subprocess.run(
+            command, env=os.environ | env, capture_output=True, text=True, timeout=60, check=False
+        ).stdout
+
+    said = [ends(number, step) for number, step in enumerate((0, 0, 50, 50, 50))]
+    assert said[:4] == ["requeued\n"] * 4 and "not requeued: 3 jobs in a row have saved no new step" in said[4]
 
 
 def test_a_deleted_pod_does_not_end_the_run() -> None:

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from lmres.scout.hangs.activity import Activity
 from lmres.scout.hangs.localize import HangDiagnosis, localize, localize_timeout
 from lmres.scout.hangs.report import DeviceObservation, GroupObservation, WorkerObservation
 from tests.unit.scout.sightings_kit import QUIET_MS, group, sights, worker
@@ -59,6 +60,12 @@ def test_a_hung_host_is_named(phase: str) -> None:
 def test_a_host_that_holds_the_interpreter_lock_is_named_by_the_others() -> None:
     stuck = gpu(1, "works", on_gpu(9, 7), stood_ms=0, age_ms=QUIET_MS)
     assert judged(gpu(0, "waits", on_gpu(40, 10)), stuck) == ("attributed", [1])
+
+
+def test_a_launch_that_blocks_with_the_gil_does_not_delay_the_verdict() -> None:
+    frozen = {"activity": Activity.NOT_INSPECTED.value, "timeout_ms": 600_000, "stood_ms": 0, "age_ms": QUIET_MS}
+    blocked = gpu(1, "works", on_gpu(40, 7), phase="backward", **frozen)
+    assert judged(gpu(0, "waits", on_gpu(40, 10), timeout_ms=3_000), blocked) == ("inconclusive", [])
 
 
 def test_without_evidence_of_the_devices_no_rank_is_named() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from lmres.scout.hangs.localize import localize
 from lmres.scout.hangs.report import EMPTY_PAGE_REASON, DeviceObservation, Phase, WorkerObservation
-from lmres.scout.hangs.timeout import StallHistory, resume_timeout_ms
+from lmres.scout.hangs.timeout import StallHistory, resume_timeout_ms, timeout_ms
 from tests.unit.scout.sightings_kit import report_of
 
 QUICK = StallHistory(longest_ms=100, setup_ms=5_000, first_step_ms=1_000, has_stepped=True)
@@ -34,6 +34,12 @@ def test_a_long_setup_does_not_lengthen_the_limit_of_the_loop() -> None:
 @pytest.mark.parametrize(("phase", "in_loop"), [("loader", True), ("checkpoint_io", True), ("collective", False)])
 def test_what_may_be_slower_this_time_keeps_its_limit(phase: Phase, in_loop: bool) -> None:
     assert resume_timeout_ms("auto", QUICK, phase=phase, in_loop=in_loop) is None
+
+
+def test_the_long_timeout_is_at_least_that_of_the_programs_group() -> None:
+    assert timeout_ms("auto", QUICK, phase="user") == 600_000
+    assert timeout_ms("auto", QUICK, phase="user", group_timeout_ms=3_600_000) == 3_600_000
+    assert timeout_ms("auto", QUICK, phase="checkpoint_io", steps=0, in_loop=False) == 600_000
 
 
 def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:
