@@ -13,7 +13,7 @@ from tests.e2e.kit.running import PROGRAMS
 
 PROGRAM = str(PROGRAMS / "healthy" / "observed.py")
 TARGETS = {target for row in TABLE for target in row.targets}
-MOST_REPLACED = 22
+MOST_REPLACED = 25
 BOUND_S = 900
 
 
