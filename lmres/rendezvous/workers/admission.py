@@ -18,8 +18,14 @@ from msgspec.structs import replace
 
 from lmres.link.messages import Crashed, FirstStep, LinkMessage, ModelBuilt, ProtectionLost, StateRestored
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import ProcessTree, open_pidfd, read_process
-from lmres.rendezvous.workers.wrapped import AttachedProcess, AttachListener, short_command_line, why_not_attachable
+from lmres.rendezvous.workers.proctree import ProcessInfo, ProcessTree, open_pidfd, read_process
+from lmres.rendezvous.workers.wrapped import (
+    AttachedProcess,
+    AttachListener,
+    find_other_torch_program,
+    short_command_line,
+    why_not_attachable,
+)
 
 log = logging.getLogger("lmres")
 
@@ -207,6 +213,7 @@ class AttachServer:
                 self._close_exit_watch()
                 worker.set_attached(None)
             self._mark_resolved()
+            self._loop.call_later(ATTACH_TIMEOUT_S, self._warn_if_launcher)
             return list(worker.pipe.worker_fds)
 
         attached = AttachedProcess(process)
@@ -298,8 +305,7 @@ class AttachServer:
 
         has_timed_out = time.monotonic() - self._start_s >= ATTACH_TIMEOUT_S
         if worker.attached is None:
-            tree = ProcessTree(roots={worker.pid: worker.started_ticks}, tokens=set(), min_started=worker.started_ticks)
-            members = tree.members()
+            members = self._processes()
             if cause := why_not_attachable(members, self._listener):
                 self._report_unprotected(cause)
             elif has_timed_out and members and not worker.reported.attached:
@@ -311,6 +317,27 @@ class AttachServer:
 
         if has_timed_out or (worker.attached is None and worker.reported.attached):
             self._mark_resolved()
+
+    def _warn_if_launcher(self) -> None:
+        """Warn if the worker has imported torch, but seems to leave the training to a child, which cannot attach."""
+        worker = self._worker
+        if self._is_closed or worker.reported.stepped:
+            return
+        if child := find_other_torch_program(worker.pid, self._processes()):
+            log.warning(
+                "rank %s: lmres is attached to `%s`, which has made no step. If its child `%s` does the training,"
+                " that is not protected: start the parent with LMRES_ATTACH=0",
+                worker.identity.rank,
+                self._command,
+                child,
+            )
+        else:
+            self._loop.call_later(ATTACH_TIMEOUT_S, self._warn_if_launcher)
+
+    def _processes(self) -> list[ProcessInfo]:
+        worker = self._worker
+        tree = ProcessTree(roots={worker.pid: worker.started_ticks}, tokens=set(), min_started=worker.started_ticks)
+        return tree.members()
 
     def _report_unprotected(self, cause: str) -> None:
         self._has_reported_unprotected = True

@@ -134,6 +134,21 @@ def why_not_attachable(members: list[ProcessInfo], listener: AttachListener) -> 
     return ""
 
 
+def find_other_torch_program(pid: int, members: list[ProcessInfo]) -> str:
+    """Return the command line of a descendant of ``pid`` that runs another program and has imported torch, or ""."""
+    own_command = short_command_line(pid)
+    for process in members:
+        command = short_command_line(process.pid)
+        if command == own_command or "from multiprocessing." in command or "/torch/" in command:
+            continue
+        try:
+            if b"libtorch_python" in Path(f"/proc/{process.pid}/maps").read_bytes():
+                return command
+        except OSError:  # the process has exited
+            continue
+    return ""
+
+
 def _isolation_option(arguments: list[str]) -> str:
     """Return "I", "E" or "S" if Python's arguments include that option, which keeps lmres from loading, or else ""."""
     words = iter(arguments)

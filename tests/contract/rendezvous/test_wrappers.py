@@ -252,6 +252,15 @@ def test_the_reason_is_given_if_nothing_attaches(
     until(lambda: script.group.started_ms, "the start to be reported")
 
 
+def test_a_launcher_that_imports_torch_gets_a_warning(script: Script, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(admission, "ATTACH_TIMEOUT_S", 0.2)
+    (script.folder / "libtorch_python.so").write_text("the tests' stand-in for torch maps no library")
+    child = "import mmap, time\nfile = open('libtorch_python.so', 'r+b')\nlibrary = mmap.mmap(file.fileno(), 0)\n"
+    (script.folder / "child.py").write_text(f"{child}time.sleep(600)")
+    script.start("exec python -c \"import own, subprocess, sys; subprocess.run([sys.executable, 'child.py'])\"")
+    until(lambda: "child.py` does the training, that is not protected" in caplog.text, "the warning")
+
+
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [
