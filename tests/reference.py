@@ -13,7 +13,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Literal, get_args, get_origin, get_type_hints
 
-from lmres.adapters.interpose.table import TABLE
+from lmres.adapters.interpose.table import OPTIONAL, TABLE
 from lmres.cli.main import build_parser
 from lmres.cli.run_selection import add_run_options
 from lmres.errors import AGENT_EXITS
@@ -42,11 +42,14 @@ API_DIRECTIVES = {
 
 
 def patches_table() -> str:
-    lines = ["| patched object | when | purpose | why a hook is not enough |", "| --- | --- | --- | --- |"]
+    lines = ["| patched object | when | purpose | why a hook is not enough | name |", "| --- " * 5 + "|"]
     for row in TABLE:
         groups = itertools.groupby((each.rpartition(".") for each in row.targets), key=lambda parts: parts[0])
         names = "; ".join(f"`{owner}`: " + ", ".join(f"`{each[2]}`" for each in found) for owner, found in groups)
-        lines.append(f"| {names} | {row.when} | {row.purpose} | {row.reason} |")
+        name = f"`{row.name}`" if row.name else "essential"
+        lines.append(f"| {names} | {row.when} | {row.purpose} | {row.reason} | {name} |")
+    lines += ["", "| name in `workers.disable` | what happens without it |", "| --- | --- |"]
+    lines += [f"| `{name}` | {loss} |" for name, loss in OPTIONAL.items()]
     return "\n".join(lines) + "\n"
 
 

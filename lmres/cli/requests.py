@@ -17,7 +17,7 @@ from lmres.policy.messages import format_value
 HELP = {
     "drain": "take a node out of service until it is readmitted; a standby replaces it",
     "readmit": "allow a drained or quarantined node to be used again",
-    "rehearse": "test the resume: restart from the files on disk and repeat three steps; exit 1 unless it is exact",
+    "rehearse": "test the resume: restart the workers and repeat three steps; exit 1 unless it is exact",
     "rollback": "roll a run back to a saved step, and set its newest state aside; exit 1 unless training resumes there",
     "stop": "stop a run and all its agents; its state is saved to checkpoint.durable.directory, or set aside in files",
 }
@@ -84,11 +84,11 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
                 type=number_in_range(int, 0, 10**9),
                 help="skip the optimizer updates of the next N steps, also in later recoveries and jobs (default: 0)",
             )
-            parser.add_argument(
-                "--from-disk",
-                action="store_true",
-                help="continue with the program's files as they are on disk (default: keep the running code)",
-            )
+        parser.add_argument(
+            "--from-disk",
+            action="store_true",
+            help="continue with the program's files as they are on disk (default: keep the running code)",
+        )
         parser.add_argument(
             "--wait",
             metavar="SECONDS",
@@ -110,7 +110,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     result: HoldResult | StopResult | RehearsalResult | RollbackResult
     with Observer(run) as observer:
         if name == "rehearse":
-            result = rehearse(observer, reason, arguments.wait)
+            result = rehearse(observer, reason, arguments.wait, from_disk=arguments.from_disk)
             has_succeeded = result.level == "exact"
         elif name == "rollback":
             result = roll_back(

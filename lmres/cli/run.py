@@ -40,6 +40,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--checkpoints", metavar="DIR", help="write checkpoints to this directory or bucket, shared by all hosts"
     )
+    parser.add_argument(
+        "--report-only",
+        action="store_true",
+        help="only report hangs, stragglers, corruption, health, NaN and spikes; still recover crashes and lost hosts",
+    )
 
     worker_options = parser.add_mutually_exclusive_group()
     worker_options.add_argument(
@@ -145,6 +150,7 @@ def _build_request(arguments: argparse.Namespace) -> RunRequest:
         run_id=arguments.id,
         standbys=arguments.standbys,
         checkpoints=checkpoints,
+        report_only=arguments.report_only,
         is_worker=arguments.nproc_per_node is not None,
     )
 

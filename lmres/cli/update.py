@@ -22,6 +22,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--same", action="store_true", help="for refactorings: roll back unless repeated steps give the same results"
     )
     parser.add_argument(
+        "--allow-state-loss",
+        action="store_true",
+        help="keep the update even if it discards state, for example that of an optimizer whose class has changed",
+    )
+    parser.add_argument(
         "--wait",
         "--timeout",
         metavar="SECONDS",
@@ -55,6 +60,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             arguments.wait,
             arguments=program_arguments,
             same=arguments.same,
+            allow_state_loss=arguments.allow_state_loss,
             dry_run=arguments.dry_run,
             step_timeout_s=arguments.step_timeout,
         )
@@ -84,6 +90,7 @@ def render_result(result: UpdateResult, width: int) -> str:
     lines += bullet_section("changed files", result.changed, width)
     lines += bullet_section("settings that took effect", result.applied, width)
     lines += bullet_section("settings that did NOT take effect", result.overridden, width)
+    lines += bullet_section("state that was not restored", result.not_restored, width)
     if result.error_lines:
         lines += ["", "error"]
         lines += [f"| {sanitize(line.rstrip())}" for line in result.error_lines]

@@ -134,6 +134,10 @@ class Campaign(Section):
         if hangs and self.policy.detection.hang_timeout_s == AUTO:
             problem = "found auto, which waits for a minute or more"
             yield "policy.detection.hang_timeout_s", f"{problem}; allowed with {hangs[0]}: seconds, such as 5"
+        lasting = self._kinds_reported_as("hang", "collective_desync", "silent_corruption", "bad_numbers")
+        if lasting and self.policy.only_reports:
+            problem = "found report, after which the run would stay hung or damaged"
+            yield "policy.detection.action", f"{problem}; allowed with {lasting[0]}: act"
         if "wrong_layer" in self.kinds and self.policy.checkpoint.interval_steps == AUTO:
             problem = "found auto, which can delay the corruption check by minutes on a busy host"
             yield "policy.checkpoint.interval_steps", f"{problem}; allowed with wrong_layer: a number, such as 4"

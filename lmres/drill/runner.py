@@ -100,7 +100,10 @@ def scoring_rules(campaign: Campaign) -> ScoringRules:
     """Derive the expected behavior of the run from the campaign's cluster size and policy."""
     ranks = campaign.cluster.active * campaign.cluster.workers
     detection = campaign.policy.detection
-    reactions = {"straggler": detection.straggler.action, "silent_corruption": detection.corruption.action}
+    settings = campaign.policy.reactions
+    reactions = {"straggler": settings.straggler, "silent_corruption": settings.corruption}
+    if campaign.policy.only_reports:
+        reactions["node_unhealthy"] = "report"
     if ranks < MIN_VOTERS:  # with two ranks, the straggler cannot be identified
         reactions["straggler"] = "report"
 

@@ -11,23 +11,26 @@ import os
 import stat
 from _blake2 import blake2b  # importing hashlib would load OpenSSL before the program can configure it
 from io import FileIO
-from os import replace as _replace  # bound at import time, because workers patch it
+from os import replace as _replace  # bound at import time, because workers patch these functions
+from os import scandir as _scandir
+from os import stat as _stat
 
 CODE_DIR = "code-cache"
 """The directory of all versions, relative to the agent's state directory."""
 CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg", ".conf")
 MAX_FILE_BYTES = 1 << 20
-MAX_TOTAL_BYTES = 32 << 20
 
 SOURCE = "source"
 CONFIG = "config"
 LIVE = "live"
 """The kind of a file that is always read from the disk, because the job writes, polls or reloads it."""
 MAX_FILES = {SOURCE: 4096, CONFIG: 256, LIVE: 1024}
+MAX_BYTES = {SOURCE: 32 << 20, CONFIG: 8 << 20}
+MAX_UNPINNED = 100
+ALL_FILES = "/"
+"""Stands in ``KeptVersion.unpinned`` for all files, after a worker has failed to use the copies."""
 LINK_SUFFIX = "/"
 """Appended to the path of a script that is behind a symbolic link. The content of that entry is the resolved path."""
-REREAD_SUFFIX = "/reread"
-"""Appended to the path of a kept file that the training loop reads repeatedly. That entry is live."""
 
 
 class LimitExceeded(ValueError):
@@ -60,6 +63,7 @@ class KeptVersion:
         entries: The files by absolute path, as of the last ``refresh``.
         revision: Increases whenever ``refresh`` finds a change.
         has_completed_setup: Whether a worker has reached the training loop with this version.
+        unpinned: The first files of the program that could not be kept, and that a recovery reads from the disk.
     """
 
     def __init__(self, directory: str) -> None:
@@ -67,6 +71,8 @@ class KeptVersion:
         self.entries: dict[str, Entry] = {}
         self.revision = 0
         self.has_completed_setup = False
+        self.unpinned: set[str] = set()
+        self._folders: dict[str, set[str]] = {}
         self._journal = f"{directory}/journal"
 
     def create(self) -> None:
@@ -84,9 +90,15 @@ class KeptVersion:
             if line == "setup":
                 self.has_completed_setup = True
                 continue
-            verb, kind, digest, size, is_recent, hex_path = line.split(" ")
+            verb, *fields, hex_path = line.split(" ")
             path = os.fsdecode(bytes.fromhex(hex_path))
-            if verb == "set" or path not in self.entries:
+            if verb == "unpinned":
+                self.unpinned.add(path)
+            elif verb == "folder":
+                folder, *names = path.split("\0")
+                self._folders.setdefault(folder, set(names))
+            elif verb == "set" or path not in self.entries:
+                kind, digest, size, is_recent = fields
                 self.entries[path] = Entry(kind, digest, int(size), is_recent == "1")
         self.revision = offset + len(lines) + len(newline)
 
@@ -126,8 +138,9 @@ class KeptVersion:
             raise LimitExceeded(f"a file may have at most {MAX_FILE_BYTES >> 20} MiB")
         if path not in self.entries and not self.has_room(kind):
             raise LimitExceeded(f"a job keeps at most {MAX_FILES[kind]} {kind} files")
-        if sum(entry.size for entry in list(self.entries.values())) + len(content) > MAX_TOTAL_BYTES:
-            raise LimitExceeded(f"a job keeps at most {MAX_TOTAL_BYTES >> 20} MiB of files")
+        others = (entry for other, entry in self.kept().items() if entry.kind == kind and other != path)
+        if sum(entry.size for entry in others) + len(content) > MAX_BYTES[kind]:
+            raise LimitExceeded(f"a job keeps at most {MAX_BYTES[kind] >> 20} MiB of {kind} files")
 
         entry = Entry(kind, digest_of(content), len(content), is_recent)
         write_private(f"{self.directory}/{entry.digest}", content)
@@ -142,6 +155,29 @@ class KeptVersion:
     def mark_live(self, path: str) -> None:
         if not self.is_live(path):
             self._append_entry("set", path, Entry(LIVE))
+
+    def mark_unpinned(self, path: str) -> None:
+        if path not in self.unpinned and (len(self.unpinned) < MAX_UNPINNED or path == ALL_FILES):
+            self._append(f"unpinned {os.fsencode(path).hex()}")
+
+    def source_folders(self) -> set[str]:
+        return {os.path.dirname(path) for path in self.kept() if path.endswith(".py")}
+
+    def record_folders(self, began_s: float) -> None:
+        """Record the modules that the source folders have had since the Unix time ``began_s``, unless that is known."""
+        for folder in self.source_folders() - self._folders.keys():
+            try:
+                with _scandir(folder) as entries:
+                    names = [entry.name for entry in entries if entry.name.removesuffix(".py").isidentifier()]
+            except OSError:  # the folder was deleted
+                continue
+            names = [name for name in names if 0 < changed_at(_module_file(f"{folder}/{name}")) <= began_s]
+            self._append(f"folder {os.fsencode(chr(0).join([folder, *names])).hex()}")
+
+    def had_module(self, path: str) -> bool:
+        """Return whether ``record_folders`` has seen the module or package with this file."""
+        folder, name = os.path.split(path.removesuffix("/__init__.py"))
+        return name in self._folders.get(folder, ())
 
     def mark_setup_completed(self) -> None:
         if not self.has_completed_setup:
@@ -170,7 +206,7 @@ class CodeSettings:
         began_s: When this version began.
         launched_s: When the agent launched this generation of workers.
         is_restart: Whether an earlier generation has completed the setup with this version.
-        has_deletions: Whether a kept file is missing from the disk.
+        has_copies: Whether the version had any copies when the agent launched the workers.
     """
 
     def __init__(
@@ -182,7 +218,7 @@ class CodeSettings:
         began_s: float,
         launched_s: float,
         is_restart: bool,
-        has_deletions: bool,
+        has_copies: bool,
     ) -> None:
         self.directory = directory
         self.previous = previous
@@ -190,15 +226,15 @@ class CodeSettings:
         self.began_s = began_s
         self.launched_s = launched_s
         self.is_restart = is_restart
-        self.has_deletions = has_deletions
+        self.has_copies = has_copies
 
     def encode(self) -> str:
         times = f"{self.job_began_s},{self.began_s},{self.launched_s}"
-        return f"{times},{self.is_restart:d},{self.has_deletions:d},{self.previous},{self.directory}"
+        return f"{times},{self.is_restart:d},{self.has_copies:d},{self.previous},{self.directory}"
 
     @classmethod
     def decode(cls, text: str) -> CodeSettings:
-        job_began_s, began_s, launched_s, is_restart, has_deletions, previous, directory = text.split(",", 6)
+        job_began_s, began_s, launched_s, is_restart, has_copies, previous, directory = text.split(",", 6)
         return cls(
             directory,
             previous=previous,
@@ -206,7 +242,7 @@ class CodeSettings:
             began_s=float(began_s),
             launched_s=float(launched_s),
             is_restart=is_restart == "1",
-            has_deletions=has_deletions == "1",
+            has_copies=has_copies == "1",
         )
 
 
@@ -228,10 +264,27 @@ def is_named_by(path: str, command: list[str]) -> bool:
     return any(f"/{path}".endswith(f"/{value}") for value in values)
 
 
+def is_in_config_folder(path: str) -> bool:
+    """Return whether the name of one of a file's nearest directories says that it holds configuration."""
+    folders = path.lower().split("/")[-4:-1]
+    return any(folder.startswith("conf") or folder.endswith("configs") for folder in folders)
+
+
 def is_named_config(path: str) -> bool:
     """Return whether the name of a file or of one of its nearest directories says that it is a configuration."""
-    *folders, name = path.lower().split("/")[-4:]
-    return "conf" in name or any(folder.startswith("conf") or folder.endswith("configs") for folder in folders)
+    return "conf" in os.path.basename(path).lower() or is_in_config_folder(path)
+
+
+def changed_at(path: str) -> float:
+    """Return when a file on the disk was last written or renamed, or 0 if it does not exist."""
+    try:
+        return _stat(path).st_ctime
+    except OSError:
+        return 0.0
+
+
+def _module_file(path: str) -> str:
+    return path if path.endswith(".py") else f"{path}/__init__.py"
 
 
 def read_disk(path: str) -> bytes | None:
@@ -239,7 +292,7 @@ def read_disk(path: str) -> bytes | None:
     if path.endswith(LINK_SUFFIX):
         return os.fsencode(os.path.realpath(path))
     try:
-        if not stat.S_ISREG(os.stat(path).st_mode):
+        if not stat.S_ISREG(_stat(path).st_mode):
             return None
         with FileIO(path) as file:
             content = b""

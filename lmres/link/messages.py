@@ -61,10 +61,12 @@ class UpdatedSettings(LinkMessage, frozen=True):
     Attributes:
         applied: The settings that took effect.
         overridden: The settings that the program's own checkpoint or the restored state has replaced.
+        not_restored: The parts of the training state that the restore has left out or reset.
     """
 
     applied: tuple[Text, ...]
     overridden: tuple[Text, ...]
+    not_restored: tuple[Text, ...] = ()
 
 
 class ModelBuilt(LinkMessage, frozen=True):

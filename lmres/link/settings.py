@@ -109,6 +109,8 @@ class ResumeSettings:
     """The number of the code version that the worker runs, for the history in its snapshots."""
     trial_until_step: int = 0
     """After ``lmres update``, the first step to capture. Until then the run can return to the old code. Otherwise 0."""
+    may_lose_state: bool = False
+    """Whether the update may discard state (``lmres update --allow-state-loss``)."""
     must_repeat_results: bool = False
     """Whether the update fails unless the repeated steps have the same results (``lmres update --same``)."""
     follows_rejected_update: bool = False

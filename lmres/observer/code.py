@@ -21,6 +21,7 @@ class PinnedFiles:
         files: The number of files.
         differing: The files that differ on the disk of ``host``. A long list is truncated.
         num_differing: The length of the complete list.
+        unpinned: The first files of the program that a recovery would read from the disk, or ``/`` for all.
     """
 
     number: int
@@ -29,6 +30,7 @@ class PinnedFiles:
     differing: tuple[str, ...]
     num_differing: int
     host: str
+    unpinned: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -214,10 +214,14 @@ def _completed_attempts(
 # -- Rehearsals --------------------------------------------------------------------------------------------------------
 
 
-def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResult:
+def rehearse(observer: Observer, reason: str, timeout_s: float, *, from_disk: bool = False) -> RehearsalResult:
     """Restart the workers to test their resume, and wait for the result.
 
-    The request is withdrawn if the rehearsal has not started within ``timeout_s``.
+    Args:
+        observer: The connection to the run.
+        reason: The reason that the logs and the status show.
+        timeout_s: The request is withdrawn if the rehearsal has not started within this time.
+        from_disk: Whether to continue with the program's files as they are on disk, without a trial.
 
     Raises:
         NoSuchRun: If the run is over or unreachable.
@@ -226,7 +230,10 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
     view = observer.read().view
     if obstacle := refusal_reason(view, run_id, pause_blocked_reason):
         return _rehearsal_not_started(run_id, obstacle)
-    snapshot, request = _submit(observer, Rehearsal(number=1, generation=view.generation, reason=reason))
+    new_request = Rehearsal(number=1, generation=view.generation, reason=reason, from_disk=from_disk or None)
+    snapshot, request = _submit(observer, new_request)
+    if request.from_disk != new_request.from_disk:
+        return _rehearsal_not_started(run_id, "another rehearsal is pending, which differs in --from-disk")
     return await_result(observer, snapshot, request, rehearsal_result, timeout_s)
 
 

@@ -29,8 +29,8 @@ from lmres.observer.store_host import SinglePointOfFailure, find_single_point_of
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.levels import LEVELS
-from lmres.rendezvous.protocol.plan import Plan, format_names
-from lmres.rendezvous.protocol.planner import growth
+from lmres.rendezvous.protocol.plan import Cause, Plan, format_names
+from lmres.rendezvous.protocol.planner import growth, hang_reports
 from lmres.rendezvous.protocol.planner.corruption import comparison_disabled_reason
 from lmres.rendezvous.protocol.planner.preemption import slow_write_warning
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
@@ -378,7 +378,21 @@ def _findings(groups: Sequence[StoreView]) -> tuple[Finding, ...]:
     for evidence in unique.values():
         cause = evidence.cause
         findings.append(Finding(cause.failure_class, cause.node_id, cause.rank, cause.headline(), evidence.reaction))
+    for cause in (cause for group_records in groups for cause in _reported_causes(group_records)):
+        findings.append(Finding(cause.failure_class, cause.node_id, cause.rank, cause.headline(), "report"))
     return tuple(findings)
+
+
+def _reported_causes(view: StoreView) -> Iterator[Cause]:
+    """Yield the unhealthy hosts and the hang that are only reported, because of ``detection.action``."""
+    plan = view.newest_plan()
+    if plan is None or plan.action == "stop":
+        return
+    for node in plan.active:
+        if reason := view.unhealthy_reason(node.node_id, is_report_only=True):
+            yield view.make_cause(node, "node_unhealthy", reason)
+    if hang_reports.is_report_only(view, plan) and not (diagnosis := hang_reports.diagnose(view, plan)).tolerated:
+        yield hang_reports.to_fault(view, plan, diagnosis).cause
 
 
 def _with_health(status: RunStatus, view: StoreView, policy: Policy | None) -> RunStatus:

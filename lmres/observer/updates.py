@@ -31,13 +31,15 @@ class UpdateResult:
 
     Attributes:
         outcome: ``checked`` is a dry run without a problem. ``not_rolled_back`` means that the trial ended early when
-            the previous version's snapshot was already gone. ``unfinished`` means that the trial's result is unknown.
+            the previous version's snapshot was already gone, or because the program ended. ``unfinished`` means
+            that the trial's result is unknown.
         succeeded: Whether the outcome is ``applied``, ``checked`` or ``unchanged``.
         version: The number of the new code version, if the workers were restarted with it.
         step: The last step of the previous version.
         changed: The files that differ from the previous version.
         applied: The changed settings that took effect.
         overridden: The changed settings that a user checkpoint or the restored state has replaced.
+        not_restored: The parts of the training state that the restore has left out or reset.
         level: The lowest resume level of the new version's workers.
         reason: Why the update failed, or why ``level`` is not ``exact``.
         error_lines: The last lines of the failed worker's traceback or output.
@@ -53,6 +55,7 @@ class UpdateResult:
     changed: tuple[str, ...] = ()
     applied: tuple[str, ...] = ()
     overridden: tuple[str, ...] = ()
+    not_restored: tuple[str, ...] = ()
     level: str | None = None
     reason: str = ""
     error_lines: tuple[str, ...] = ()
@@ -67,6 +70,7 @@ def update(
     *,
     arguments: Sequence[str] | None = None,
     same: bool = False,
+    allow_state_loss: bool = False,
     dry_run: bool = False,
     step_timeout_s: float | None = None,
 ) -> UpdateResult:
@@ -79,6 +83,7 @@ def update(
             already been committed.
         arguments: The program's new arguments, or None to keep the current ones.
         same: Whether the new version must repeat some steps with the same results.
+        allow_state_loss: Whether the new version may discard state, such as that of an optimizer.
         dry_run: Whether the nodes only compare and compile the files.
         step_timeout_s: How long the new version may take to start, and for each step of its trial. By default, the
             limits follow from the run's slowest start and step.
@@ -105,6 +110,7 @@ def update(
         reason=reason,
         arguments=None if arguments is None else tuple(arguments),
         same=same,
+        allow_state_loss=allow_state_loss or None,
         dry_run=dry_run,
         step_timeout_ms=None if step_timeout_s is None else math.ceil(step_timeout_s * 1000),
     )
@@ -219,6 +225,11 @@ def _not_restarted(run_id: str, answer: UpdateDeclined) -> UpdateResult:
 
 def _accepted(view: StoreView, started: UpdateResult, accepted: UpdateAccepted) -> UpdateResult:
     result = replace(started, generation=accepted.generation, applied=accepted.applied, overridden=accepted.overridden)
+    result = replace(result, not_restored=accepted.not_restored or ())
+    if accepted.has_ended:
+        reason = "the program ended before its trial was over"
+        message = f"code version {result.version} has run from step {result.step} on, but {reason}; check its results"
+        return replace(result, outcome="not_rolled_back", reason=reason, message=message)
     if accepted.problem:
         message = (
             f"code version {result.version} failed, but stays in use, because it had already replaced the snapshot of"

@@ -52,6 +52,21 @@ ClassPath: TypeAlias = Annotated[
 ]
 
 Reaction: TypeAlias = Literal["report", "replace"]
+Intervention: TypeAlias = Literal[
+    "breakpoints",
+    "build_locks",
+    "deferred_reads",
+    "fast_connect",
+    "group_timeouts",
+    "lightning_loggers",
+    "peer_errors",
+    "pinned_tracebacks",
+    "precompiled_headers",
+    "repeated_file_ops",
+    "signal_deferral",
+    "tensorboard",
+    "trackers",
+]
 
 
 def setting(default: object, text: str, *, is_secret: bool = False) -> Any:
@@ -114,6 +129,9 @@ class Workers(Section):
         "pinned",
         "Which version of the program's files a recovery uses. pinned: the version that the job runs; disk: the files"
         " as they are at the restart.",
+    )
+    disable: tuple[Intervention, ...] = setting(
+        (), "Optional interventions to turn off, by their names in the table of patches."
     )
     resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
         "auto",
@@ -258,6 +276,11 @@ class Detection(Section):
     """Detection of failures that do not crash a worker."""
 
     enabled: bool = setting(True, "Look for hangs, stragglers, corruption and unhealthy hosts.")
+    action: Literal["act", "report"] = setting(
+        "act",
+        "report: hangs, stragglers, corruption, unhealthy hosts, NaN and loss spikes are only reported, whatever their"
+        " own settings say. Crashes and lost hosts are still recovered.",
+    )
     hang_timeout_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] | Auto = setting(
         AUTO,
         "Time without progress that counts as a hang. auto: at least 1 minute for an idle worker and 10 minutes for a"
@@ -370,6 +393,16 @@ class Observe(Section):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Reactions:
+    """What a run does about the findings that have a setting of their own. This is no section of the policy file."""
+
+    straggler: Reaction = "report"
+    corruption: Reaction = "report"
+    on_nonfinite: str = "report"
+    on_spike: str = "report"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Policy(Section):
     """The whole policy. Every field has a default, so a file that holds only the schema version is complete."""
 
@@ -390,6 +423,22 @@ class Policy(Section):
     )
 
     @property
+    def only_reports(self) -> bool:
+        return self.detection.action == "report"
+
+    @property
+    def reactions(self) -> Reactions:
+        """The settings for each kind of finding, after ``detection.action`` has been applied to them."""
+        if self.only_reports:
+            return Reactions()
+        return Reactions(
+            straggler=self.detection.straggler.action,
+            corruption=self.detection.corruption.action,
+            on_nonfinite=self.recovery.on_nonfinite,
+            on_spike=self.recovery.on_spike,
+        )
+
+    @property
     def vaults_compare_replays(self) -> bool:
         """Whether the vaults compare replay results to detect silent data corruption.
 
@@ -404,14 +453,14 @@ class Policy(Section):
         has_checkpoints = durable.directory is not None and (durable.interval_s or durable.interval_steps)
         if self.vaults_compare_replays and has_checkpoints:
             return "checkpoints"
-        if self.vaults_compare_replays and self.recovery.on_spike != "skip":
+        if self.vaults_compare_replays and self.reactions.on_spike != "skip":
             return "snapshots"
         return "nothing"
 
     @property
     def keeps_older_snapshots(self) -> bool:
         """Whether each rank needs two extra snapshot buffers, to roll back after a replay mismatch or a loss spike."""
-        return self.replay_keeps == "snapshots" or self.recovery.on_spike == "skip"
+        return self.replay_keeps == "snapshots" or self.reactions.on_spike == "skip"
 
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.recovery.on_spike == "skip" and self.mode == "quorum":

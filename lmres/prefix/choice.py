@@ -128,6 +128,8 @@ def _user_conf(request: RunRequest, command: LaunchCommand) -> dict[str, str]:
         conf["policy"] = request.policy or DEFAULT_POLICY
     if request.checkpoints is not None:
         conf["checkpoints"] = request.checkpoints
+    if request.report_only:
+        conf["report_only"] = "true"
     if request.is_worker:
         conf["slot_variables"] = "true"
     if command.backend == "static" and "timeout" in conf:  # the static backend uses it as the join timeout

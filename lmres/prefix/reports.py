@@ -34,6 +34,7 @@ class RunRequest:
     run_id: str | None = None
     standbys: int = 0
     checkpoints: str | None = None
+    report_only: bool = False
     is_worker: bool = False
     socket: str = field(default_factory=lambda: _SOCKET_PREFIX + os.urandom(12).hex())
 

@@ -52,7 +52,9 @@ _FAULT_FIELDS = {
     "detail": "a one-line, human-readable summary",
     "trouble": "only for `bad_numbers`: `nonfinite`, `spike`, or `shift` (a jump in the loss that looks like a change"
     " in the data)",
-    "reaction": "only for `bad_numbers`: `recover` if a recovery follows, `report` if training continues",
+    "reaction": "only for `bad_numbers`, and under `detection.action: report`: `recover` if a recovery follows,"
+    " `report` if training continues",
+    "would_have": "only under `detection.action: report`: what `lmres` would have done otherwise",
 }
 _PLAN_FIELDS = {
     "plan_id": "the id of the plan",
@@ -193,6 +195,7 @@ RECOVERY_EVENTS = {
             "applied": "the changed settings that took effect; empty with new arguments, which may hold secrets",
             "overridden": "the changed settings that a checkpoint or the restored state replaced; also empty with new"
             " arguments",
+            "not_restored": "the parts of the state that were left out or reset; also empty with new arguments",
             "problem": "how the version failed, if it could not be rolled back; otherwise empty",
         },
     ),

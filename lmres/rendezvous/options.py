@@ -61,6 +61,7 @@ RDZV_CONF_KEYS: Final = {
     "lm_resiliency_worker_config": "path of the policy file, or `default` for all defaults",
     "policy": "the same as `lm_resiliency_worker_config`",
     "checkpoints": "overrides the policy's `checkpoint.durable.directory`",
+    "report_only": "`true`: overrides the policy's `detection.action` with `report`",
     "slot_variables": "`true`: set the Slurm, MPI and DeepSpeed environment variables for each worker's rank",
     "node_id": "name of this node; give each agent a unique one if several run on one host",
     "failure_domain": "the unit that fails together, such as a rack (default: the node); snapshot copies are placed in"
@@ -168,6 +169,7 @@ class AgentOptions:
     join_timeout_s: float
     heartbeat_timeout_s: float | None = None
     checkpoints: str | None = None
+    report_only: bool = False
     slot_variables: bool = False
     elastic_min_nodes: int | None = None
     elastic_standbys: int = 0
@@ -185,6 +187,8 @@ class AgentOptions:
         if self.checkpoints is not None:
             durable = replace(policy.checkpoint.durable, directory=escape_dollars(self.checkpoints))
             policy = replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
+        if self.report_only:
+            policy = replace(policy, detection=replace(policy.detection, action="report"))
 
         can_resize = self.elastic_min_nodes is not None and policy.workers.resume != "exact"
         if can_resize and policy.recovery.on_no_standby == "wait":
@@ -233,7 +237,8 @@ def parse_options(
 
     policy_path = reader.policy_path()
     checkpoints = reader.text("checkpoints")
-    if checkpoints and not policy_path:
+    report_only = bool(reader.flag("report_only"))
+    if (checkpoints or report_only) and not policy_path:
         policy_path = DEFAULT_POLICY
 
     options = AgentOptions(
@@ -247,6 +252,7 @@ def parse_options(
         local_addr=local_addr or None,  # PET_LOCAL_ADDR may be empty
         policy_path=policy_path,
         checkpoints=reader.checkpoint_location(checkpoints),
+        report_only=report_only,
         slot_variables=bool(reader.flag("slot_variables")),
         elastic_min_nodes=reader.integer("elastic_min_nodes", 1, min_nodes),
         elastic_standbys=reader.integer("elastic_standbys", 0, max_nodes - min_nodes) or 0,

@@ -426,7 +426,9 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         report_restored=note("restored"),
         report_resume_level=note("returned"),
         report_verified=note("proved"),
-        report_updated_settings=lambda settings: note("updated")(settings.applied, settings.overridden),
+        report_updated_settings=lambda settings: note("updated")(
+            settings.applied, settings.overridden, settings.not_restored
+        ),
         report_nonfinite=note("nonfinite"),
         send=lambda message: (
             note("numbers")(message.detail) if hasattr(message, "trouble") else note("losses")(*message.losses)

@@ -38,6 +38,10 @@ def attach_worker(worker_fds: str | None) -> None:
             started.
     """
     try:
+        if disabled := os.environ.get(names.DISABLE_VARIABLE):
+            from lmres.adapters.interpose import patches
+
+            patches.disabled.update(disabled.split(","))
         if code_settings := os.environ.get(names.CODE_VARIABLE):
             from lmres.adapters.code.install import install
 
@@ -141,7 +145,7 @@ def _claim_session(agent_address: str, worker_session: WorkerSession | None) -> 
 
 def _clear_agent_variables(env: MutableMapping[str, str]) -> None:
     """Remove the environment variables that would make child processes attach."""
-    for name in (*_AGENT_VARIABLES, names.CODE_VARIABLE):
+    for name in (*_AGENT_VARIABLES, names.CODE_VARIABLE, names.DISABLE_VARIABLE):
         env.pop(name, None)
     names.hide_bootstrap(env)
 

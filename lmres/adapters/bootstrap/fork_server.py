@@ -35,6 +35,8 @@ import sys
 import time
 
 from lmres.adapters.bootstrap.preimport import RANK_READERS, CannotStartWarm, Preimporter
+from lmres.adapters.code import files
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import agent_link
 from lmres.link.environment import (
     FORK_SERVER_FD_VARIABLE,
@@ -93,7 +95,9 @@ def serve() -> Callable[[], None]:
         env_block = _EnvironmentBlock(token_placeholder)
         while True:
             if "modules" in message:
+                files.watch_files()  # a module may store ``open``, and read the worker's configuration with it
                 preimporter.import_modules(message["modules"])
+                patches.remove(table.PINNED_FILES)
                 output.check_size()
                 gc.collect()
                 gc.freeze()  # otherwise garbage collection in a worker would touch all copy-on-write pages

@@ -14,6 +14,7 @@ An optimizer hyperparameter that the snapshot lacks (because torch is newer) kee
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -48,6 +49,8 @@ from lmres.errors import CaptureError
 from lmres.system.formatting import join_truncated
 
 PARTIAL_RESTORE = "the state is restored only in part"
+NOT_RESTORED = ", so it is not restored"
+"""Ends each message about saved state that a restore discards."""
 MAX_DIFFERENCES = 4
 OUT_OF_MEMORY_ERRORS = (MemoryError, torch.OutOfMemoryError)
 _WRAPPER_PREFIX = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
@@ -240,7 +243,7 @@ class _RestorePlan:
         num_actions = len(self.actions)
         yield
         if not required and self._skipped is not None and len(self.differences) > num_differences:
-            self._skipped.append(f"{self.differences[num_differences]}, so it is not restored")
+            self._skipped.append(self.differences[num_differences] + NOT_RESTORED)
             del self.differences[num_differences:]
             del self._copy_targets[num_copies:]
             del self._copy_sources[num_copies:]
@@ -544,16 +547,19 @@ class _RestorePlan:
             return
         saved_sizes = [len(items) for items in groups]
         current_sizes = [len(group["params"]) for group in optimizer.param_groups]
+        states = {
+            (group, position): saved_state
+            for group, position, saved_state in captured["state"] + meta["changing"][index]
+        }
+        if self._has_other_parameters(optimizer, groups):
+            self._plan_regrouped_optimizer(index, optimizer, states)
+            return
         if saved_sizes != current_sizes:
             self.differences.append(
                 f"{label} was captured with groups of {saved_sizes} parameters, but here it has {current_sizes}"
             )
             return
 
-        states = {
-            (group, position): saved_state
-            for group, position, saved_state in captured["state"] + meta["changing"][index]
-        }
         for group_index, (items, param_group) in enumerate(zip(groups, optimizer.param_groups, strict=True)):
             first_parameter = param_group["params"][0] if param_group["params"] else None
             hyperparameters = decode(
@@ -582,6 +588,56 @@ class _RestorePlan:
 
         global_state = decode(meta["others"][index], self._tensor_getter(None), dict(optimizer.state))
         self.actions.append(lambda: optimizer.state.update(global_state))
+
+    @functools.cached_property
+    def _item_by_parameter(self) -> dict[int, str]:
+        return {key: item for item, parameters in self._parameters.items() for key in parameters}
+
+    def _has_other_parameters(self, optimizer: torch.optim.Optimizer, groups: Sequence[Sequence[str]]) -> bool:
+        """Return whether a tolerant restore finds the models' parameters in other groups or positions than before."""
+        current = [
+            [self._item_by_parameter.get(id(tensor)) for tensor in group["params"]] for group in optimizer.param_groups
+        ]
+        are_known = all(item in self._parameters for item in chain(*groups)) and None not in chain(*current)
+        return self._skipped is not None and are_known and current != [list(items) for items in groups]
+
+    def _plan_regrouped_optimizer(
+        self, index: int, optimizer: torch.optim.Optimizer, states: Mapping[tuple[int, int], Any]
+    ) -> None:
+        """Give each parameter its own saved state, and let a new one start fresh.
+
+        If the number of groups has changed, the groups keep the settings of the new program.
+        """
+        assert self._skipped is not None
+        groups = self._meta["optimizers"][index]["groups"]
+        saved = {groups[group][position]: state for (group, position), state in states.items()}
+        known = set(chain(*groups))
+        added = []
+        for group_index, group in enumerate(optimizer.param_groups):
+            for tensor in group["params"]:
+                item = self._item_by_parameter[id(tensor)]
+                restored = None
+                if item in saved:
+                    restored = decode(saved.pop(item), self._tensor_getter(tensor), optimizer.state.get(tensor))
+                elif item not in known:
+                    added.append(item)
+                self.actions.append(partial(_set_optimizer_state, optimizer, tensor, restored))
+            if len(groups) == len(optimizer.param_groups):
+                getter = self._tensor_getter(next(iter(group["params"]), None))
+                settings = decode(self._meta["settings"][index][group_index], getter, group)
+                settings.pop("param_names", None)
+                self.actions.append(partial(group.update, settings))
+
+        global_state = decode(self._meta["others"][index], self._tensor_getter(None), dict(optimizer.state))
+        self.actions.append(lambda: optimizer.state.update(global_state))
+        if added:
+            self._skipped.append(f"optimizer {index} has new parameters, which start fresh: {_list_names(added)}")
+        if saved:
+            self._skipped.append(
+                f"optimizer {index} has state for {_list_names(saved)} but no longer trains that{NOT_RESTORED}"
+            )
+        if len(groups) != len(optimizer.param_groups):
+            self._skipped.append(f"optimizer {index} has other groups, whose settings come from the new program")
 
     def _plan_optimizer_parameter(self, item: str, tensor: torch.Tensor, where: str) -> bool:
         """Plan to restore a parameter that is not matched to its item yet. Return False if it is the wrong tensor."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from lmres.adapters.code import files, main_script, modules, source_lines
+from lmres.adapters.code import files, listings, main_script, modules, source_lines
 from lmres.adapters.code import session as sessions
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
@@ -39,7 +39,9 @@ def install(encoded_settings: str) -> None:
         return
 
     modules.install(session)
-    files.install(session)
+    files.watch_files()
+    if session.settings.has_copies:
+        listings.install(session)
     source_lines.install()
     when_imported(
         "multiprocessing.util",

@@ -20,7 +20,7 @@ from _frozen_importlib_external import (
 )
 from io import FileIO
 
-from lmres.adapters.code import files
+from lmres.adapters.code import files, listings
 from lmres.adapters.code.session import CodeSession
 from lmres.adapters.interpose import patches, table
 from lmres.link.code import CONFIG_SUFFIXES, digest_of, write_private
@@ -48,7 +48,9 @@ def install(session: CodeSession) -> None:
         if path is not None and type(self).get_data is get_data:
             source = session.attempt(session.load_source, fullname, path)
             if session.must_watch_writes:
-                files.watch_files(session)
+                files.watch_files()
+            if path in session.late_imports:  # a compiler such as numba stamps its cache with the file's size and time
+                listings.install(session)
             if source is not None:
                 return _compile(session, self, source)
         return original_get_code(self, fullname)

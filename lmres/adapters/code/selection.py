@@ -1,11 +1,11 @@
-"""Distinguish the program's files from installed packages, caches, checkpoints and credentials by their paths."""
+"""Distinguish the program's files from installed packages, data, caches, checkpoints and credentials."""
 
 from __future__ import annotations
 
 import os
 import sys
 
-from lmres.link.code import is_named_by
+from lmres.link.code import CONFIG_SUFFIXES, MAX_FILE_BYTES, is_in_config_folder, is_named_by, is_named_config
 from lmres.link.modules import InstallLocations
 
 _FOREIGN_PARTS = ("/site-packages/", "/dist-packages/", "/torchinductor_", "/transformers_modules/")
@@ -13,7 +13,8 @@ _SYSTEM_PREFIXES = ("/proc/", "/sys/", "/dev/", "/etc/", "/run/", "/var/run/", "
 _CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "HF_HOME", "XDG_CACHE_HOME")
 _STATE_WORDS = frozenset({"latest", "last", "state", "status", "progress", "metadata", "manifest", "index"})
 _CREDENTIAL_WORDS = frozenset({"token", "credential", "credentials", "creds", "secret", "secrets"})
-_CHECKPOINT_NAMES = frozenset({"checkpoint", "ckpt", "step", "global_step", "iter", "epoch"})
+_DATA_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp", ".npy", ".npz", ".arrow", ".parquet")
+_MAX_ENTRIES = 1000
 
 
 class ProgramPaths:
@@ -31,6 +32,9 @@ class ProgramPaths:
             foreign.append(os.path.abspath(restart_context))
         self._foreign_prefixes = tuple(foreign)
         self._arguments = list(sys.argv)
+        values = (argument.rpartition("=")[2] for argument in sys.argv[1:])
+        named_configs = (os.path.abspath(value) for value in values if value.endswith(CONFIG_SUFFIXES))
+        self._roots = {os.getcwd(), *map(os.path.dirname, named_configs)}
 
     def contains(self, path: str) -> bool:
         """Return whether a file with this absolute path can belong to the program."""
@@ -40,21 +44,68 @@ class ProgramPaths:
             return path.startswith(self._unusual_homes) or self.is_argument(path)
         return True
 
+    def is_configuration(self, path: str, source_folders: set[str]) -> bool:
+        """Return whether a file in a configuration format belongs to the program, judging by its location.
+
+        It must lie in the source tree: below the working directory, a folder with sources, or a folder with a
+        configuration file that the command names. JSON is also a format for data, so it must lie directly in one of
+        these folders or in a configuration folder. A folder with tensors or tables is a checkpoint or a download.
+        """
+        folder = os.path.dirname(path)
+        if folder in source_folders:
+            return True
+        roots = self._roots | source_folders
+        if not path.startswith(tuple(f"{root.rstrip('/')}/" for root in roots)):
+            return False
+        if folder in self._roots or is_in_config_folder(path):
+            return True
+        return not path.endswith(".json") and not _holds_data(folder)
+
     def is_argument(self, path: str) -> bool:
         """Return whether the command line names this file."""
         return is_named_by(path, self._arguments)
 
 
+def _holds_data(folder: str) -> bool:
+    try:
+        with os.scandir(folder) as entries:
+            return any(entry.name.endswith(_DATA_SUFFIXES) for _, entry in zip(range(_MAX_ENTRIES), entries))  # noqa: B905
+    except OSError:
+        return False
+
+
+def is_data(path: str, content: bytes) -> bool:
+    """Return whether a JSON file is no configuration: it is large, is a list, or has a list of files."""
+    if not path.endswith(".json"):
+        return False
+    if len(content) > MAX_FILE_BYTES:
+        return True
+    import json
+
+    try:
+        value = json.loads(content)
+    except (ValueError, RecursionError):  # it may have comments
+        return content.lstrip().startswith(b"[")
+    if not isinstance(value, dict):
+        return isinstance(value, list)
+    lists = [each for each in value.values() if isinstance(each, list) and each]
+    return not is_named_config(path) and any(_lists_data(each, os.path.dirname(path)) for each in lists)
+
+
+def _lists_data(items: list[object], folder: str) -> bool:
+    first = items[0]
+    texts = first.values() if isinstance(first, dict) else [first]
+    names = [text for text in texts if isinstance(text, str) and text]
+    return any(os.path.isfile(name) or os.path.isfile(os.path.join(folder, name)) for name in names)
+
+
 def is_state_or_credential(path: str) -> bool:
     """Return whether a file in a configuration format has a name that marks it as written by a program."""
-    folder, name = os.path.split(path.lower())
-    stem, suffix = os.path.splitext(name)
+    stem, suffix = os.path.splitext(os.path.basename(path.lower()))
     if suffix == ".py":
         return False
 
     words = stem.replace("-", "_").replace(".", "_").split("_")
     if stem in _STATE_WORDS or stem in _CREDENTIAL_WORDS:
         return True
-    if suffix == ".json" and (words[0] in ("latest", "last") or words[-1] in _STATE_WORDS | _CREDENTIAL_WORDS):
-        return True
-    return any(part[-1:].isdigit() and part.rstrip("0123456789-_=") in _CHECKPOINT_NAMES for part in folder.split("/"))
+    return suffix == ".json" and (words[0] in ("latest", "last") or words[-1] in _STATE_WORDS | _CREDENTIAL_WORDS)

@@ -1,10 +1,12 @@
 """Decide for each of a process's file accesses whether it gets the job's copy or the disk.
 
 1. A source file is kept when it is first loaded. Every later process gets the copy.
-2. The configuration files that the first setup reads are kept when that setup ends. Later processes get the copies.
-3. A file that the program writes, polls or reloads becomes *live*: it is read from the disk from then on.
-4. A file that changed after the version began may be the job's output. It is kept only if the command line names it, or
-   if it lies among the program's other files. It becomes live if it changes again under a starting worker.
+2. The configuration files that the first setup reads are kept when that setup ends; see ``selection``.
+3. A later setup gets the copies when it opens, examines or lists files. After the setup, only imports get them.
+4. A file that the program writes, polls or reloads becomes *live*: it is read from the disk from then on.
+5. A file that changed after the version began may be the job's output. It is kept only if it lies among the program's
+   other files, and JSON only if it is named as configuration. It becomes live if it changes again under a starting
+   worker.
 
 After an error, the process warns and reads the disk.
 """
@@ -14,9 +16,9 @@ from __future__ import annotations
 import os
 import sys
 
-from lmres.adapters.code.selection import ProgramPaths, is_state_or_credential
+from lmres.adapters.code.selection import ProgramPaths, is_data, is_state_or_credential
 from lmres.link import code
-from lmres.link.code import CONFIG, LIVE, SOURCE, CodeSettings, KeptVersion, absolute, read_disk
+from lmres.link.code import CONFIG, LIVE, SOURCE, CodeSettings, KeptVersion, absolute, changed_at, read_disk
 from lmres.system.log_output import write_log_line
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
@@ -25,6 +27,9 @@ if TYPE_CHECKING:
     from typing import TypeVar
 
     T = TypeVar("T")
+
+MAX_READ_SOURCES = 64
+"""A setup that opens more Python files than this without importing them is scanning a package, and keeps none."""
 
 
 class _SetupRead:
@@ -41,6 +46,8 @@ class CodeSession:
 
     Attributes:
         is_active: False after an error.
+        late_imports: The edited files that were imported from their copies after the setup.
+        config_paths: The first files in a configuration format that the setup has read, whether kept or not.
         must_watch_writes: Whether the process uses a kept file that its training loop might rewrite.
     """
 
@@ -51,6 +58,8 @@ class CodeSession:
         self.paths = ProgramPaths()
         self.is_active = True
         self.must_watch_writes = False
+        self.late_imports: set[str] = set()
+        self.config_paths: set[str] = set()
         self._is_child = is_child
         self._has_ended_setup = False
         self._inherited = set(self.version.entries)
@@ -58,7 +67,6 @@ class CodeSession:
         self._read_counts = {SOURCE: 0, CONFIG: 0}
         self._aliases: dict[str, str] = {}  # the paths in ``_reads``, by their resolved paths
         self._loaded: set[tuple[str, str]] = set()
-        self._late_reads: set[tuple[str, int]] = set()  # paths and call sites
         self._warnings: set[str] = set()
         self._digest = (-1, "")
 
@@ -71,7 +79,11 @@ class CodeSession:
         except (OSError, ValueError) as error:
             self.is_active = False
             warn_of_failure(error)
+        try:
+            self.version.mark_unpinned(code.ALL_FILES)
+        except (OSError, ValueError):  # the agent finds the damaged directory itself
             return None
+        return None
 
     def program_path(self, file: str) -> str | None:
         """Return a file's absolute path, or None if the file cannot belong to the program."""
@@ -120,6 +132,8 @@ class CodeSession:
         if source:
             is_plain_data = b"=" in source and not any(word in source for word in (b"def ", b"class ", b"import "))
             self.must_watch_writes |= (is_plain_data and self.is_in_setup) or self.version.entries[path].is_recent
+            if not self.is_in_setup and source != read_disk(path):
+                self.late_imports.add(path)
         return source
 
     def follow_disk(self, path: str) -> None:
@@ -129,8 +143,23 @@ class CodeSession:
             self._mark_live(path)
 
     def is_new(self, path: str) -> bool:
-        """Return whether a file that the version lacks appeared or changed under an earlier generation of workers."""
-        return path not in self.version.entries and self.settings.began_s < changed_at(path) < self.settings.launched_s
+        """Return whether a module that the version lacks appeared under an earlier generation of workers."""
+        if path in self.version.entries or self.version.had_module(path):
+            return False
+        return self.settings.began_s < changed_at(path) < self.settings.launched_s
+
+    def differing_copy(self, path: str) -> str | None:
+        """Return the copy that stands in for a file now, unless the disk has the same content."""
+        if not self._is_served(path) or not (self.is_in_setup or path in self.late_imports):
+            return None
+        self._follow_if_regenerated(path)
+        if self.version.read(path) in (None, read_disk(path)):
+            return None
+        return self.version.copy_of(path)
+
+    def _is_served(self, path: str) -> bool:
+        entry = self.version.entries.get(path)
+        return entry is not None and (entry.kind == SOURCE or path in self._inherited)
 
     # -- configuration files -------------------------------------------------------------------------------------------
 
@@ -142,34 +171,21 @@ class CodeSession:
         if not self.is_in_setup:
             if read is not None and _call_site() in read.call_sites:  # the first iteration was taken for setup
                 self._mark_live(path)
-            return self._on_late_read(path)
+            return None
 
         if is_state_or_credential(path):
             return None
         entry = self.version.entries.get(path)
-        is_source = entry is not None and entry.kind == SOURCE
-        if not is_source:
+        if not path.endswith(".py") and len(self.config_paths) < code.MAX_FILES[CONFIG]:
+            self.config_paths.add(path)
+        if entry is None or entry.kind != SOURCE:
             self._record_read(path)
-        if not is_source and path not in self._inherited:
+        if not self._is_served(path):
             return None
 
         self.version.refresh()
         self._follow_if_regenerated(path)
         return self._existing_copy(path)
-
-    def _on_late_read(self, path: str) -> str | None:
-        """After the setup, hide an edit from before the restart, unless the program reads the file repeatedly."""
-        reread = path + code.REREAD_SUFFIX
-        if self.version.copy_of(path) is None or self.version.is_live(reread):
-            return None
-        late_read = (path, _call_site())
-        if late_read in self._late_reads:
-            self.version.mark_live(reread)
-            return None
-        self._late_reads.add(late_read)
-        if self.settings.is_restart and changed_at(path) < self.settings.launched_s:
-            return self._existing_copy(path)
-        return None
 
     def _existing_copy(self, path: str) -> str | None:
         copy = self.version.copy_of(path)
@@ -182,14 +198,10 @@ class CodeSession:
         if read is None:
             is_kept = path in self.version.entries
             kind = _kind_of(path)
-            if not is_kept and self._read_counts[kind] >= code.MAX_FILES[kind]:
-                self._warn_of_limit(path, f"a job keeps at most {code.MAX_FILES[kind]} {kind} files")
-                return
-            if not is_kept and _is_copying_tree():
+            if not is_kept and not self._may_keep(path, kind):
                 return
             read = _SetupRead(path)
-            is_data = path.endswith(".json") and len(read.content or b"") > code.MAX_FILE_BYTES
-            if not is_kept and (read.content is None or is_data):
+            if not is_kept and (read.content is None or is_data(path, read.content)):
                 return
             self._reads[path] = read
             self._read_counts[kind] += 1
@@ -200,6 +212,23 @@ class CodeSession:
         if call_site in read.call_sites and read.content != read_disk(path):  # the setup has waited for this change
             self._mark_live(path)
         read.call_sites.add(call_site)
+
+    def _may_keep(self, path: str, kind: str) -> bool:
+        """Return whether a file that the setup opens is worth recording."""
+        if self.paths.is_argument(path):
+            return True
+        if kind == SOURCE:
+            return self._read_counts[SOURCE] <= MAX_READ_SOURCES and not _is_copying_tree()
+        if _is_copying_tree():
+            return False
+        if not self.paths.is_configuration(path, self.version.source_folders()):
+            if not path.endswith(".json") and os.path.exists(path):
+                self.version.mark_unpinned(path)
+            return False
+        if self._read_counts[CONFIG] >= code.MAX_FILES[CONFIG]:
+            self._warn_of_limit(path, f"a job keeps at most {code.MAX_FILES[CONFIG]} {CONFIG} files")
+            return False
+        return True
 
     def on_write(self, path: str) -> None:
         """Record that the program is about to write, replace or remove a file."""
@@ -217,10 +246,15 @@ class CodeSession:
         if self._has_ended_setup or self._is_child:
             return
         self.version.refresh()
-        for path, read in self._reads.copy().items():
-            if read.content is not None and path not in self.version.entries and not self.settings.is_restart:
+        is_scan = self._read_counts[SOURCE] > MAX_READ_SOURCES
+        for path in sorted(self._reads, key=self.paths.is_argument, reverse=True):
+            read = self._reads[path]
+            is_wanted = not (is_scan and _kind_of(path) == SOURCE) or self.paths.is_argument(path)
+            is_first = path not in self.version.entries and not self.settings.is_restart
+            if read.content is not None and is_wanted and is_first:
                 self._keep(path, _kind_of(path), read.content, read.changed_s)
             read.content = None
+        self.version.record_folders(self.settings.began_s)
         self._has_ended_setup = True
         self.must_watch_writes |= any(entry.kind == CONFIG for entry in self.version.kept().values())
         self.version.mark_setup_completed()
@@ -237,10 +271,11 @@ class CodeSession:
             changed_s: When the file last changed before it was read.
         """
         is_recent = changed_s > self.settings.began_s
-        if is_recent and not self._may_be_edit(path, kind, content):
+        is_named = code.is_named_config(path) or self.paths.is_argument(path)
+        if path.endswith(".json") and changed_s > self.settings.job_began_s and not is_named:
             return
-        is_new_json = path.endswith(".json") and changed_s > self.settings.job_began_s
-        if is_new_json and not code.is_named_config(path) and not self.paths.is_argument(path):
+        if is_recent and not self._may_be_edit(path, kind, content):
+            self.version.mark_unpinned(path)
             return
         try:
             self.version.add(path, kind, content, is_recent=is_recent)
@@ -251,14 +286,11 @@ class CodeSession:
         """Return whether a file that changed after the version began is more likely a finished edit than an output."""
         if self.settings.is_restart and self.is_in_setup:
             return False
-        if kind == CONFIG and (self.paths.is_argument(path) or code.is_named_config(path)):
-            return True
-
-        folders = tuple(f"{os.path.dirname(kept)}/" for kept in self.version.kept() if kept.endswith(".py"))
-        if folders and not path.startswith(folders):
-            return False
         if kind == CONFIG:
             return True
+        folders = tuple(f"{folder}/" for folder in self.version.source_folders())
+        if folders and not path.startswith(folders):
+            return False
         try:
             compile(content, path, "exec", dont_inherit=True)
         except (SyntaxError, ValueError):  # keeping a half-written file would make every restart fail
@@ -275,20 +307,13 @@ class CodeSession:
         getattr(sys.modules.get("linecache"), "cache", {}).pop(path, None)
 
     def _warn_of_limit(self, path: str, limit: str) -> None:
+        self.version.mark_unpinned(path)
         if limit not in self._warnings and not self._is_child:
             self._warnings.add(limit)
             write_log_line(
                 f"lmres: no copy of {path!r} is kept, because {limit}. A recovery reads the files beyond this limit "
                 "from the disk, so do not edit them while the job runs"
             )
-
-
-def changed_at(path: str) -> float:
-    """Return when a file was last written or renamed, or 0 if it does not exist."""
-    try:
-        return os.stat(path).st_ctime
-    except OSError:
-        return 0.0
 
 
 def _kind_of(path: str) -> str:

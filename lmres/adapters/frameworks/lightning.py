@@ -204,7 +204,7 @@ def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterato
     """Patch a logger class to reuse its version number, and so its log directory, after a restart."""
     original = logger_class._get_next_version
 
-    @patches.replacing(table.LIGHTNING, logger_class, "_get_next_version")
+    @patches.replacing(table.LIGHTNING_LOGGERS, logger_class, "_get_next_version")
     def _get_next_version(self: object, *args: object, **kwargs: object) -> object:
         key = f"version of Lightning's log {next(logger_ids)}"
         if key not in engine.learned:
@@ -243,7 +243,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
     def keeps_existing_file() -> bool:
         return is_resuming() or NO_REPEATED_STEPS_KEY in engine.learned
 
-    @patches.replacing(table.LIGHTNING, writer_class, "__init__")
+    @patches.replacing(table.LIGHTNING_LOGGERS, writer_class, "__init__")
     def patched_init(self: object, *args: object, **kwargs: object) -> None:
         original_init(self, *args, **kwargs)
         if not keeps_existing_file():
@@ -251,7 +251,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
             with compatibility.tried("logs"):
                 engine.learned[_row_count_key(self)] = 0
 
-    @patches.replacing(table.LIGHTNING, writer_class, "save")
+    @patches.replacing(table.LIGHTNING_LOGGERS, writer_class, "save")
     def patched_save(self: Any, *args: object, **kwargs: object) -> object:
         key = ""
         new_rows = 0
@@ -280,7 +280,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
                 return None
             return original_check(*args, **kwargs)
 
-        patches.set_attribute(table.LIGHTNING, writer_class, "_check_log_dir_exists", patched_check)
+        patches.set_attribute(table.LIGHTNING_LOGGERS, writer_class, "_check_log_dir_exists", patched_check)
 
 
 def _row_count_key(writer: Any) -> str:

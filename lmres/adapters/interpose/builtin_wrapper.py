@@ -48,3 +48,25 @@ class BuiltinWrapper:
 
         module = _PUBLIC_MODULES.get(self.__module__, self.__module__)
         return pkgutil.resolve_name, (f"{module}:{vars(self)['__name__']}",)
+
+
+class ScandirResult:
+    """A replacement for the result of ``os.scandir`` that iterates over a given list of entries."""
+
+    def __init__(self, entries: list[Any]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> ScandirResult:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __enter__(self) -> ScandirResult:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())

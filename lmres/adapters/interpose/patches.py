@@ -15,10 +15,12 @@ _installed: list[tuple[Patch, object, str, object, object]] = []
 """The patched attributes, as (patch, owner, name, original, replacement)."""
 _PATCH_INDEX = 0
 setup_only_patches: set[Patch] = set()
+disabled: set[str] = set()
+"""The keys of ``table.OPTIONAL`` that the policy has turned off."""
 
 
 def set_attribute(patch: Patch, owner: object, name: str, value: object) -> None:
-    """Replace an attribute, and remember its original value for ``remove``.
+    """Replace an attribute, and remember its original value for ``remove``. Do nothing if the patch is disabled.
 
     Args:
         patch: The entry of ``table`` that declares the replacement.
@@ -31,6 +33,8 @@ def set_attribute(patch: Patch, owner: object, name: str, value: object) -> None
     """
     if not any(target.endswith(f".{name}") for target in patch.targets):
         raise LookupError(f"{name} is not among the targets of this patch: add it to interpose/table.py")
+    if patch.name in disabled:
+        return
     _installed.append((patch, owner, name, vars(owner).get(name, _ABSENT), value))
     if patch.when == DURING_SETUP:
         setup_only_patches.add(patch)

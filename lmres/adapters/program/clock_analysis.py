@@ -101,6 +101,11 @@ class ClockAnalyzer:
                 self._dependency_cache[key] |= clock_names | {name if is_variable else ""}
         return self._dependency_cache[key]
 
+    def is_measured(self, name: str) -> bool:
+        """Return whether any assignment computes ``name`` from a clock. Attributes and keys have a leading dot."""
+        sources = (source for scope in (None, *self.running_functions) for source in self.assigned_values(name, scope))
+        return any(self.clock_dependencies(value, function) for value, function in sources)
+
     def ticks_per_second(self, name: str, depth: int = 0) -> int:
         """Return the ticks per second of the monotonic timestamps in ``name``, or 0 if it holds no timestamps."""
         if name not in self._ticks_cache and depth < MAX_DEPTH:

@@ -131,6 +131,11 @@ def key_of(change: VariableDifference) -> str:
     return change.path.partition(_PATH_SEPARATOR)[0]
 
 
+def owner_name(change: VariableDifference) -> str:
+    """Return the display name of the optimizer or scheduler that has a changed setting."""
+    return change.path.partition(_PATH_SEPARATOR)[2]
+
+
 def diff_settings(old: Mapping[str, object], new: Mapping[str, object]) -> list[VariableDifference]:
     """Return the settings that exist in both mappings and have different values."""
     differing = (path for path in new if path in old and not same_value(old[path], new[path]))
@@ -175,7 +180,7 @@ class HyperparameterUpdater:
         return has_state or any(_step_count(scheduler) > 0 for scheduler, _ in self._initial_scheduler_states)
 
     def _owner(self, change: VariableDifference) -> Any:
-        return self._instances[change.path.partition(_PATH_SEPARATOR)[2]]
+        return self._instances[owner_name(change)]
 
     def _schedulers_of(self, optimizer: Optimizer) -> list[LRScheduler]:
         groups = optimizer.param_groups
@@ -188,6 +193,32 @@ class HyperparameterUpdater:
     def learning_rates(self) -> list[object]:
         """Return the current learning rate of each optimizer's first parameter group."""
         return [_as_number(optimizer.param_groups[0].get("lr")) for optimizer, groups in self._initial_groups if groups]
+
+    def regroup(self, earlier: Mapping[str, object]) -> list[str]:
+        """Give each optimizer whose number of groups has changed the settings of this setup, at the restored step.
+
+        Args:
+            earlier: The initial settings of the captured process.
+
+        Returns:
+            The display names of these optimizers and their schedulers.
+        """
+        regrouped = []
+        for optimizer, groups in self._initial_groups:
+            name = next((name for name, instance in self._instances.items() if instance is optimizer), "")
+            rates = earlier.get(f"lr{_PATH_SEPARATOR}{name}")
+            if rates is None or len(groups) == (len(rates) if isinstance(rates, list) else 1):
+                continue
+            schedulers = self._initial_states_of(optimizer)
+            _step_to(optimizer, groups, schedulers, tuple(_step_count(scheduler) for scheduler, _ in schedulers))
+            members = [optimizer, *self._schedulers_of(optimizer)]
+            regrouped += [name for name, instance in self._instances.items() if instance in members]
+        return regrouped
+
+    def current_value(self, change: VariableDifference) -> object:
+        """Return the value that a setting of an optimizer has now, or None for any other change."""
+        owner = self._instances.get(owner_name(change))
+        return read_hyperparameters(owner).get(key_of(change)) if isinstance(owner, Optimizer) else None
 
     def update(self, changed: Collection[VariableDifference]) -> list[VariableDifference]:
         """Like ``overwrite``, but also recompute schedules with a new shape. The setup must have loaded no progress."""

@@ -5,6 +5,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,16 +28,16 @@ _TORCH_FLAGS = {
         for name in ("enabled", "benchmark", "deterministic")
     },
 }
-TIME_NAME_PATTERN = re.compile(
-    r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
-)
-"""Matches the names of variables that may hold a timestamp or a duration."""
 TIMESTAMP_NAME_PATTERN = re.compile(
     r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)"
 )
 """Matches the names of variables that may hold a timestamp rather than a duration."""
 MAX_FUTURE_S = 400 * 86_400
 _NS_PER_S = 10**9
+_UNITS = (1, 10**3, 10**6, _NS_PER_S)
+_START_TIME_FIELD = 19
+_OTHER_RANK_LEAD_S = 600
+"""A time that another rank has sent may be this much older than the process."""
 _PROCESS_START_S = time.monotonic()
 _shifted_timestamps: set[float] = set()
 """The timestamps inherited from previous processes, in seconds, after conversion by ``shift_timestamps``."""
@@ -78,6 +79,23 @@ def apply_settings(changed: Mapping[str, Any]) -> None:
 def lifetime() -> tuple[float, ...]:
     """Return this process's start time and the current time on the monotonic clock, then the inherited timestamps."""
     return _PROCESS_START_S, time.monotonic(), *sorted(_shifted_timestamps)
+
+
+def is_clock_reading(value: float) -> bool:
+    """Return whether a number, in any usual unit, is a time at which this process was running."""
+    start_ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_START_TIME_FIELD])
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+    is_unix_time = any(-1 <= time.time() - value / unit <= age_s + _OTHER_RANK_LEAD_S for unit in _UNITS)
+    units = (_NS_PER_S,) if type(value) is int else (1,)
+    return is_unix_time or any(0 <= time.monotonic() - value / unit <= age_s for unit in units)
+
+
+def is_address(value: int) -> bool:
+    """Return whether a number points into this process's memory, as the result of ``id`` or ``data_ptr`` does."""
+    regions = (
+        line.partition(" ")[0].split("-") for line in Path("/proc/self/maps").read_text(errors="replace").splitlines()
+    )
+    return value >> 32 > 0 and any(int(start, 16) <= value < int(end, 16) for start, end in regions)
 
 
 def shift_timestamps(

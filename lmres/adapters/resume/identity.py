@@ -23,6 +23,7 @@ import math
 import os
 import re
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from lmres.adapters.program import hyperparameters
@@ -48,10 +49,14 @@ class IdentityCheck:
     Args:
         attempt: The new job's resume attempt, at the end of the setup.
         variables: How the program's variables differ from those in the snapshot.
+        changes: Classifies these differences.
     """
 
-    def __init__(self, attempt: ResumeAttempt, variables: Collection[VariableDifference]) -> None:
+    def __init__(
+        self, attempt: ResumeAttempt, variables: Collection[VariableDifference], changes: SetupChanges
+    ) -> None:
         self._attempt = attempt
+        self._changes = replace(changes, before_load=None)
         self._variables = [diff for diff in variables if diff.is_from_setup]
         self._inputs = attempt.contents.inputs
         self._current = describe_setup(attempt.engine.objects, self._inputs, with_weights=not attempt.deferred_reads)
@@ -122,7 +127,7 @@ class IdentityCheck:
 
         earlier = attempt.captured.metadata.set_up
         current = attempt.contents.setup_metadata
-        changes = SetupChanges(earlier, current, before_load=None, is_new_job=True)
+        changes = self._changes
         if changes.has_read_resume_step(self._variables):
             return []
 

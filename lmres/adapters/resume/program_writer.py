@@ -13,6 +13,7 @@ import itertools
 import operator
 import types
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -33,7 +34,7 @@ from lmres.adapters.resume.cross_rank import CrossRankRules
 from lmres.adapters.resume.progress import CapturedLoop
 from lmres.adapters.resume.sandbox import PLACEHOLDER
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.resume.setup_changes import MAX_VARYING, VARYING_KEY, SetupChanges
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT, ProgramContents, optimizer_state_tensors
 from lmres.adapters.spi.engine import Memory
@@ -49,12 +50,13 @@ from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import REREAD_DATA, hash_batch, resolve_hash
-from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
+from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, ResumeVerifier, join_findings
 from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA
 from lmres.system.log_output import write_log_line
 
 _ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
 _KINDS_PRESERVED_IN_WARMUP = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
+MAX_LISTED_VALUES = 100
 _PLACEHOLDER_DESCRIPTION = f"a {type(PLACEHOLDER).__qualname__}"
 _STALE_AUTOGRAD_GRAPH = (
     "a backward pass depends on a forward pass from before the restored step; autograd graphs cannot be captured"
@@ -107,12 +109,15 @@ class ProgramWriter(VariableWriter):
         self.written: dict[str, Any] = {}
         """The live object for each root of the snapshot, from the latest write. Empty before the first write."""
         self.setup_differences = _compare_setups(captured, setup_walk, changes)
+        changes.find_measured(self.setup_differences, setup_walk)
+        self._learned = engine.learned
         self._captured = captured
         self._contents = contents
         self._changes = changes
         self._setup_walk = setup_walk
         self._findings = verifier.findings
         self._donor_rules = donor_rules
+        self._data_changes: Sequence[compare.VariableDifference] = ()
 
         settings = changes.select(self.setup_differences, "setting")
         self._has_read_resume_step = changes.has_read_resume_step(self.setup_differences)
@@ -138,6 +143,7 @@ class ProgramWriter(VariableWriter):
             creates_library_objects=not is_last_attempt,
             may_be_disabled=changes.expects_new_settings and any(diff.live in (None, MISSING, 0) for diff in settings),
             has_same_settings=not changes.is_new_job and donor_rules is None and not changes.changed_arguments,
+            expects_edits=changes.expects_new_settings,
             is_edited=changes.is_edited,
             static_nodes=frozenset(captured.metadata.static),
         )
@@ -187,6 +193,7 @@ class ProgramWriter(VariableWriter):
         modules = (obj for obj in self._setup_walk.objects if issubclass(type(obj), torch.nn.Module))
         parameter_names = {name for module in modules for name in module._parameters}
         data_changes = self._changes.data_changes(self.setup_differences, job_began_s, parameter_names)
+        self._data_changes = data_changes
         if data_changes and ranks.is_primary():
             step = self._captured.step
             write_log_line(
@@ -614,11 +621,25 @@ class ProgramWriter(VariableWriter):
 
     def _check_settings(self, differences: Sequence[compare.VariableDifference]) -> None:
         """Report the settings that differ from those of the captured process."""
-        settings = self._changes.select(differences, "setting")
-        if self._changes.is_new_job:
-            self._findings.differences.extend(map(str, settings or self._changes.changed_arguments))
-        else:  # within one job, a difference is more often accidental than a change by the user
+        changes = self._changes
+        if not changes.is_new_job:  # within one job, a difference is more often accidental than a change by the user
+            settings = changes.select(differences, "setting")
             self._findings.possible_differences.extend(map(str, settings))
+            if settings and not self._contents.has_changed_inputs(changes.old_setup):
+                paths = dict.fromkeys([*self._learned.get(VARYING_KEY, ()), *(diff.path for diff in settings)])
+                self._learned[VARYING_KEY] = list(paths)[:MAX_VARYING]
+            return
+
+        edited = changes.edited_values(differences)
+        other_data = [diff for diff in self._data_changes if type(diff.live) is str and _has_contents(diff.live)]
+        self._findings.differences.extend(map(str, [*edited, *other_data] or changes.changed_arguments))
+        others = changes.other_values(differences)
+        if others:
+            self._findings.environment_changes.append("values")
+        if ranks.is_primary() and len(edited) > MAX_SHOWN_FINDINGS:
+            write_log_line(f"lmres: this job has changed settings: {_list_values(edited)}")
+        if ranks.is_primary() and others:
+            write_log_line(f"lmres: no edit explains these differences from the earlier job: {_list_values(others)}")
 
     def _check_loaders(self) -> None:
         """Report the problems that occurred while the data loaders were repositioned."""
@@ -664,6 +685,21 @@ class ProgramWriter(VariableWriter):
         if type(diff.saved) is not str:
             return False
         return any(diff.saved.replace(old, new) == diff.live for old, new in self.renames.items())
+
+
+def _list_values(differences: Sequence[compare.VariableDifference]) -> str:
+    text = "; ".join(map(str, differences[:MAX_LISTED_VALUES]))
+    if len(differences) > MAX_LISTED_VALUES:
+        text += f"; and {len(differences) - MAX_LISTED_VALUES} more"
+    return text
+
+
+def _has_contents(path: str) -> bool:
+    """Return whether a path can be an input. An empty folder was made for the outputs."""
+    try:
+        return any(Path(path).iterdir()) if Path(path).is_dir() else Path(path).stat().st_size > 0
+    except OSError:
+        return False
 
 
 def _compare_setups(

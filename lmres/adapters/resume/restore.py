@@ -182,7 +182,7 @@ def load_state(
                 )
             if kind == "roots" and not matched:
                 raise StateMismatch(problem)
-            problems.append(problem)
+            problems.append(problem + restore.NOT_RESTORED if kind == "optimizers" else problem)
 
         for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
             meta[key] = [meta[key][index] for index in matched]

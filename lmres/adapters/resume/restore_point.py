@@ -217,6 +217,11 @@ class RestorePoint:
         else:
             changed_settings = []
 
+        regrouped = self._schedules.regroup(attempt.captured.metadata.set_up.built) if changed_settings else []
+        applied = [change for change in changed_settings if hyperparameters.owner_name(change) in regrouped]
+        attempt.verifier.findings.differences.extend(map(str, applied))
+        changed_settings = [change for change in changed_settings if change not in applied]
+
         progress = attempt.resize_rules.progress if attempt.resize_rules is not None else None
         if attempt.resharding is None:
             attempt.verifier.findings.differences.extend(map(str, changed_settings))

@@ -41,7 +41,7 @@ from lmres.adapters.resume.resizing import ResizeRules
 from lmres.adapters.resume.restore_point import RestorePoint
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.resume.setup_changes import VARYING_KEY, SetupChanges
 from lmres.adapters.resume.update import ProgramUpdate, read_edit
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
@@ -550,18 +550,11 @@ class Resumer:
         if rank0_step:
             attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
-        changes = SetupChanges(
-            captured_setup,
-            contents.setup_metadata,
-            attempt.user_checkpoints.variables_before_load,
-            self._settings.is_new_job,
-        )
-        if self._settings.is_update:
-            changes = replace(changes, edit=read_edit(changes))
+        changes = self._setup_changes()
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
-            self._compare_jobs(writer)
+            self._compare_jobs(writer, changes)
 
         step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
         user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
@@ -609,7 +602,22 @@ class Resumer:
             return any_rank_needs_it
         return step > self._step
 
-    def _compare_jobs(self, writer: VariableWriter) -> None:
+    def _setup_changes(self) -> SetupChanges:
+        """Collect the evidence by which the differences from the captured setup are classified."""
+        attempt = self._attempt
+        contents = attempt.contents
+        earlier = attempt.captured.metadata.set_up
+        before_load = attempt.user_checkpoints.variables_before_load
+        changes = SetupChanges(earlier, contents.setup_metadata, before_load, self._settings.is_new_job)
+        if self._settings.is_update:
+            changes = replace(changes, edit=read_edit(changes), new_inputs=contents.text)
+        elif self._settings.is_new_job and contents.has_changed_inputs(earlier):
+            changes = replace(changes, new_inputs=contents.text)
+        if changes.expects_new_settings:
+            changes.varying.update(self._engine.learned.get(VARYING_KEY, ()))
+        return changes
+
+    def _compare_jobs(self, writer: VariableWriter, changes: SetupChanges) -> None:
         """Raise ``StateMismatch`` if a new job is a different training from the one that took the snapshot.
 
         If the user chose the run id, the job may have different settings. Such a job is rejected only if the run has
@@ -620,7 +628,7 @@ class Resumer:
 
         changed: list[object] = []
         if not self._attempt.follows_rank0:
-            identity = IdentityCheck(self._attempt, writer.setup_differences)
+            identity = IdentityCheck(self._attempt, writer.setup_differences, changes)
             if self._settings.check_identity and (differences := identity.differences()):
                 run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
                 raise StateMismatch(

@@ -5,11 +5,16 @@ Only values that the training loop had not modified are considered.
 =========== ========================================================================== ==============================
 category    value                                                                      consequence
 =========== ========================================================================== ==============================
-``process`` a process id, port, generation, timestamp or memory address                none
-``name``    a path, or a string that contains a timestamp or a random id               the outputs have a new path
+``process`` one that is known to vary between starts, or that belongs to a library     none
+``name``    a path, or a generated string with a timestamp or a random id              the outputs have a new path
 ``loaded``  any other difference after the program has loaded a user checkpoint        none
 ``setting`` any other value in the user's code, or a number from the command line      the user may have changed it
 =========== ========================================================================== ==============================
+
+The category chooses how to restore. What a new job reports is decided by ``edited_values``, from evidence: whether the
+program's inputs have changed, and whether a value is written in them. A value is known to vary if it is an id of the
+process, an address or a clock reading, if the source computes it from a clock, or if it has differed between two starts
+with the same inputs.
 """
 
 import contextlib
@@ -18,24 +23,28 @@ import os
 import re
 import sys
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from lmres.adapters.program.process import TIME_NAME_PATTERN
+from lmres.adapters.program import process
+from lmres.adapters.program.clock_analysis import ClockAnalyzer
+from lmres.adapters.program.program_text import ProgramText
 from lmres.adapters.resume.edit import Edit, setting_name
 from lmres.adapters.snapshots.captured import SetupMetadata
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.withheld import is_withheld
 
 ChangeCategory = Literal["process", "name", "loaded", "setting"]
 _TIMESTAMP_OR_ID = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
-_ADDRESS_RANGE = (1 << 44, 1 << 63)
-_UNIX_TIME_RANGE_S = (1.5e9, 4e9)
-_UNIX_TIME_RANGE_MS = (1.5e12, 4e12)
+_LAST_NAME = re.compile(r"(\w+)\W*$")
 _INITIAL_VALUES = (None, 0, -1, math.inf, -math.inf)
 MIN_DISTINCTIVE_LENGTH = 4
 """Minimum number of characters for a process identifier to be recognized by its value alone."""
+VARYING_KEY = "values that vary between starts"
+"""Key in ``learned`` for the locations whose values have differed between two starts with the same inputs."""
+MAX_VARYING = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +58,8 @@ class SetupChanges:
             None if it has not loaded one.
         is_new_job: Whether an earlier job took the snapshot.
         edit: What ``lmres update`` has changed, or None if this resume is no update.
+        new_inputs: The program's inputs if they may differ from those of the captured process, otherwise None.
+        varying: The locations that are known to vary between starts.
     """
 
     old_setup: SetupMetadata
@@ -56,6 +67,8 @@ class SetupChanges:
     before_load: Collection[tuple[str, object]] | None
     is_new_job: bool
     edit: Edit | None = None
+    new_inputs: ProgramText | None = None
+    varying: set[str] = field(default_factory=set)
 
     @property
     def expects_new_settings(self) -> bool:
@@ -113,13 +126,13 @@ class SetupChanges:
         new = diff.live
         if type(new) in (int, float) and self._is_changed_argument(new):
             return "setting"
-        if type(old) is type(new) is str and _are_output_names(old, new):
+        if type(old) is type(new) is str and self._are_output_names(old, new):
             if (old, new) in self.process_id_pairs:
                 return "process"
             return "name"
         if self.is_edited(diff.path, old, new):
             return "setting"
-        if not diff.is_user_code or self._is_process_specific(diff):
+        if not diff.is_user_code or self._varies(diff):
             return "process"
         if self.before_load is not None:
             return "loaded"
@@ -128,6 +141,46 @@ class SetupChanges:
     def select(self, differences: Iterable[VariableDifference], category: ChangeCategory) -> list[VariableDifference]:
         """Return the differences of one category, among the values that the loop had not modified."""
         return [diff for diff in differences if diff.is_from_setup and self.classify(diff) == category]
+
+    def find_measured(self, differences: Iterable[VariableDifference], walk: WalkResult) -> None:
+        """Add the floats and scalar tensors that the program computes from a clock to ``varying``."""
+        analyzer = None
+        for diff in self.select(differences, "setting"):
+            is_scalar = isinstance(diff.live, Description) and diff.live.startswith(("a tensor [] ", "a tensor [1] "))
+            name = _LAST_NAME.search(re.sub(r"\[\d+\]", "", diff.path))
+            if name and (is_scalar or type(diff.live) is float) and not self._is_written(diff.live):
+                analyzer = analyzer or ClockAnalyzer(sys._getframe(), walk)
+                if analyzer.is_measured(name[1]) or analyzer.is_measured(f".{name[1]}"):
+                    self.varying.add(diff.path)
+
+    def edited_values(self, differences: Iterable[VariableDifference]) -> list[VariableDifference]:
+        """Return the differences of a new job that come from the user, and so lower the level.
+
+        With the same inputs as before, a plain value that differs is noise.
+        """
+
+        def is_edited(diff: VariableDifference) -> bool:
+            category = self.classify(diff)
+            if category == "setting":
+                is_data = isinstance(diff.saved, Description) or diff.path.startswith("the length of")
+                return is_data or self.new_inputs is not None
+            return category != "name" and self._is_written(diff.live) and not self._varies(diff)
+
+        return [diff for diff in differences if diff.is_from_setup and is_edited(diff)]
+
+    def other_values(self, differences: Collection[VariableDifference]) -> list[VariableDifference]:
+        """Return the plain values that differ, and are neither edited nor known to vary nor names of outputs."""
+        edited = {diff.path for diff in self.edited_values(differences)}
+        return [
+            diff
+            for diff in differences
+            if diff.is_from_setup
+            and diff.path not in edited
+            and type(diff.live) in (int, float, bool, str)
+            and (self.new_inputs is not None or diff.is_user_code)
+            and self.classify(diff) in ("setting", "process")
+            and not self._varies(diff)
+        ]
 
     def data_changes(
         self, differences: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
@@ -172,39 +225,46 @@ class SetupChanges:
     def _is_changed_argument(self, value: object) -> bool:
         return any(value == argument.live for argument in self.changed_arguments)
 
-    def _is_process_specific(self, diff: VariableDifference) -> bool:
-        """Return whether a value is expected to differ between processes, like an id, an address or a timestamp."""
+    def _is_written(self, value: object) -> bool:
+        """Return whether the inputs have changed, and contain this value."""
+        return self.new_inputs is not None and self.new_inputs.contains(value)
+
+    def _are_output_names(self, old: str, new: str) -> bool:
+        """Return whether two strings are paths on this host, or were generated with a timestamp or a random id."""
+        if is_withheld(old):
+            old = new
+        if any(text.startswith("/") or "://" in text or os.path.lexists(text.partition("/")[0]) for text in (old, new)):
+            return True
+        if self._is_written(new):
+            return False
+        return "/" in old or bool(_TIMESTAMP_OR_ID.search(old) and _TIMESTAMP_OR_ID.search(new))
+
+    def _varies(self, diff: VariableDifference) -> bool:
+        """Return whether a value is known to differ between starts, like an id, an address or a timestamp."""
         old = diff.saved
         new = diff.live
         if new is MISSING:  # created by the first iteration of a loop, for example a function
             return not str(old).startswith(("a tensor", "an array"))
-        if isinstance(old, Description):
-            is_scalar_tensor = old.startswith(("a tensor [] ", "a tensor [1] "))
-            return is_scalar_tensor and "time" in diff.path.rpartition(".")[2]
         if type(old) is not type(new) or type(old) is bool:
             return False
 
         if (old, new) in self.process_id_pairs:
-            is_distinctive = min(len(str(old)), len(str(new))) >= MIN_DISTINCTIVE_LENGTH
-            if is_distinctive or not self.is_new_job:
+            if min(len(str(old)), len(str(new))) >= MIN_DISTINCTIVE_LENGTH or self.new_inputs is None:
                 return True
-            return bool(re.search(r"(?i)life|gen|restart|attempt|resum", diff.path))
+            # A small number may match by chance, so the program must name the environment variable that has it.
+            names = (name for name, value in self.new_setup.life.items() if value == str(new) and name.isupper())
+            return any(self._is_written(name) for name in names if self.old_setup.life.get(name) == str(old))
         if type(old) is str:
-            return any(
+            return diff.path in self.varying or any(
                 type(old_id) is str and len(old_id) >= MIN_DISTINCTIVE_LENGTH and old.replace(old_id, new_id) == new
                 for old_id, new_id in self.process_id_pairs
             )
 
-        is_address_or_time = any(
-            low < old < high and low < new < high
-            for low, high in (_ADDRESS_RANGE, _UNIX_TIME_RANGE_S, _UNIX_TIME_RANGE_MS)
-        )
-        if type(old) is float:
-            if TIME_NAME_PATTERN.search(diff.path):
-                return True
-            if diff.path.endswith("delta") and old != round(old, 9):
-                return True  # a delta with this many digits was measured, not configured
-        return is_address_or_time and "seed" not in diff.path.lower()
+        if self._is_written(new):
+            return False
+        if diff.path in self.varying or type(new) not in (int, float):
+            return diff.path in self.varying
+        return (type(new) is int and process.is_address(new)) or process.is_clock_reading(new)
 
     def is_from_user_checkpoint(self, name: object, old: object, new: object) -> bool:
         """Return whether a changed value came from a user checkpoint, so that the snapshot should overwrite it.
@@ -220,12 +280,3 @@ class SetupChanges:
         if type(new) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
         return not self.expects_new_settings or old in _INITIAL_VALUES
-
-
-def _are_output_names(old: str, new: str) -> bool:
-    """Return whether two strings look like paths, or both contain a timestamp or a random id."""
-    if is_withheld(old):
-        old = new
-    if "/" in old or os.path.lexists(old) or os.path.lexists(new):
-        return True
-    return bool(_TIMESTAMP_OR_ID.search(old) and _TIMESTAMP_OR_ID.search(new))

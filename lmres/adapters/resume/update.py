@@ -5,13 +5,18 @@ of settings need more:
 
 - Optimizers and schedulers get their old hyperparameters back with their state, so the new ones are applied again.
 - A user checkpoint or the training loop may have replaced an edited value. That is reported as *overridden*.
+
+The report is sent after the first steps of the trial, because the loop may put old values back (``trial_evidence``).
 """
 
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from types import FrameType
+from typing import NamedTuple
 
+from lmres.adapters.capture.restore import NOT_RESTORED
 from lmres.adapters.code.session import edited_files
 from lmres.adapters.program import hyperparameters
 from lmres.adapters.program.hyperparameters import HyperparameterUpdater
@@ -19,10 +24,12 @@ from lmres.adapters.program.inputs import hash_files
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.edit import Edit
 from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.resume.trial_evidence import OBSERVED_STEPS, RateEvidence
 from lmres.adapters.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import same_value
 from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import UpdateDiffers
@@ -32,6 +39,22 @@ MAX_REPORTED_SETTINGS = 20
 MAX_LINE_CHARS = 300
 _HYPERPARAMETER_PATH = re.compile(r"\.(defaults|param_groups|base_lrs)(\[|$)")
 """Matches the locations of optimizer and scheduler settings, which are reported under names of their own."""
+_ROW = re.compile(r"\[\d+\]$")
+"""Matches an item of a list, such as a row of a log, which keeps old values on purpose."""
+_CURRENT_RATE = "the learning rate at this step"
+
+
+class _Claims(NamedTuple):
+    """What an update has changed at the restore, which the steps of its trial must confirm.
+
+    Attributes:
+        report: What is known without these steps.
+    """
+
+    hyperparameters: Sequence[VariableDifference]
+    variables: Sequence[VariableDifference]
+    report: UpdatedSettings
+    rates: RateEvidence
 
 
 def read_edit(changes: SetupChanges) -> Edit:
@@ -92,16 +115,23 @@ class ProgramUpdate:
         """Apply the new hyperparameters to the restored state, and report all changed settings to the agent.
 
         Raises:
-            UpdateDiffers: If a hyperparameter has changed although the results must stay the same.
+            UpdateDiffers: If the restore has discarded state without permission, or if a hyperparameter has changed
+                although the results must stay the same.
         """
         attempt = self._attempt
+        not_restored = list(dict.fromkeys(attempt.verifier.findings.differences))
+        lost = [line for line in not_restored if line.endswith(NOT_RESTORED)]
+        if lost and not attempt.settings.may_lose_state:
+            raise UpdateDiffers(
+                f"the update would lose state: {join_findings(lost)}. To accept that, use --allow-state-loss"
+            )
+        old_rates = self._schedules.learning_rates()
         applied, kept = self._apply_hyperparameters()
         if applied and attempt.settings.must_repeat_results:  # on a GPU, three steps may not reveal this
             raise UpdateDiffers(f"the update changes the optimization: {join_findings(applied)}")
 
         graph = attempt.contents.walk(scopes(frame)).graph
         changed_variables = list(self._changed_variables(graph))
-        applied += changed_variables
         overridden = [
             f"{diff.path} stays {diff.saved!r} instead of {diff.live!r}, as the program loads its own checkpoint"
             for diff in kept
@@ -109,26 +139,94 @@ class ProgramUpdate:
         overridden += self._replaced_by_loop()
         if self._has_loaded_progress:
             overridden += self._replaced_by_checkpoint(graph, changed_variables)
+        attempt.verifier.record_updated_settings([*map(_describe, [*applied, *changed_variables]), *overridden])
 
-        report = UpdatedSettings(limit_lines(list(map(_describe, applied))), limit_lines(overridden))
-        attempt.reporter.report_updated_settings(report)
-        attempt.verifier.record_updated_settings([*report.applied, *report.overridden])
+        rates = RateEvidence(old_rates, self._schedules.learning_rates())
+        report = UpdatedSettings((), limit_lines(overridden), limit_lines(not_restored))
+        self._follow_trial(_Claims(applied, changed_variables, report, rates))
+
+    def _follow_trial(self, claims: _Claims) -> None:
+        """Record the learning rates of the next step, and report the settings once enough steps have run."""
+        attempt = self._attempt
+        last_step = min(attempt.settings.trial_until_step, attempt.captured.step + OBSERVED_STEPS)
+
+        def after_step() -> None:
+            claims.rates.record(self._schedules.learning_rates())
+            if attempt.engine.steps < last_step:
+                attempt.verifier.call_after_step(after_step)
+                return
+            report = claims.report
+            with attempt.best_effort("the comparison of the new settings"):
+                report = attempt.engine.guarded(lambda: self._checked_report(claims))
+            attempt.reporter.report_updated_settings(report)
+
+        attempt.reporter.report_updated_settings(claims.report)
+        attempt.verifier.call_after_step(after_step)
+
+    def _checked_report(self, claims: _Claims) -> UpdatedSettings:
+        """Compare the settings that took effect at the restore with their values after the steps."""
+        graph = self._attempt.contents.walk(scopes(sys._getframe())).graph
+        still_changed = {diff.path for diff in self._changed_variables(graph)}
+        undone = [diff for diff in claims.variables if diff.path not in still_changed]
+        for diff in claims.hyperparameters:
+            if not _is_rate(diff) and same_value(self._schedules.current_value(diff), diff.saved):
+                undone.append(diff)
+        overridden = [f"{diff.path} has its old value again, as the training loop assigns it" for diff in undone]
+
+        if reverted := claims.rates.describe_reversal():
+            undone += filter(_is_rate, claims.hyperparameters)
+            overridden.append(reverted)
+        settings = [*claims.hyperparameters, *claims.variables]
+        if self._has_loaded_progress or reverted:
+            overridden += self._old_values(graph, settings, is_reverted=bool(reverted))
+        applied = [_describe(diff) for diff in settings if diff not in undone]
+        return UpdatedSettings(limit_lines(applied), limit_lines(overridden))
+
+    def _old_values(
+        self, graph: nodes.Graph, settings: Sequence[VariableDifference], *, is_reverted: bool
+    ) -> Iterator[str]:
+        """Describe the locations that still hold the old value of a setting, under whatever name.
+
+        An equal number may be another setting. So a location counts only if the learning rate has returned, if the
+        program's inputs no longer contain the number, or if its object controls an optimizer.
+        """
+        text = self._attempt.contents.text
+        old_values = {diff.saved for diff in settings if diff.path != _CURRENT_RATE and type(diff.saved) is float}
+        old_values = {value for value in old_values if not value.is_integer()}
+        for path, node in nodes.reachable_nodes(graph, [0]):
+            parts = node.parts()
+            holders = [key for key, value in parts.items() if type(value) is float and value in old_values]
+            if not holders or "param_groups" in node.names or _HYPERPARAMETER_PATH.search(path) or _ROW.search(path):
+                continue
+            children = (graph[part[0]] for part in parts.values() if nodes.is_node(part))
+            controls_optimizer = node.kind is nodes.Kind.OBJECT and any(
+                "param_groups" in child.names for child in children
+            )
+            for key in holders:
+                if type(key) is str and (is_reverted or controls_optimizer or not text.contains(parts[key])):
+                    yield f"{nodes.path_of(path, node, key)} is still {parts[key]!r} after loading the checkpoint"
 
     def _apply_hyperparameters(self) -> tuple[list[VariableDifference], list[VariableDifference]]:
         """Return the changed hyperparameters that have taken effect, and those that keep their old values."""
         schedules = self._schedules
         changed = hyperparameters.diff_settings(self._changes.old_setup.built, self._changes.new_setup.built)
         old_rates = schedules.learning_rates()
+        regrouped = schedules.regroup(self._changes.old_setup.built)
+        rebuilt = [diff for diff in changed if hyperparameters.owner_name(diff) in regrouped]
+        changed = [diff for diff in changed if diff not in rebuilt]
         if self._has_loaded_progress:  # a value that the edit does not explain may depend on the step of the checkpoint
             applied = schedules.overwrite([diff for diff in changed if self._is_edited(diff)])
         else:
             applied = schedules.update(changed)
 
         kept = [diff for diff in changed if diff not in applied]
+        applied += [
+            diff for diff in rebuilt if not isinstance(diff.live, list) or any(each != diff.saved for each in diff.live)
+        ]
         applied += schedules.apply_assignments(self._is_new_assignment, changed)
         for old, new in dict.fromkeys(zip(old_rates, schedules.learning_rates(), strict=True)):
             if old != new and not any((diff.saved, diff.live) == (old, new) for diff in applied):
-                applied.append(VariableDifference("the learning rate at this step", old, new))
+                applied.append(VariableDifference(_CURRENT_RATE, old, new))
         return applied, kept
 
     def _is_new_assignment(self, key: str, restored: object, assigned: object) -> bool:
@@ -176,6 +274,10 @@ class ProgramUpdate:
                 name = path if type(key) is int else key
                 if type(value) in (int, float, bool) and edit.replaces(name, value):
                     yield f"{nodes.path_of(path, node, key)} is still {value!r} after loading the checkpoint"
+
+
+def _is_rate(diff: VariableDifference) -> bool:
+    return diff.path == _CURRENT_RATE or hyperparameters.key_of(diff) in ("lr", "base_lrs")
 
 
 def _describe(diff: VariableDifference) -> str:

@@ -34,6 +34,8 @@ _released_step = -1
 def install(session: WorkerSession) -> None:
     """Enable ``withhold``, and call it for each error that leaves a function of ``torch.distributed``."""
     global _session
+    if table.PEER_ERRORS.name in patches.disabled:
+        return
     _session = session
 
     def wrap(original: Callable[..., object]) -> Callable[..., object]:

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Protocol, TypeAlias
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.link.messages import GotSignal, SignalsSurvived
 from lmres.link.page import SIGNAL_DELIVERY_OFFSET, STOPPED_OFFSET, WORD
@@ -212,6 +213,7 @@ class SignalDeferrer:
         """Intercept each signal whose handler or fatal default action is not intercepted yet."""
         if threading.current_thread() is not threading.main_thread() or not self._session.attached:
             return
+        may_defer = table.LOADER_PROCESSES.name not in patches.disabled
         settled_actions: list[SignalAction] = []
         for number in WATCHED_SIGNALS:
             action = _getsignal(number)
@@ -220,7 +222,7 @@ class SignalDeferrer:
             )
             if is_default and is_in_kernel_mask(number, b"SigCgt"):  # caught by faulthandler or a C library
                 self._natively_handled.add(number)
-            elif type(action) is not _Holder and (callable(action) or is_default):
+            elif type(action) is not _Holder and (callable(action) or is_default) and may_defer:
                 self._intercept(number, action)
             else:
                 settled_actions.append(action)

@@ -48,6 +48,8 @@ class SetupMetadata:
     """A combined hash of the program's source files."""
     sources: Mapping[str, int] | None = None
     """The hash of each of the program's source files, by module name. None before format 12."""
+    inputs: str | None = None
+    """A digest of the arguments, configuration files and environment variables. None if unknown or before format 13."""
     machine: str | None = None
     """The processor type and the library versions."""
 

@@ -44,6 +44,7 @@ from lmres.adapters.program.inputs import SetupInputs
 from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.program.loaders.sources import SourceTracker
 from lmres.adapters.program.outputs import places
+from lmres.adapters.program.program_text import ProgramText
 from lmres.adapters.program.registry import REGISTRY_NAMES
 from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
@@ -53,7 +54,7 @@ from lmres.adapters.spi.registry import exposed_state, framework_of, managed_mod
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind
-from lmres.adapters.variables.scopes import is_user_file, scopes
+from lmres.adapters.variables.scopes import is_user_file, program_stack, scopes
 from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import WalkResult, walk
 from lmres.adapters.verification.step_hashes import hash_batch
@@ -94,6 +95,7 @@ class ProgramContents:
         self.initial_rng = initial_rng
         self.baseline = Baseline()
         self.inputs = SetupInputs()
+        self.text = ProgramText()
         self.sources = SourceTracker(engine)
         self.structure = StructureTracker(engine)
         self.graph_memory = GraphMemory()
@@ -136,7 +138,9 @@ class ProgramContents:
         self._expected_folders = places.find_pending_dirs(walked.graph)
 
         process_variables = {name: os.environ.get(name, "") for name in PER_PROCESS_ENV_VARS}
-        source_hashes = _source_hashes(scope.names for scope in scopes(frame).values() if scope.names is not None)
+        modules = [scope.names for scope in scopes(frame).values() if scope.names is not None]
+        source_hashes = _source_hashes(modules)
+        self.text = ProgramText(modules, {caller.f_code.co_filename for caller in program_stack(frame)})
         self.setup_metadata = SetupMetadata(
             built=hyperparameters.initial_settings(self._engine.objects),
             numbers=numeric_cli_options(),
@@ -145,9 +149,14 @@ class ProgramContents:
             files=places.written_files(),
             source=functools.reduce(operator.xor, set(source_hashes.values()), 0),
             sources=source_hashes,
+            inputs=self.text.digest(),
             machine=machine.signature(),
         )
         return walked
+
+    def has_changed_inputs(self, earlier: SetupMetadata) -> bool:
+        """Return whether the source, the arguments or the configuration may differ from those of ``earlier``."""
+        return earlier.inputs is None or earlier.inputs != self.setup_metadata.inputs or self.has_edited_source(earlier)
 
     def has_edited_source(self, earlier: SetupMetadata) -> bool:
         """Return whether any of the program's source files has changed since ``earlier`` was recorded.

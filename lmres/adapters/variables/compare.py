@@ -20,7 +20,7 @@ from lmres.adapters.variables.nodes import (
 )
 from lmres.adapters.variables.opaque import is_opaque
 from lmres.adapters.variables.scopes import GENERIC_MODULES, is_user_module
-from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
+from lmres.adapters.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.adapters.variables.values import SHARED_VALUE_LABEL
 from lmres.adapters.variables.views import WEAK_REFERENCE
 from lmres.adapters.variables.withheld import is_withheld, must_not_be_shown
@@ -71,7 +71,11 @@ class Description(str):
 
 
 def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
-    """Map the old graph's node indices to those of the new graph's nodes with the same class and location."""
+    """Map the old graph's node indices to those of the new graph's nodes with the same class and location.
+
+    A model's tensor is matched by its position in a list only if no name leads to it, because a list of parameters can
+    have other members after an edit.
+    """
     matches = {0: 0}
     matched_indices = {0}
     old_roots = old_graph[0].parts()
@@ -82,8 +86,9 @@ def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
             for name, part in old_roots.items()
             if (name[0] == SYNTHETIC_PREFIX) is is_extra_root
         )
-        while pending:
-            old_part, new_part = pending.popleft()
+        by_position: deque[tuple[Part, Part]] = deque()
+        while pending or by_position:
+            old_part, new_part = (pending or by_position).popleft()
             if not (is_node(old_part) and is_node(new_part)):
                 continue
             old_index = old_part[0]
@@ -98,8 +103,16 @@ def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
             matched_indices.add(new_index)
             if not old_node.is_plain:
                 new_parts = new_graph[new_index].parts()
-                pending += [(part, new_parts.get(key)) for key, part in old_node.parts().items() if is_node(part)]
+                for key, part in old_node.parts().items():
+                    if is_node(part):
+                        is_listed = type(key) is int and is_model_tensor(old_graph[part[0]])
+                        (by_position if is_listed else pending).append((part, new_parts.get(key)))
     return matches
+
+
+def is_model_tensor(node: GraphNode) -> bool:
+    """Return whether a node is a tensor whose values are captured with a model."""
+    return node.kind is Kind.TENSOR and node.data[SOURCE_FIELD] == ValueSource.KEPT
 
 
 def find_baseline_node(graph: Graph, part: list[int], baseline: Graph, baseline_part: Part) -> GraphNode | None:

@@ -93,6 +93,7 @@ class WriteRules:
         creates_library_objects: Whether to create a library's object even if the location has no live object of the
             same class. The result may be incomplete.
         may_be_disabled: Whether a location may be empty because a changed setting has disabled a feature.
+        expects_edits: Whether the program may have been edited, as in an update or a new job.
         has_same_settings: Whether no setting is known to have changed, so that an empty location is assumed to be
             filled by the first iteration.
         move_pass: Restores the position of a data loader's iterator (see ``program.loaders``). Returns the iterator and
@@ -111,6 +112,7 @@ class WriteRules:
     is_at_forward: bool = False
     creates_library_objects: bool = True
     may_be_disabled: bool = False
+    expects_edits: bool = False
     has_same_settings: bool = False
     move_pass: Callable[[GraphNode, Any, PartRestorer], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
@@ -262,7 +264,10 @@ class _Baselines:
                 new_node = self.new[baseline.new[0]]
                 is_other_value = saved_node.kind is Kind.VALUE and not same_value(saved_node.data, new_node.data)
                 is_other_class = saved_node.label != new_node.label and saved_node.kind is not Kind.GENERATOR
-                return is_untouched and (is_other_value or is_other_class)
+                match = self.find_match(saved_node)
+                is_other_tensor = compare.is_model_tensor(saved_node) and match not in (None, baseline.new[0])
+                is_edited_list = is_other_tensor and self._rules.expects_edits
+                return is_untouched and (is_other_value or is_other_class or is_edited_list)
         return is_untouched and not same_value(part, baseline.new) and not self._rules.forces_write(name, part, live)
 
     def has_new_size(self, node: GraphNode, baseline: _BaselineNodes) -> bool:
@@ -514,7 +519,7 @@ class GraphWriter:
         if node.kind in IMMUTABLE:
             new_node = baselines.new[baseline.new[0]] if is_node(baseline.new) else None
             return self._run_guarded(lambda: self._restore_immutable(node, live, _BaselineNodes(old_node, new_node)))
-        if node.kind is Kind.TENSOR and node.data[SOURCE_FIELD] == ValueSource.KEPT:
+        if compare.is_model_tensor(node):
             return self._restore_model_tensor(index, node, live, old_node, is_member=is_member)
         if index in self._restored:
             return self._restored[index]
@@ -1019,7 +1024,11 @@ class GraphWriter:
             stop = view.items[0].stop
             current = remaining.start - remaining.step
             if not range(current, stop, remaining.step):
-                raise TooShort(f"its loop was at {current}, but its range now stops at {stop}")
+                raise TooShort(
+                    f"its outermost loop was at {current}, but now stops at {stop}. The position in the data is kept as"
+                    " an epoch and a batch, so larger data leaves too few epochs if their number follows from a number"
+                    f" of steps. Let the loop include {current}, or start a new run from an exported checkpoint"
+                )
             arguments[0] = range(remaining.start, stop, remaining.step)
 
         if len(arguments) != len(node.items) or state is MISSING:

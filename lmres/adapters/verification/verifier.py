@@ -147,7 +147,7 @@ class ResumeVerifier:
         self._comparison = StepComparison(hashes)
         self._verification: _Verification | None = None
         self._level: Literal["exact", "state"] | None = None
-        self._step_callback: Callable[[], None] | None = None
+        self._step_callbacks: list[Callable[[], None]] = []
         self._next_followed_step = 0
         """On a passive rank, the step whose vote is applied next. 0 until this rank has submitted its votes."""
         self._batches: deque[HashValue] = deque(maxlen=MAX_BATCHES)
@@ -158,7 +158,7 @@ class ResumeVerifier:
     @property
     def is_done(self) -> bool:
         """Whether ``before_step`` and ``after_step`` have nothing to do."""
-        return self._verification is None and self._step_callback is None and not self.findings.faults
+        return self._verification is None and not self._step_callbacks and not self.findings.faults
 
     @property
     def is_verifying(self) -> bool:
@@ -183,8 +183,8 @@ class ResumeVerifier:
             self.findings.differences.extend(settings)
 
     def call_after_step(self, callback: Callable[[], None]) -> None:
-        """Schedule a callback to run once, after the next step. It replaces any pending callback."""
-        self._step_callback = callback
+        """Schedule a callback to run once, after the next step."""
+        self._step_callbacks.append(callback)
 
     def load_expected(self, process: int) -> None:
         """Load an earlier process's step hashes for comparison, except for steps that may have been corrupted."""
@@ -229,7 +229,7 @@ class ResumeVerifier:
             reason = (
                 f"the program's own checkpoint (step {step}) is newer than the captured state (step {snapshot_step})"
             )
-        self._step_callback = lambda: self._reporter.report_resume_level("own_checkpoint", step, reason, "none")
+        self._step_callbacks = [lambda: self._reporter.report_resume_level("own_checkpoint", step, reason, "none")]
 
     # -- the steps after a snapshot or a restore -----------------------------------------------------------------------
 
@@ -289,7 +289,7 @@ class ResumeVerifier:
             self._downgrade([reason])
 
     def after_step(self, *, votes: bool = True) -> None:
-        """Vote on the step if a verification is running, then run the pending callback. Call this after each step.
+        """Vote on the step if a verification is running, then run the pending callbacks. Call this after each step.
 
         Args:
             votes: False on a passive rank, which calls ``follow_votes`` instead.
@@ -299,9 +299,9 @@ class ResumeVerifier:
             self._hashes.poll(wait=True)
             self._vote_on_step(verification)
 
-        after_step, self._step_callback = self._step_callback, None
-        if after_step is not None:
-            after_step()
+        callbacks, self._step_callbacks = self._step_callbacks, []
+        for callback in callbacks:
+            callback()
 
     def _local_vote(self, verification: _Verification) -> _Vote:
         unverified = self._unverified_findings()

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
 
-from lmres.adapters.interpose.table import TABLE
+from lmres.adapters.interpose.table import OPTIONAL, TABLE
 from lmres.cli.command import CommandOutput, number_in_range
 from lmres.cli.doctor import gpu, host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult, run_checks
@@ -107,8 +107,11 @@ def _list_patches(output: CommandOutput) -> None:
     rows = []
     blocks = []
     for patch in TABLE:
-        rows.append({"targets": patch.targets, "when": patch.when, "purpose": patch.purpose, "reason": patch.reason})
+        row = {"targets": patch.targets, "when": patch.when, "purpose": patch.purpose, "reason": patch.reason}
+        rows.append({**row, "name": patch.name or None, "without": OPTIONAL.get(patch.name)})
         lines = [*patch.targets, f"  when: {patch.when}", f"  for:  {patch.purpose}", f"  why:  {patch.reason}"]
+        if patch.name:
+            lines.append(f"  off:  workers.disable: [{patch.name}]. {OPTIONAL[patch.name]}")
         blocks.append("\n".join(lines))
     output.emit({"patches": rows}, "\n\n".join(blocks))
 

@@ -365,7 +365,7 @@ class LaneCorruptionDetector:
 
     def before_donation(self, step: int) -> None:
         """Compare the replicas before healing, so that a joining replica does not receive a corrupted state."""
-        if self._policy.detection.corruption.action == "replace":
+        if self._policy.reactions.corruption == "replace":
             self._compare(step, self._policy.heartbeat.timeout_s)
 
     def _compare(self, step: int, timeout_s: float) -> None:
@@ -525,7 +525,7 @@ class LaneCorruptionDetector:
             can_roll_back = all(headers[voter].can_roll_back for voter in voters)
             evicted = slots_to_evict(outcome, can_roll_back=can_roll_back)
 
-        if evicted and self._policy.detection.corruption.action == "replace":
+        if evicted and self._policy.reactions.corruption == "replace":
             # Use an empty exchange as a barrier. All ranks must have the digests before one leaves and breaks the
             # group.
             row_size = len(_RowHeader._fields) + 2 * len(Ballot._fields)

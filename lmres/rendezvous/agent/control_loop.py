@@ -27,7 +27,7 @@ from lmres.errors import LmresError, StoreError, StoreLost
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.link.code import CODE_DIR
-from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
+from lmres.link.environment import CHECKPOINT_VARIABLE, DISABLE_VARIABLE, WATCH_VARIABLE
 from lmres.link.messages import LinkMessage, Losses, UpdatedSettings
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
@@ -257,6 +257,8 @@ class ControlLoop:
                 env[CHECKPOINT_VARIABLE] = worker_settings(self.context, plan).encode()
         if self._detectors.is_enabled:
             env[WATCH_VARIABLE] = self._detectors.watch_settings(plan).encode()
+        if disabled := self.context.policy.workers.disable:
+            env[DISABLE_VARIABLE] = ",".join(disabled)
         # Workers that stay unprotected after a restore report that themselves.
         if fallback.hands_off and not (plan.recovery_step and fallback.stays_unprotected):
             reason = fallback.reason or fallback.hands_off_text

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.link.messages import Crashed, NumericalFaultDetected, ReplicasDiverged
+from lmres.link.messages import Crashed, NumericalFault, NumericalFaultDetected, ReplicasDiverged
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence, evidence_from_worker
@@ -445,7 +445,15 @@ class NodeFaults:
         self.add(cause, generation=generation, charge=charge)
 
     def on_nonfinite(self, worker: WorkerProcess, step: int) -> None:
-        """Ban the restored snapshot and its descendants if parameters became non-finite soon after the restore."""
+        """Ban the restored snapshot and its descendants if parameters became non-finite soon after the restore.
+
+        The worker reports no fault if it may not act on one, so that is done here under ``detection.action: report``.
+        """
+        if self._context.policy.only_reports:
+            fault = NumericalFault(kind="nonfinite", since=step - 1, step=step)
+            detail = f"parameters became NaN or infinite at or before step {step}"
+            self.on_numerical_fault(worker, NumericalFaultDetected(fault, detail))
+
         restored = self._restored
         if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS and not self._is_trial:
             derived_keys = [SnapshotKey(later_step, self._origin) for later_step in range(restored.step + 1, step + 1)]

@@ -51,6 +51,7 @@ class TrialMonitor:
             known,
             applied=_merged(known.applied, message.applied),
             overridden=_merged(known.overridden, message.overridden),
+            not_restored=_merged(known.not_restored or (), message.not_restored) or None,
         )
 
     def check(self, plan: Plan | None, resume: ReportedResume | None, summary: VaultSummary | None) -> None:

@@ -118,7 +118,7 @@ class VaultSupervisor:
             retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
             compare=self._compare_mode(),
             anchors=self._policy.keeps_older_snapshots,
-            keeps_calm=self._policy.recovery.on_spike == "skip",
+            keeps_calm=self._policy.reactions.on_spike == "skip",
             anchors_in_files=self._policy.replay_keeps == "checkpoints",
             secret_file=self.context.secret_file,
             ports=self.context.ports,
@@ -132,7 +132,7 @@ class VaultSupervisor:
         if not detection.enabled or self.context.is_quorum_mode:
             return "off"
         # Withhold a snapshot that differs between replicas only if the policy acts on corruption.
-        if detection.corruption.action == "replace":
+        if self._policy.reactions.corruption == "replace":
             return "hold"
         return "report"
 

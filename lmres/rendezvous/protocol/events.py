@@ -249,10 +249,11 @@ class EventDeriver:
             return
 
         for node in plan.active:
-            reason = view.unhealthy_reason(node.node_id)
-            if reason is not None:
+            reported = view.unhealthy_reason(node.node_id, is_report_only=True)
+            if reason := view.unhealthy_reason(node.node_id) or reported:
                 cause = view.make_cause(node, "node_unhealthy", reason)
-                event = make_fault_event(cause, "primary", node.node_id, plan.generation)
+                reaction = "report" if reported else "recover"
+                event = make_fault_event(cause, "primary", node.node_id, plan.generation, reaction=reaction)
                 self._add_once(view, f"unfit {node.incarnation} {reason}", event)
 
         done = view.by_node(Done, plan.generation)
@@ -333,10 +334,21 @@ class EventDeriver:
 
         evidence = hang_reports.to_fault(view, plan, diagnosis)
         reports = hang_reports.current_reports(view, plan).values()
+        key = f"seen {plan.generation}"
+        reaction = "recover"
+        if hang_reports.is_report_only(view, plan) and not view.failures(plan.generation):
+            key += f" at {evidence.cause.step}"  # the generation goes on, and may hang again
+            reaction = "report"
         event = make_fault_event(
-            evidence.cause, "primary", "", plan.generation, attributed=evidence.attributed, reports=reports
+            evidence.cause,
+            "primary",
+            "",
+            plan.generation,
+            attributed=evidence.attributed,
+            reports=reports,
+            reaction=reaction,
         )
-        self._add_once(view, f"seen {plan.generation}", event)
+        self._add_once(view, key, event)
 
     def _add_once(self, view: StoreView, key: str, event: PendingEvent) -> None:
         """Queue an event, unless ``key`` was already reported or its generation ended before this agent joined."""

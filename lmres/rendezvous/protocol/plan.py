@@ -250,6 +250,7 @@ class UpdateTrial:
         start_timeout_ms: How long the workers may take to complete their first step, or 0 for no limit.
         step_timeout_ms: How long they may take for each later step, or 0 for no limit.
         follows_wait: Whether the run was waiting for this update, and waits again if the trial fails.
+        allow_state_loss: Whether the new version may discard state, such as that of an optimizer.
     """
 
     previous: CodeVersion
@@ -258,6 +259,7 @@ class UpdateTrial:
     start_timeout_ms: int = 0
     step_timeout_ms: int = 0
     follows_wait: bool = False
+    allow_state_loss: bool | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -358,11 +358,13 @@ class Rehearsal:
 
     Attributes:
         number: The sequence number of the request, starting at 1.
+        from_disk: Whether the workers continue with the program's files as they are on disk.
     """
 
     number: int
     generation: int
     reason: str
+    from_disk: bool | None = None
 
     def declined(self, reason: str) -> RehearsalDeclined:
         return RehearsalDeclined(number=self.number, reason=reason)
@@ -389,6 +391,7 @@ class Update:
         same: Whether the new version must repeat some steps with the same results.
         dry_run: Whether the nodes only compare and compile the files.
         step_timeout_ms: Replaces the trial's automatic time limits for the start and for each step.
+        allow_state_loss: Whether the new version may discard state, such as that of an optimizer.
     """
 
     number: int
@@ -399,6 +402,7 @@ class Update:
     same: bool = False
     dry_run: bool = False
     step_timeout_ms: int | None = None
+    allow_state_loss: bool | None = None
 
     def declined(self, reason: str) -> UpdateDeclined:
         return UpdateDeclined(generation=self.generation, number=self.number, reason=reason)
@@ -428,12 +432,16 @@ class UpdateAccepted:
         applied: The changed settings that took effect.
         overridden: The changed settings that a user checkpoint or the restored state has replaced.
         problem: How the version failed, if it stays only because the previous version's snapshot is gone.
+        not_restored: The parts of the training state that the restore has left out or reset.
+        has_ended: Whether the program ended before the version had passed its trial.
     """
 
     generation: int
     applied: tuple[str, ...] = ()
     overridden: tuple[str, ...] = ()
     problem: str = ""
+    not_restored: tuple[str, ...] | None = None
+    has_ended: bool | None = None
 
 
 @store_record("ctl/awaiting-update")
@@ -791,10 +799,12 @@ class HostHealth(AgentRecord):
     Attributes:
         fit: Whether the host is healthy enough to train.
         reason: A one-line description of the problem. Empty if the host is healthy.
+        is_report_only: Whether the policy forbids acting on the problem.
     """
 
     fit: bool
     reason: str = ""
+    is_report_only: bool | None = None
 
 
 register_record("rep/pair-check/{node_id}/{by}", PairCheck)
@@ -990,7 +1000,7 @@ class CodeStaged(GenerationRecord):
 
 @store_record("rep/trial/{generation}/{node_id}")
 class TrialReport(GenerationRecord):
-    """A node's findings about a new code version. ``applied`` and ``overridden`` are as in ``UpdateAccepted``.
+    """A node's findings about a new code version. The lists of lines are as in ``UpdateAccepted``.
 
     Attributes:
         has_passed: Whether the trial's last step is safe.
@@ -1003,6 +1013,7 @@ class TrialReport(GenerationRecord):
     is_overdue: bool = False
     applied: tuple[str, ...] = ()
     overridden: tuple[str, ...] = ()
+    not_restored: tuple[str, ...] | None = None
 
 
 @store_record("rep/signalled/{generation}/{node_id}")

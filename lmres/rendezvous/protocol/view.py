@@ -347,10 +347,13 @@ class StoreView:
     def preemption_notice(self, node_id: str) -> records.PreemptionNotice | None:
         return self.get_current(records.PreemptionNotice, node_id)
 
-    def unhealthy_reason(self, node_id: str) -> str | None:
-        """Return why the node's current agent reports its host as unhealthy, or None if it does not."""
+    def unhealthy_reason(self, node_id: str, *, is_report_only: bool = False) -> str | None:
+        """Return why the node's current agent reports its host as unhealthy, or None if it does not.
+
+        A problem on which the policy forbids acting is returned only if ``is_report_only`` asks for those.
+        """
         health = self.get_current(records.HostHealth, node_id)
-        if health is None or health.fit:
+        if health is None or health.fit or bool(health.is_report_only) != is_report_only:
             return None
         return health.reason or "a health check failed"
 

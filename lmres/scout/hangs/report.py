@@ -123,6 +123,7 @@ class HangReport:
         alarm: Whether a worker made no progress for longer than ``timeout_ms``. If False, the report responds to
             another agent's alarm.
         auto: Whether the timeout is automatic rather than set by the user.
+        is_report_only: Whether the policy forbids acting on the alarm.
     """
 
     TAG = "Sighting"
@@ -135,6 +136,7 @@ class HangReport:
     timeout_ms: int
     workers: tuple[WorkerObservation, ...] = ()
     auto: bool = False
+    is_report_only: bool | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

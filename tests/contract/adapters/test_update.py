@@ -1,5 +1,7 @@
 """After an update, a program continues like one that makes the same change at that step, or says what it ignores."""
 
+import shutil
+
 import pytest
 
 from tests.contract.resume_kit import PROGRAMS, Trial
@@ -43,8 +45,11 @@ class Job:
 
 def report(life):
     assert life.codes == [0], (life.noted("failure"), life.err)
-    ((_, applied, overridden),) = life.noted("updated")
-    return "\n".join(applied), "\n".join(overridden)
+    return reported(life, 1), reported(life, 2)
+
+
+def reported(life, field):
+    return "\n".join(line for note in life.noted("updated") for line in note[field])
 
 
 @SAVES
@@ -128,6 +133,84 @@ def test_overridden_settings_are_named(nursery, tmp_path):
     assert "T_max of scheduler 0 stays 24 instead of 60" in overridden
     assert "instead of 5.0, as the training loop assigns it" in overridden
     assert life.last_words == job.recorded.last_words
+
+
+OWN_SCHEDULE = """
+class Schedule:
+    def __init__(self, optimizer, peak):
+        self.groups, self.highest, self.steps = optimizer.param_groups, peak, 0
+        self.state_dict = lambda: {"highest": self.highest, "steps": self.steps}
+        self.load_state_dict = vars(self).update
+
+    def step(self):
+        self.steps += 1
+        self.groups[0]["lr"] = self.highest * min(self.steps / WARM_UP, 0.97 ** (self.steps - WARM_UP))
+
+
+class Config:"""
+
+
+@SAVES
+@pytest.mark.parametrize("warm_up", [1, 20], ids=["decay", "warm-up"])
+def test_a_schedule_of_the_program_gets_the_new_rate_or_is_named(nursery, tmp_path, saves, warm_up):
+    own = (
+        ("class Config:", OWN_SCHEDULE.replace("WARM_UP", str(warm_up))),
+        (f"torch.optim.lr_scheduler.{LAMBDA}", "Schedule(optimizer, config.lr * 2)"),
+        ("config.noise = saved", "schedule.groups = optimizer.param_groups; config.noise = saved"),
+        ("step += 1", f"step += 1; print({GROUP}['lr'])"),
+    )
+    job = Job(nursery, tmp_path, saves, edited(SOURCE, *own))
+    life = job.updated(("lr = 0.01", "lr = 0.003"))
+    applied, overridden = report(life)
+    old, new = (float(each.out[0].splitlines()[-2]) for each in (job.recorded, life))
+    if saves:
+        assert new == old and "back on its old schedule" in overridden and "highest is still 0.02" in overridden
+        assert "learning rate" not in applied and "lr of optimizer" not in applied
+    else:
+        assert new == pytest.approx(0.3 * old) and "lr of optimizer 0" in applied and not overridden
+
+
+FROZEN = (
+    ("model = net(32)", "model = net(32); *body, weight, bias = model.parameters(); head = [weight, bias]"),
+    ("    first = saved", "    [each.requires_grad_(False) for each in body]\n    first = saved"),
+    ("AdamW(model.parameters(),", "AdamW(head,"),
+    (
+        "    finish(",
+        "    print([int(optimizer.state[p]['step']) for p in [body[0], *head] if p.requires_grad])\n    finish(",
+    ),
+)
+UNFREEZE = ("requires_grad_(False)", "requires_grad_(True)")
+
+
+@pytest.mark.parametrize("groups", ["body + head", "head + body", "[{'params': head}, {'params': body}]"])
+def test_an_update_that_unfreezes_layers_keeps_the_state_of_the_others(nursery, tmp_path, groups):
+    job = Job(nursery, tmp_path, source=edited(SOURCE, *FROZEN))
+    life = job.updated(UNFREEZE, ("AdamW(head,", f"AdamW({groups},"))
+    assert report(life)[1] == "" and "new parameters, which start fresh" in reported(life, 3)
+    assert life.out[0].splitlines()[0] == f"[{24 - STEP}, 24, 24]"
+    change = f"[each.requires_grad_() for each in body]; {GROUP}['params'] = head + body"
+    same_order = ("    finish(", "    optimizer = torch.optim.SGD(model.parameters())\n    finish(")
+    expected = job.changing(change, same_order)
+    job._source = edited(job._source, same_order)
+    shutil.rmtree(tmp_path / f"resume{STEP}")
+    assert job.updated(UNFREEZE, ("AdamW(head,", f"AdamW({groups},")).last_words == expected
+
+
+@pytest.mark.parametrize(
+    "edit", [("AdamW(", "RMSprop("), ("AdamW(model.parameters(),", "AdamW([*model.parameters()][1:],")]
+)
+def test_an_update_that_loses_state_needs_permission(nursery, tmp_path, edit):
+    job = Job(nursery, tmp_path)
+    ((_, message, kind),) = job.updated(edit).noted("failure")
+    assert kind == "UpdateDiffers" and "optimizer 0" in message and "--allow-state-loss" in message
+    shutil.rmtree(tmp_path / f"resume{STEP}")
+    life = job.updated(edit, settings={"may_lose_state": True})
+    assert life.codes == [0] and "optimizer 0" in reported(life, 3)
+
+
+def test_an_update_to_fewer_epochs_says_what_to_do(nursery, tmp_path):
+    ((_, message, _),) = Job(nursery, tmp_path).updated(("epochs = 4", "epochs = 1")).noted("failure")
+    assert "an epoch and a batch" in message and "larger data" in message
 
 
 def test_a_counter_that_changes_by_the_factor_of_the_edit_is_no_setting(nursery, tmp_path):

@@ -5,12 +5,13 @@ import os
 import py_compile
 import shutil
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from lmres.drill.cluster import wait_until
-from lmres.link.code import CONFIG, MAX_FILE_BYTES, MAX_FILES, digest_of
+from lmres.link.code import ALL_FILES, CONFIG, MAX_FILE_BYTES, MAX_FILES, digest_of
 from lmres.rendezvous.agent.code.command import with_arguments
 from lmres.rendezvous.agent.code.summary import read_summary
 from lmres.rendezvous.protocol.plan import CodeVersion
@@ -227,7 +228,7 @@ def test_backups_plugins_package_data_and_reads_after_the_setup(hosts: Hosts) ->
     assert host.run() == "old\nb'1' 1 1\n1 1 1\n"
     host.write(dict.fromkeys(configs, "2") | {"plugins/new.py": "def ("})
     (host.disk / "plugins/old.py").unlink()
-    assert host.run() == "old\nb'1' 1 1\n1 2 2\n"
+    assert host.run() == "old\nb'1' 1 1\n2 2 2\n"
 
 
 def test_a_program_that_waits_polls_or_reloads_sees_the_disk(hosts: Hosts) -> None:
@@ -246,7 +247,98 @@ def test_a_program_that_waits_polls_or_reloads_sees_the_disk(hosts: Hosts) -> No
     assert [host.run(PYTHON, "-B", "train.py", now) for now in "12"] == ["0 0\n1 1\n", "1 1\n2 2\n"]
 
 
-def test_files_beyond_the_limits_and_lost_copies_come_from_the_disk(hosts: Hosts) -> None:
+def test_a_control_file_that_changes_before_a_restart_is_reloaded(hosts: Hosts) -> None:
+    program = """
+        import os
+        seen, rate = os.stat("control.yaml").st_mtime_ns, open("control.yaml").read()
+        STEP
+        if os.stat("control.yaml").st_mtime_ns != seen:
+            rate = open("control.yaml").read()
+        print(rate)
+        """
+    host = hosts({"train.py": program, "control.yaml": "lr: 1"})
+    host.run()
+    host.write({"control.yaml": "lr: 2"})
+    assert host.run() == "lr: 2\n"
+
+
+@pytest.mark.parametrize("name", ["samples.json", "data/samples.json"])
+@pytest.mark.parametrize("form", ["[%s]", '{"files": [%s]}'])
+def test_a_list_of_samples_is_not_pinned(hosts: Hosts, name: str, form: str) -> None:
+    program = "import sys\nprint(open(sys.argv[1]).read())\nSTEP"
+    host = hosts({"train.py": program, name: form % '"a.txt", "b.txt"', "a.txt": "", "b.txt": ""})
+    host.run(PYTHON, "train.py", name)
+    host.write({name: form % '"a.txt"'})
+    assert host.run(PYTHON, "train.py", name) == form % '"a.txt"' + "\n"
+
+
+def test_open_stat_and_listings_agree_on_pinned_files(hosts: Hosts) -> None:
+    program = """
+        import glob, io, os, pathlib, tarfile, package.model
+        open("conf/a.yaml").close()
+        with tarfile.open(fileobj=(buffer := io.BytesIO()), mode="w") as archive:
+            archive.add(".")
+        with tarfile.open(fileobj=io.BytesIO(buffer.getvalue())) as archive:
+            print({each.name: archive.extractfile(each).read() for each in archive if each.isfile()})
+        print(sorted(glob.glob("**", recursive=True)), sorted(map(str, pathlib.Path().rglob("*.py"))))
+        print(sorted((entry.name, entry.stat().st_size) for entry in os.scandir("package")))
+        STEP
+        """
+    host = hosts({"train.py": program, "package/model.py": "SIZE = 1", "conf/a.yaml": "a: 1"})
+    expected = host.run()
+    host.write({"train.py": "", "package/model.py": "SIZE = 1000", "package/new.py": ""})
+    assert host.run() == expected and "b'SIZE = 1'" in expected
+    for folder in ("package", "conf"):
+        shutil.rmtree(host.disk / folder)
+    assert host.run() == expected
+
+
+@pytest.mark.parametrize("is_trusted", [True, False])
+@pytest.mark.parametrize("arguments", [(), ("models/base/config.json",)], ids=["found", "named"])
+def test_a_standby_downloads_what_only_the_active_host_has(hosts: Hosts, is_trusted: bool, arguments) -> None:
+    program = """
+        import os
+        if not os.path.exists("models/base"):
+            os.makedirs("models/base")
+            os.system("echo {} > models/base/config.json; touch models/base/weights")
+        print(open("models/base/config.json").read().strip(), sorted(os.listdir("models/base")))
+        STEP
+        """
+    downloaded = {"models/base/config.json": "{}\n", "models/base/weights": ""}
+    active = hosts({"train.py": program} | downloaded, is_trusted=is_trusted)
+    standby = hosts({"train.py": program}, None, is_trusted=is_trusted)
+    standby.follow()
+    expected = active.run(PYTHON, "train.py", *arguments)
+    wait_until(
+        "the standby's copies", lambda: "setup" in "".join(map(Path.read_text, standby.copies.glob("*/journal")))
+    )
+    standby.slot = 1
+    assert standby.run(PYTHON, "train.py", *arguments) == expected == "{} ['config.json', 'weights']\n"
+
+
+def test_a_scan_of_sources_or_data_leaves_room_for_the_configuration(hosts: Hosts, store: MemoryStore) -> None:
+    program = "import glob\n[open(name).read() for name in glob.glob('*/*')]\nprint(open('run.yaml').read())\nSTEP"
+    scanned = {f"zoo/{n}.py": "#" * 500_000 for n in range(80)} | {f"labels/{n}.json": "{}" for n in range(300)}
+    pruned = {"step-100/meta.yaml": "", "step-100/model.pt": ""}
+    host = hosts(scanned | pruned | {"train.py": program, "run.yaml": "1"})
+    assert host.run() == "1\n"
+    summary = wait_until("the summary", lambda: read_summary(store, KEYS.base, timeout_ms=1000))
+    assert (summary.files, summary.unpinned) == (2, ("step-100/meta.yaml",))
+    host.write({"run.yaml": "2"})
+    assert host.run() == "1\n"
+
+
+def test_late_imports_find_the_same_modules_and_stamps(hosts: Hosts) -> None:
+    program = "import os, sys\nSTEP\nimport kernel\nif sys.argv[1:]:\n    import colorsys\n    print(colorsys.OWN)"
+    kernel = "import os\nprint(os.stat(__file__).st_size)"
+    host = hosts({"train.py": program, "colorsys.py": "OWN = 1", "kernel.py": kernel})
+    assert host.run() == f"{len(kernel)}\n"
+    host.write({"kernel.py": f"{kernel}  # edited", "colorsys.py": "OWN = 1"})
+    assert host.run(PYTHON, "train.py", "--evaluate") == f"{len(kernel)}\n1\n"
+
+
+def test_files_beyond_the_limits_and_lost_copies_come_from_the_disk(hosts: Hosts, store: MemoryStore) -> None:
+    summary = partial(read_summary, store, KEYS.base, timeout_ms=1000)
     count = MAX_FILES[CONFIG] + 1
     program = f"import large\nprint(large.L, sum(int(open(f'{{n}}.yaml').read()) for n in range({count})))\nSTEP"
     host = hosts(
@@ -256,7 +348,9 @@ def test_files_beyond_the_limits_and_lost_copies_come_from_the_disk(hosts: Hosts
     assert "at most 1 MiB" in output and "at most 256 config files" in output
     host.write({f"{n}.yaml": "1" for n in range(count)} | {"large.py": "L = 1"})
     assert host.run().startswith("1 1\n")
+    assert wait_until("the summary", summary).unpinned == (f"{count - 1}.yaml", "large.py")
     (host.copies / "1.0" / digest_of(b"0")).unlink()
+    assert summary().unpinned == (ALL_FILES,)
     assert host.run().startswith(f"1 {count}\n")
 
 

@@ -15,7 +15,7 @@ from tests.e2e.kit import cluster as e2e
 TRAIN = """\
 import sys
 print("began", "warm" if "torch._dynamo" in sys.modules else "cold", flush=True)
-import hashlib, json, os, time
+import hashlib, io, json, os, tarfile, time
 from pathlib import Path
 import constants
 import torch, yaml
@@ -24,6 +24,9 @@ from parts.losses import loss_of
 HERE = Path(__file__).parent
 assert (HERE / "parts" / "model.toml").is_file() and (HERE / "parts" / "model.toml").read_text() == "width = 4"
 config = yaml.safe_load((HERE / "config.yaml").read_text())
+with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as file:  # the fork server has imported tarfile
+    file.add(HERE / "constants.py")
+assert b"SCALE = 2.0\\n" in archive.getvalue()
 print("pointer", (HERE / "pointer.json").read_text(), flush=True)
 
 
@@ -96,15 +99,15 @@ def unedited_result(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 def test_recoveries_ignore_edits(tmp_path: Path, unedited_result: list[str], start: str) -> None:
     project = write_project(tmp_path / "project")
     allow(project, 10)
-    policy = f"workers: {{warm: {start == 'warm'}}}"
-    with e2e.cluster(tmp_path, program=[str(project / "train.py")], policy=policy, preload=start == "warm") as run:
+    policy = f"workers: {{warm: {start == 'warm'}, preload: {start == 'warm'}}}"
+    with e2e.cluster(tmp_path, program=[str(project / "train.py")], policy=policy, is_forked=False) as run:
         first, second = run.form("a", "b")
         first.wait_step(10)
         copies = first.state_dir / CODE_DIR
         assert {stat.S_IMODE(path.stat().st_mode) for path in (copies, *copies.rglob("*"))} == {0o700, 0o600}
 
         (project / "train.py").write_text(TRAIN[: TRAIN.index("config.yaml")])
-        (project / "constants.py").write_text("SCALE = 3.0\n")
+        (project / "constants.py").write_text("SCALE = 3.25\n")
         (project / "late.py").write_text("def penalty(model):\n    return 0\n")
         (project / "config.yaml").write_text("lr: 0.5\nshift: 1.5\n")
         shutil.rmtree(project / "parts")
@@ -137,7 +140,7 @@ def test_a_node_without_the_version_does_not_train(tmp_path: Path, unedited_resu
     with e2e.cluster(tmp_path, program=program, conf={"secret_file": "none"}) as run:
         first, second = run.form("a", "b")
         first.wait_step(10)
-        (project / "constants.py").write_text("SCALE = 3.0\n")
+        (project / "constants.py").write_text("SCALE = 3.25\n")
         second.kill_node()
         late = run.start("c")
         late.wait_event("agent_parked")

@@ -3,12 +3,14 @@
 import ast
 import subprocess
 import sys
+import typing
 from types import SimpleNamespace
 
 import pytest
 
 from lmres.adapters.interpose import patches, table
 from lmres.cli.main import main
+from lmres.policy.schema import Intervention
 from tests.support.repository import ROOT
 
 OF_FORK_SERVER = ("bootstrap/preimport.py", "onpath/sitecustomize.py")
@@ -75,6 +77,13 @@ def test_a_patch_needs_its_row_and_leaves_the_programs_own_in_place():
     with patches.TemporaryPatch(table.REPLAY_WARNINGS, owner, {"showwarning": "ours"}):
         owner.showwarning = "the program's"
     assert owner.showwarning == "the program's"
+
+
+def test_each_patch_is_essential_or_can_be_turned_off_by_name():
+    assert {row.name for row in table.TABLE} == {table.ESSENTIAL, *table.OPTIONAL}
+    assert set(typing.get_args(Intervention)) == set(table.OPTIONAL)
+    with pytest.raises(TypeError, match="name"):
+        table.Patch("os.getpid", purpose="none", reason="none")
 
 
 def test_the_doctor_shows_the_table(capsys):

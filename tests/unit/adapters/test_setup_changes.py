@@ -1,6 +1,7 @@
 """Distinguish a changed setting from other values that the setup computes differently after a restart."""
 
 import math
+import time
 from typing import Any
 
 import pytest
@@ -33,7 +34,6 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
         ("schedule", "cosine", "step", "setting"),
         ("clips", False, True, "setting"),
         ("limit", None, 3, "setting"),
-        ("layers", 0, 1, "setting"),  # like the generation, but only by chance
         ("seed", 1_700_000_000, 1_700_000_060, "setting"),
         ("data", Description("a tensor [3]"), Description("a tensor [4]"), "setting"),
         ("data", Description("a tensor [3]"), MISSING, "setting"),
@@ -42,9 +42,8 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
         ("restarts", 0, 1, "process"),
         ("title", "on node-a", "on node-b", "process"),
         ("title", "on node-a", "at node-b", "setting"),
-        ("created", 1.7e9, 1.7e9 + 60, "process"),
-        ("t0", 12.5, 80.25, "process"),
-        ("handle", 0x7F00_0000_0000, 0x7F00_0000_1000, "process"),
+        ("max_tokens", 2e9, 3e9, "setting"),
+        ("time_mask", 0.5, 0.25, "setting"),
         ("hook", Description("a hook"), MISSING, "process"),
         ("out", "out/a", "out/b", "name"),
         ("out", ".", "other", "name"),
@@ -53,6 +52,11 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
 )
 def test_each_difference_has_its_sort(path: str, then: Any, now: Any, sort: str) -> None:
     assert changes().classify(VariableDifference(path, then, now)) == sort
+
+
+def test_readings_of_a_clock_and_addresses_belong_to_the_process() -> None:
+    for value in (time.time(), time.time_ns(), int(time.time()), time.monotonic(), id(THEN)):
+        assert changes().classify(VariableDifference("x", type(value)(7), value)) == "process"
 
 
 def test_a_value_of_a_library_is_a_setting_only_if_it_was_typed() -> None:

@@ -13,7 +13,6 @@ cannot load their own checkpoints, and others refuse to start if checkpoints exi
 existence checks are affected, so a program that knows a file's name can still open it.
 """
 
-import contextlib
 import errno
 import functools
 import os
@@ -21,11 +20,12 @@ import pathlib
 import re
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.builtin_wrapper import ScandirResult
 from lmres.adapters.program.outputs import places
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.scopes import module_of
@@ -119,21 +119,6 @@ def _resolve_path(path: str, dir_fd: int | None) -> Path:
     return full_path.parent.resolve() / full_path.name
 
 
-class _Entries(contextlib.nullcontext[Any]):
-    """A replacement for the result of ``os.scandir`` that iterates over a given list of entries."""
-
-    def __init__(self, entries: list[object]) -> None:
-        super().__init__(self)
-        self._entries = iter(entries)
-        self.close = entries.clear
-
-    def __iter__(self) -> Iterator[object]:
-        return self
-
-    def __next__(self) -> object:
-        return next(self._entries)
-
-
 def hide_checkpoints(is_loop_output: Callable[[Path], bool], is_in_setup: Callable[[], bool]) -> None:
     """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_CHECKPOINTS`` is removed.
 
@@ -167,7 +152,7 @@ def hide_checkpoints(is_loop_output: Callable[[Path], bool], is_in_setup: Callab
         if name == "listdir":
             return [entry for entry in call_original() if not is_hidden(path / entry)]
         if name == "scandir":
-            return _Entries([entry for entry in call_original() if not is_hidden(path / entry.name)])
+            return ScandirResult([entry for entry in call_original() if not is_hidden(path / entry.name)])
         if name == "mkdir":
             if is_hidden(path) or (is_hidden(path.parent) and path.is_dir()):
                 visible_dirs.update((path, *path.parents))

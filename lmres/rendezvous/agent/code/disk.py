@@ -66,8 +66,8 @@ def looks_like_output(version: KeptVersion, path: str, command: Sequence[str] = 
     """Return whether a program, rather than a person, seems to have changed a kept configuration file.
 
     A file that the workers' ``command`` names, or that is named like a configuration, counts as edited unless only a
-    token or an unmistakable counter has changed. Another file is an output if such a value has changed, if nothing but
-    counters and checkpoint names have changed, or if it is JSON and lies among checkpoints, apart from the sources.
+    token or an unmistakable counter has changed. Another file is an output if such a value has changed, or if nothing
+    but counters and checkpoint names have changed.
     """
     if version.entries[path].kind != CONFIG:
         return False
@@ -83,15 +83,7 @@ def looks_like_output(version: KeptVersion, path: str, command: Sequence[str] = 
         return has_new_state and is_rest_equal
     if has_new_state or (changed_keys and is_rest_equal):
         return True
-    if not path.endswith(".json"):
-        return False
-    if is_rest_equal and _words(new) != _words(old):
-        return True
-
-    folder = Path(path).parent
-    if any(kept.endswith(".py") and Path(kept).parent == folder for kept in version.kept()):
-        return False
-    return any(_CHECKPOINT_NAME.fullmatch(entry.name) for entry in folder.glob("*"))
+    return path.endswith(".json") and is_rest_equal and _words(new) != _words(old)
 
 
 def _words(content: bytes) -> list[str]:

@@ -24,7 +24,7 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import StoreError, StoreUnavailable
-from lmres.link.code import CODE_DIR, CodeSettings
+from lmres.link.code import ALL_FILES, CODE_DIR, CodeSettings
 from lmres.link.environment import CODE_VARIABLE
 from lmres.rendezvous.agent.code import command as commands
 from lmres.rendezvous.agent.code.disk import DiskDigests, describe_files, looks_like_output
@@ -143,7 +143,8 @@ class CodeKeeper:
     def with_health(self, reports: tuple[object, ...]) -> tuple[object, ...]:
         """Add a lack of the job's files to the detectors' reports, unless the host is unhealthy anyway."""
         problem = self._problem
-        if problem is None or any(isinstance(report, HostHealth) and not report.fit for report in reports):
+        unfit = [report for report in reports if isinstance(report, HostHealth) and not report.fit]
+        if problem is None or (unfit and not (problem and unfit[0].is_report_only)):
             return reports
         others = (report for report in reports if not isinstance(report, HostHealth))
         return (HostHealth(node_id="", incarnation="", fit=not problem, reason=problem), *others)
@@ -273,7 +274,7 @@ class CodeKeeper:
             began_s=version.began_s,
             launched_s=time.time(),
             is_restart=version.files.has_completed_setup,
-            has_deletions=not all(map(self._disk.get, edits)),
+            has_copies=bool(version.files.kept()),
         )
 
     def _release_outputs(self, version: NodeVersion, differing: list[str]) -> list[str]:
@@ -462,12 +463,24 @@ class CodeKeeper:
 
     def _log_failure(self, error: BaseException) -> None:
         if not self._is_closing:
+            self._publish_failure()
             reason = getattr(error, "strerror", None) or error
             self._log_once(
                 "failure",
                 f"failed to keep or share the job's copies of its files in {self._directory}: {reason}; training "
                 "continues, but a recovery may use edits on the disk",
             )
+
+    def _publish_failure(self) -> None:
+        """Tell observers that the workers read the disk, if they have been launched without a version."""
+        plan = self._launch_plan
+        if plan is None or self._settings is not None:
+            return
+        summary = CodeSummary(
+            number=plan.code_version.number, host="", root=self._root, directory="", unpinned=(ALL_FILES,)
+        )
+        with contextlib.suppress(StoreError):  # the control thread reports an unavailable store
+            self._shared.put(SUMMARY_KEY, msgspec.json.encode(summary).decode())
 
     def _log_once(self, topic: str, text: str, level: int = logging.WARNING) -> None:
         if self._logged.get(topic) != text:

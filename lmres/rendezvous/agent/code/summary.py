@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from lmres.link.code import KeptVersion
+from lmres.link.code import ALL_FILES, KeptVersion
 from lmres.rendezvous.agent.code.disk import MAX_LISTED, DiskDigests, display_names
 from lmres.store.api import Get, Store, Txn
 
@@ -29,6 +29,8 @@ class CodeSummary(msgspec.Struct, frozen=True, kw_only=True):
         files: The number of kept files.
         differing: The first files that are changed or missing on the disk, relative to ``root``.
         num_differing: The number of such files.
+        unpinned: The first files of the program that a recovery would read from the disk. ``ALL_FILES`` if the copies
+            cannot be used.
     """
 
     number: int
@@ -39,12 +41,18 @@ class CodeSummary(msgspec.Struct, frozen=True, kw_only=True):
     files: int = 0
     differing: tuple[str, ...] = ()
     num_differing: int = 0
+    unpinned: tuple[str, ...] = ()
 
     def compared(self, version: KeptVersion, disk: DiskDigests) -> "CodeSummary":
         """Return this summary with the result of a new comparison."""
         differing = display_names(disk.differing(version), self.root)
+        unpinned = display_names(version.unpinned - version.entries.keys(), self.root)
+        is_lost = not all(Path(version.directory, entry.digest).exists() for entry in version.kept().values())
+        if is_lost or ALL_FILES in version.unpinned:
+            unpinned = (ALL_FILES,)
         return msgspec.structs.replace(
             self,
+            unpinned=unpinned,
             digest=version.digest(),
             files=len(version.kept()),
             differing=differing[:MAX_LISTED],

@@ -138,9 +138,10 @@ class NodeVersion:
     def _merge_into(self, manifest: _Manifest) -> list[str]:
         """Add this node's files to a manifest, within the limits of a version. Return the names that are new."""
         manifest.has_completed_setup |= self.files.has_completed_setup
-        names = (name + suffix for name in manifest.files for suffix in ("", code.REREAD_SUFFIX))
-        manifest.live |= {name for name in names if self.files.is_live(self._path(name))}
-        free_bytes = code.MAX_TOTAL_BYTES - sum(file.size for file in manifest.files.values())
+        manifest.live |= {name for name in manifest.files if self.files.is_live(self._path(name))}
+        free_bytes = dict(code.MAX_BYTES)
+        for file in manifest.files.values():
+            free_bytes[file.kind] -= file.size
         kinds = [file.kind for file in manifest.files.values()]
         room = {kind: code.MAX_FILES[kind] - kinds.count(kind) for kind in (SOURCE, CONFIG)}
 
@@ -151,9 +152,9 @@ class NodeVersion:
             listed = manifest.files.get(name)
             if name in manifest.live or name in manifest.per_host or path in self.missing:
                 continue
-            if listed is None and room[entry.kind] > 0 and entry.size <= free_bytes:
+            if listed is None and room[entry.kind] > 0 and entry.size <= free_bytes[entry.kind]:
                 room[entry.kind] -= 1
-                free_bytes -= entry.size
+                free_bytes[entry.kind] -= entry.size
                 manifest.files[name] = _File(entry.kind, entry.digest, entry.size, entry.is_recent)
                 added.append(name)
             elif listed is not None and listed.digest != entry.digest and path not in self.per_host:
@@ -197,10 +198,11 @@ class NodeVersion:
         for path in map(self._path, manifest.live):
             self.files.mark_live(path)
 
+        foreign = self._foreign_names(manifest)
         packs: dict[str, dict[str, bytes]] = {}
         for name, file in manifest.files.items():
             path = self._path(name)
-            if name in manifest.live:
+            if name in manifest.live or name in foreign:
                 self.missing.discard(path)
             elif path in self.per_host:
                 self._keep_own(path, file)
@@ -217,6 +219,7 @@ class NodeVersion:
                     self.missing.remove(path)
 
         if manifest.has_completed_setup:
+            self.files.record_folders(self.began_s)
             self.files.mark_setup_completed()
         self._adopted_revision = self._manifest_revision
 
@@ -224,8 +227,17 @@ class NodeVersion:
         """Return the files of the manifest that this host's disk cannot provide, without keeping any file."""
         self._poll_manifest()
         manifest = self._manifest()
-        names = manifest.files.keys() - manifest.live - manifest.per_host
+        names = manifest.files.keys() - manifest.live - manifest.per_host - self._foreign_names(manifest)
         return {self._path(name) for name in names if disk.get(self._path(name)) != manifest.files[name].digest}
+
+    def _foreign_names(self, manifest: _Manifest) -> set[str]:
+        """Return the files in folders that this host lacks and that its own setup may create, as a download does."""
+        folders = {name: Path(self._path(name)).parent for name in manifest.files}
+        source_folders = {folder for name, folder in folders.items() if manifest.files[name].kind == SOURCE}
+        others = (name for name, folder in folders.items() if folder not in source_folders)
+        return {
+            name for name in others if not code.is_in_config_folder(self._path(name)) and not folders[name].is_dir()
+        }
 
     def _keep_own(self, path: str, file: _File) -> None:
         """Keep this host's own content of a per-host file, instead of one that came from another host."""

@@ -126,7 +126,7 @@ class Detectors:
                     plan=plan,
                     reporter=context.me,
                     local_world_size=context.local_world_size,
-                    replace=context.policy.detection.corruption.action == "replace",
+                    replace=context.policy.reactions.corruption == "replace",
                 )
                 for charge in charges:
                     self._worker_group.faults.add(charge.cause, at_ms, charge=charge)

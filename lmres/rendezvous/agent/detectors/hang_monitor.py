@@ -375,6 +375,7 @@ class HangAlarm:
             timeout_ms=min(expired_timeouts_ms, default=default_timeout_ms),
             workers=tuple(sorted(observations, key=lambda observation: observation.rank)),
             auto=self._context.policy.detection.hang_timeout_s == "auto",
+            is_report_only=self._context.policy.only_reports or None,
         )
 
         max_bytes = max(MIN_REPORT_BYTES, min(MAX_REPORT_BYTES, MAX_ALARM_BYTES // self._nodes))

@@ -22,6 +22,7 @@ import logging
 import threading
 import time
 import zlib
+from dataclasses import replace
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.worker_group import WorkerGroup
@@ -88,7 +89,8 @@ class HealthMonitor:
             return None
         me = self._context.me
         reason = self._health.reason or self._pair_fault
-        return HostHealth(node_id=me.node_id, incarnation=me.incarnation, fit=not reason, reason=reason)
+        health = HostHealth(node_id=me.node_id, incarnation=me.incarnation, fit=not reason, reason=reason)
+        return replace(health, is_report_only=self._context.policy.only_reports or None)
 
     @property
     def port_fault(self) -> str:
@@ -374,6 +376,9 @@ class PairChecks:
                 self._request_check()
 
     def _report_fault(self, fault: str, generation: int) -> None:
+        if self._context.policy.only_reports:
+            self._allow_start(generation, fault)
+            return
         self._failed_generation = generation
         self._workers.faults.add(
             self._context.make_cause("node_unhealthy", fault), generation=generation, is_healthy=False

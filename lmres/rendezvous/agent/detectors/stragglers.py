@@ -188,7 +188,7 @@ def report_straggler(
         detail=straggler.detail,
         rank=straggler.rank,
     )
-    reaction = context.policy.detection.straggler.action if may_replace else "report"
+    reaction = context.policy.reactions.straggler if may_replace else "report"
     charge = CorruptionEvidence(cause=cause, reaction=reaction, attributed=True)
     worker_group.faults.add(cause, at_ms, generation=generation, charge=charge)
 

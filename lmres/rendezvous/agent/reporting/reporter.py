@@ -18,6 +18,7 @@ from lmres.gemini import vault_events
 from lmres.gemini.files.damage import Damage, describe_skipped_steps
 from lmres.link import messages
 from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra
+from lmres.rendezvous.agent.reporting import withheld_reactions
 from lmres.rendezvous.agent.reporting.protection import ProtectionReporter, ResumeWarningReporter
 from lmres.rendezvous.agent.reporting.recoveries import RecoveryReporter
 from lmres.rendezvous.agent.reporting.updates import UpdateReporter
@@ -172,6 +173,11 @@ class AgentReporter:
     def _report_event(self, pending: PendingEvent) -> None:
         fields = dict(pending.fields)
         generation = int(fields.pop("generation", self._agent.generation))
+        policy = self._context.policy
+        if pending.is_report_only and policy.only_reports:
+            fields["reaction"] = "report"
+            fields["would_have"] = withheld_reactions.describe(policy, fields["failure_class"], fields.get("trouble"))
+            fields["detail"] += f". Without detection.action: report, lmres would have {fields['would_have']}"
         self._events.emit(pending.event, generation, **fields)
         if pending.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
@@ -198,6 +204,7 @@ class AgentReporter:
         is_first = last_generation is None or generation > last_generation
         # Always warn about faults that leave the workers running, because a plan might never follow them.
         should_warn = (is_primary and is_first) or failure_traits(failure_class).worker_state == "running"
+        should_warn |= is_report_only
         if failure_class == "bad_numbers":  # Every node reports the same numerical fault.
             should_warn = self.is_first_time((generation, fields["evidence"][0]["step"], is_report_only))
         level = logging.DEBUG

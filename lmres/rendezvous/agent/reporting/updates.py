@@ -71,8 +71,12 @@ class UpdateReporter:
             changed=code.changed,
             applied=() if plan.has_new_arguments else accepted.applied,
             overridden=() if plan.has_new_arguments else accepted.overridden,
-            problem=accepted.problem,
+            not_restored=() if plan.has_new_arguments else accepted.not_restored or (),
+            problem=accepted.problem or ("the program ended before the trial was over" if accepted.has_ended else ""),
         )
+        if accepted.has_ended:
+            log.warning("the program ended before code version %d had passed its trial", code.number)
+            return
         if accepted.problem:
             log.warning(
                 "code version %d failed, but cannot be rolled back, because it has replaced the snapshot of step %d",

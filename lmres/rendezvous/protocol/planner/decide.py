@@ -707,6 +707,10 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     to_fill = [v for v in vacant if v.node.node_id not in done]
     has_alarm = rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None
 
+    if has_alarm and hang_reports.is_report_only(view, newest):
+        has_alarm = False
+        if not faults and not to_fill and isinstance(asked := diagnose_hang(rules, newest, is_ambiguous=False), Wait):
+            return asked  # the report needs the stacks of all workers
     if has_alarm and observed.awaited and not faults:
         return Wait(
             reason=f"waiting for a heartbeat from {format_names(sorted(observed.awaited))}: there is no snapshot yet"

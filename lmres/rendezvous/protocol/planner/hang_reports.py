@@ -31,6 +31,12 @@ def first_alarm_revision(view: StoreView, newest: Plan) -> int | None:
     return min((view.revision_of(HangReport, newest.generation, node_id) for node_id in nodes), default=None)
 
 
+def is_report_only(view: StoreView, newest: Plan) -> bool:
+    """Return whether there is an alarm on which the policy forbids acting. The trial of an update still fails."""
+    reports = _active_reports(view, newest).values()
+    return any(report.alarm and report.is_report_only for report in reports) and view.open_trial() is None
+
+
 def current_reports(view: StoreView, newest: Plan) -> dict[str, HangReport]:
     """Return the hang reports written since the first alarm or failure, by node id. Older reports are stale."""
     min_revision = min_report_revision(view, newest)

@@ -374,6 +374,9 @@ def _with_rehearsal(run: RunRules, newest: Plan, wait: Wait) -> Wait:
     if request is None or len(staying) < count_complete_groups(view):
         is_pending = rehearsal_step is not None or restarts.pending_request(view, Rehearsal) is not None
         return replace(wait, is_steady=wait.is_steady and not is_pending)
+    if request.from_disk:
+        reason = "in quorum mode only one replica restarts, so it cannot run other files; use lmres update"
+        return Wait(reason=wait.reason, record=request.declined(reason))
     if len(staying) <= min_replicas:
         reason = (
             f"too few replicas are training ({len(staying)}) for one to leave; quorum.min_replicas is {min_replicas}"

@@ -214,7 +214,7 @@ def rehearse(context: PlannerContext, newest: Plan, request: Rehearsal) -> Decis
         return replace(pause_result, extra_steps=pausing.REHEARSED_STEPS)
     plan = planned_restart(context, newest, newest.active, pause_result, reason)
     plan = replace(plan, rehearsal=True, steps_made=pause_result.step + pausing.REHEARSED_STEPS)
-    if request.number != POLICY_REHEARSAL_NUMBER:
+    if request.from_disk:
         plan = replace(plan, code=version_from_disk(context.view, newest, pause_result.step))
     return commit(request, plan, pause_result)
 

@@ -28,22 +28,28 @@ def acceptance(view: StoreView, newest: Plan, problem: str = "") -> UpdateAccept
     reports = view.by_node(TrialReport, newest.generation).values()
     applied = dict.fromkeys(line for report in reports for line in report.applied)
     overridden = dict.fromkeys(line for report in reports for line in report.overridden)
+    not_restored = dict.fromkeys(line for report in reports for line in report.not_restored or ())
     return UpdateAccepted(
         generation=newest.generation,
         applied=tuple(applied)[:MAX_SETTINGS],
         overridden=tuple(overridden)[:MAX_SETTINGS],
         problem=problem,
+        not_restored=tuple(not_restored)[:MAX_SETTINGS] or None,
     )
 
 
 def accept_or_wait(view: StoreView, newest: Plan) -> Wait:
-    """Return the ``Wait`` of an open trial. It carries ``UpdateAccepted`` once all nodes have passed or finished."""
+    """Return the ``Wait`` of an open trial. It carries ``UpdateAccepted`` once all nodes have passed or finished.
+
+    A program that finishes early cannot be rolled back, but has passed only if the update was the fix of its failure.
+    """
     assert newest.trial is not None
     reason = f"code version {newest.code_version.number} is on trial until step {newest.trial.until_step}"
-    passed = set(view.by_node(Done, newest.generation))
-    passed.update(report.node_id for _, report in view.scan(TrialReport, newest.generation) if report.has_passed)
-    if all(node.node_id in passed for node in newest.active if node.node_id) and not reported_faults(view, newest):
-        return Wait(reason=reason, record=acceptance(view, newest))
+    passed = {report.node_id for _, report in view.scan(TrialReport, newest.generation) if report.has_passed}
+    waiting = {node.node_id for node in newest.active if node.node_id} - passed
+    if waiting <= view.by_node(Done, newest.generation).keys() and not reported_faults(view, newest):
+        has_ended = not passed and not newest.trial.follows_wait
+        return Wait(reason=reason, record=replace(acceptance(view, newest), has_ended=has_ended or None))
     return Wait(reason=reason)
 
 

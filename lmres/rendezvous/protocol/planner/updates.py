@@ -166,6 +166,7 @@ def with_trial(plan: Plan, newest: Plan, request: Update, staged: StagedChanges,
         previous=previous,
         until_step=max(step, plan.steps_made) + TRIAL_STEPS,
         same=request.same,
+        allow_state_loss=request.allow_state_loss,
         start_timeout_ms=staged.start_timeout_ms,
         step_timeout_ms=staged.step_timeout_ms,
     )
