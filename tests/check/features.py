@@ -37,8 +37,8 @@ FEATURES = {
     "recovery": Feature(
         "crashed workers, lost hosts and standbys: the agent, the planner and the simulator",
         """stories/failures golden/* properties/decide_* sim/seeds sim/mutants sim/determinism sim/racks sim/reach
-        sim/replay sim/size sim/survivable
-        unit/rendezvous/* unit/link/* contract/rendezvous/worker* contract/rendezvous/peer_monitor
+        sim/replay sim/size sim/survivable unit/rendezvous/* unit/link/*
+        contract/rendezvous/worker* contract/rendezvous/peer_monitor
         */scout/evidence */scout/outages */scout/oom */scout/leaks */system/internal_errors */system/linux
         */system/oom_score */system/program_frame */system/silence""",
     ),
@@ -71,7 +71,7 @@ FEATURES = {
     "resume": Feature(
         "returning an unchanged program to its step: loops, variables, loaders, outputs and verification",
         """*/adapters/*resume* */adapters/loader* */adapters/loop_exits */adapters/lines_before_step
-        */adapters/outputs */adapters/restore_point
+        */adapters/outputs */adapters/restore_point */adapters/changed_constants
         */adapters/ddp_buckets */adapters/deferred_reads */adapters/clocks */adapters/process_clock
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables

@@ -114,7 +114,7 @@ SMALL = [
     *small("stops.py", "loss_scale", steps=range(5, 11), expected="state"),  # it differs in step 5
     *small("stops.py", "rank", ranks=2, expected="state"),
     *small("stops.py", "later", steps=(8,), expected="continues"),
-    *small("stops.py", "bad_batch", steps=(8,), expected="continues", settings={"on_nonfinite": "report"}),
+    *small("stops.py", "bad_batch", steps=(8,), expected="state", settings={"on_nonfinite": "report"}),
     *small("stops.py", "shape, shorter, hidden_now, hidden_later", steps=(8,), expected="refused"),
     *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),
@@ -135,8 +135,8 @@ SMALL = [
     *hops("odd_rank.py", ranks=2),
     *hops("odd_edited.py", old="state"),  # other code, and no later step to compare it by
     *hops("odd_once.py", true_alarms=["suggests a change in the data"]),
-    *hops("odd_hole.py", old="continues"),
-    *hops("odd_shown.py", old="continues"),
+    *hops("odd_hole.py"),
+    *hops("odd_shown.py"),
     *hops("odd_thread.py", old="state", expected="state"),
     *(row for name in PLAIN_HOPS.split() for row in hops(f"{name}.py")),
 ]

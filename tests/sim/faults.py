@@ -180,7 +180,9 @@ def operator_rehearse(world: World) -> None:
     head = world.oracle.newest_plan()
     if head is not None:
         world.log("FAULT operator: rehearse")
-        request = Rehearsal(number=world.now_ms, generation=head.generation, reason="a try")
+        request = Rehearsal(
+            number=world.now_ms, generation=head.generation, reason="a try", from_disk=world.scenario.quorum is None
+        )
         if not any(r.generation == head.generation for r in world.oracle.of_kind(Rehearsal)):
             world.apply(Txn(success=(Put(key=world.keys.key(Rehearsal), value=encode(request)),)), None)
 

@@ -170,8 +170,10 @@ class HyperparameterUpdater:
         self._schedulers = schedulers
         self._instances = {name: instance for name, instance, _ in _named_instances(objects)}
         self._assignments: list[_Assignment] = []
+        self._built_keys: dict[int, set[str]] = {}
         for _, instance, built in _named_instances(objects):
             if isinstance(instance, Optimizer):
+                self._built_keys[id(instance.param_groups)] = set(built)
                 self._assignments += self._find_assignments(instance, built)
 
     def has_progress(self) -> bool:
@@ -265,13 +267,17 @@ class HyperparameterUpdater:
         return applied
 
     def _rescale(self, optimizer: Optimizer, change: VariableDifference) -> None:
-        """Give an optimizer new base learning rates, and preserve the decay that training has applied to them."""
+        """Give an optimizer new base learning rates, and preserve the decay that training has applied to them.
+
+        A limit such as ``min_lr`` is scaled too, unless the optimizer was built with it. It is then a separate setting.
+        """
         schedulers = self._schedulers_of(optimizer)
+        own_keys = self._built_keys.get(id(optimizer.param_groups), set()) - {"lr", "initial_lr"}
         for index, (group, old, new) in enumerate(_changes_by_group(optimizer, change)):
             if old == new:
                 continue
             base = _as_number(group.get("initial_lr", old))
-            rates = {key: _as_number(group[key]) for key in _SCALED_GROUP_KEYS if key in group}
+            rates = {key: _as_number(group[key]) for key in _SCALED_GROUP_KEYS if key in group and key not in own_keys}
             for key, rate in rates.items():
                 _assign(group, key, new if rate == base or not base else new * (rate / base))
             for scheduler in schedulers:

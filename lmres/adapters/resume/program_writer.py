@@ -34,7 +34,7 @@ from lmres.adapters.resume.cross_rank import CrossRankRules
 from lmres.adapters.resume.progress import CapturedLoop
 from lmres.adapters.resume.sandbox import PLACEHOLDER
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.setup_changes import MAX_VARYING, VARYING_KEY, SetupChanges
+from lmres.adapters.resume.setup_changes import MAX_VARYING, VARYING_KEY, SetupChanges, is_data
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT, ProgramContents, optimizer_state_tensors
 from lmres.adapters.spi.engine import Memory
@@ -622,12 +622,13 @@ class ProgramWriter(VariableWriter):
     def _check_settings(self, differences: Sequence[compare.VariableDifference]) -> None:
         """Report the settings that differ from those of the captured process."""
         changes = self._changes
+        settings = changes.select(differences, "setting")
+        if settings and not self._contents.has_changed_inputs(changes.old_setup):
+            plain = (diff.path for diff in settings if not is_data(diff))
+            paths = dict.fromkeys([*self._learned.get(VARYING_KEY, ()), *plain])
+            self._learned[VARYING_KEY] = list(paths)[:MAX_VARYING]
         if not changes.is_new_job:  # within one job, a difference is more often accidental than a change by the user
-            settings = changes.select(differences, "setting")
             self._findings.possible_differences.extend(map(str, settings))
-            if settings and not self._contents.has_changed_inputs(changes.old_setup):
-                paths = dict.fromkeys([*self._learned.get(VARYING_KEY, ()), *(diff.path for diff in settings)])
-                self._learned[VARYING_KEY] = list(paths)[:MAX_VARYING]
             return
 
         edited = changes.edited_values(differences)

@@ -162,8 +162,7 @@ class SetupChanges:
         def is_edited(diff: VariableDifference) -> bool:
             category = self.classify(diff)
             if category == "setting":
-                is_data = isinstance(diff.saved, Description) or diff.path.startswith("the length of")
-                return is_data or self.new_inputs is not None
+                return is_data(diff) or self.new_inputs is not None
             return category != "name" and self._is_written(diff.live) and not self._varies(diff)
 
         return [diff for diff in differences if diff.is_from_setup and is_edited(diff)]
@@ -197,7 +196,7 @@ class SetupChanges:
             diff.path.partition("[")[0] for diff in differences if diff.path.endswith(parameter_suffixes)
         }
 
-        def is_data(diff: VariableDifference) -> bool:
+        def is_other_data(diff: VariableDifference) -> bool:
             variable, _, _ = diff.path.removeprefix("the length of ").partition("[")
             if variable in checkpoint_variables:
                 return False
@@ -210,7 +209,7 @@ class SetupChanges:
                 return self.classify(diff) == "name" and os.stat(diff.live).st_mtime < job_began_s  # noqa: PTH116
             return False
 
-        return [diff for diff in differences if diff.is_from_setup and is_data(diff)]
+        return [diff for diff in differences if diff.is_from_setup and is_other_data(diff)]
 
     def is_edited(self, path: object, old: object, new: object) -> bool:
         """Return whether this resume is an update whose edit or command line accounts for a changed value."""
@@ -255,7 +254,7 @@ class SetupChanges:
             names = (name for name, value in self.new_setup.life.items() if value == str(new) and name.isupper())
             return any(self._is_written(name) for name in names if self.old_setup.life.get(name) == str(old))
         if type(old) is str:
-            return diff.path in self.varying or any(
+            return (diff.path in self.varying and not self._is_written(new)) or any(
                 type(old_id) is str and len(old_id) >= MIN_DISTINCTIVE_LENGTH and old.replace(old_id, new_id) == new
                 for old_id, new_id in self.process_id_pairs
             )
@@ -280,3 +279,8 @@ class SetupChanges:
         if type(new) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
         return not self.expects_new_settings or old in _INITIAL_VALUES
+
+
+def is_data(diff: VariableDifference) -> bool:
+    """Return whether a difference is in an object or in the length of a container, rather than in a plain value."""
+    return isinstance(diff.saved, Description) or diff.path.startswith("the length of")

@@ -1,11 +1,12 @@
 """Finds the roots of the object graph: the program's running frames and the globals of the user's modules."""
 
+import dis
 import functools
 import os
 import re
 import sys
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from inspect import CO_OPTIMIZED
 from pathlib import Path
@@ -117,8 +118,12 @@ class Scope:
     names: dict[str, object] | None = None
     is_of_setup: bool = False
     """Whether the frame's loops belong to the setup, in which case their positions are not captured."""
+    only: frozenset[str] | None = None
+    """For an installed module, the names that belong to the program."""
 
     def variables(self) -> dict[str, Any]:
+        if self.names is not None and self.only is not None:
+            return {name: self.names[name] for name in sorted(self.only) if name in self.names}
         if self.names is not None:
             return {name: value for name, value in list(self.names.items()) if not _is_generated_global(name)}
         assert self.frame is not None
@@ -184,7 +189,37 @@ def scopes(frame: FrameType | None, *, setup_only: bool = False, setup_calls: Ca
     user_globals = (caller.f_globals for caller in running if is_user_file(caller.f_code.co_filename))
     for namespace in (*user_globals, *_user_module_globals(len(sys.modules), sys.modules.get("__main__"))):
         by_name.setdefault(str(namespace.get("__name__")), Scope(None, namespace))
+    for module, names in _assigned_numbers(running):
+        earlier = by_name.get(f"{module.__name__}:assigned", Scope(None, only=names))
+        by_name[f"{module.__name__}:assigned"] = Scope(None, vars(module), only=names | (earlier.only or names))
     return by_name
+
+
+def _assigned_numbers(running: Sequence[FrameType]) -> Iterator[tuple[ModuleType, frozenset[str]]]:
+    """Yield each installed module in which the running user code assigns numbers, with their names."""
+    for caller in running:
+        for variable, attributes in _assigned_attributes(caller.f_code).items():
+            module = caller.f_globals.get(variable)
+            if type(module) is ModuleType and not is_user_module(module.__name__):
+                numbers = frozenset(name for name in attributes if type(vars(module).get(name)) in (int, float))
+                if numbers:
+                    yield module, numbers
+
+
+@functools.lru_cache(maxsize=256)
+def _assigned_attributes(code: CodeType) -> dict[str, set[str]]:
+    """Return for each global the attributes that user code may assign on it, as in ``name.attribute += 1``."""
+    attributes: dict[str, set[str]] = {}
+    loaded: list[str] = []
+    for instruction in dis.get_instructions(code) if is_user_file(code.co_filename) else ():
+        if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+            loaded.append(instruction.argval)
+        elif instruction.opname == "STORE_ATTR":
+            for variable in loaded:
+                attributes.setdefault(variable, set()).add(instruction.argval)
+        if instruction.opname.startswith(("STORE_", "POP_")):
+            loaded.clear()
+    return attributes
 
 
 @functools.lru_cache(maxsize=1)

@@ -11,6 +11,8 @@ import pytest
 from lmres.drill.cluster import Node, wait_until
 from lmres.link.code import CODE_DIR
 from tests.e2e.kit import cluster as e2e
+from tests.e2e.kit.prefixed import WAIT_S, Shell
+from tests.e2e.kit.running import PROGRAMS
 
 TRAIN = """\
 import sys
@@ -151,3 +153,22 @@ def test_a_node_without_the_version_does_not_train(tmp_path: Path, unedited_resu
         allow(project, 30)
         assert late.wait_exit() == 0
         assert printed(late, "result") == unedited_result
+
+
+def test_a_new_job_tells_noise_from_an_edit(tmp_path: Path) -> None:
+    source = (
+        "import os, random\nos.environ['STEP_S'] = '0.05'\nnonce = random.SystemRandom().random()\nmax_tokens = 2e9\n"
+    )
+    source += (PROGRAMS / "state" / "stumbles.py").read_text()
+    line = "lmres run --id same --checkpoints files -- torchrun train.py --steps 9000"
+    with Shell(tmp_path / "run", is_forked=True) as shell:
+        shutil.copy(PROGRAMS / "state" / "common.py", shell.folder)
+        for number, text in enumerate((source, source, source.replace("2e9", "3e9"))):
+            (shell.folder / "train.py").write_text(text)
+            job = shell.start(line)
+            wait_until("a snapshot", lambda: shell.log.count("the run is protected") > number)  # noqa: B023
+            assert shell.run("lmres stop") == [0] and job.wait(WAIT_S) == 1
+        _, _, unchanged, edited = shell.log.split("lmres run: run same")
+        assert "no edit explains these differences from the earlier job: nonce" in unchanged
+        assert "not exactly" not in unchanged
+        assert "not exactly, and repeats 0 steps: max_tokens was 2000000000.0, is 3000000000.0\n" in edited

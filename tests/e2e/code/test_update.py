@@ -75,3 +75,36 @@ def test_a_framework_that_loads_its_own_checkpoint(tmp_path, name):
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[name])
     with nursery_with(IMPORTED[name]) as nursery:
         assert_update_equals_change(nursery, tmp_path, name, python=str(PYTHON), preload=True, imported=imported)
+
+
+MEGATRON_CHECKPOINT = {
+    "    total = 0.0\n": """    total = 0.0
+    if os.path.exists("own.pt"):
+        saved = torch.load("own.pt", weights_only=False)
+        optimizer.load_state_dict(saved["optimizer"])
+        schedule.load_state_dict(saved["schedule"])
+""",
+    "        pace(step + 1)\n": """        print("rate", optimizer.param_groups[0]["lr"])
+        if step % 4 == 3:
+            torch.save({"optimizer": optimizer.state_dict(), "schedule": schedule.state_dict()}, "own.pt")
+""",
+}
+
+
+def test_megatron_follows_the_new_schedule_despite_its_own_checkpoint(tmp_path):
+    (source,) = (path.read_text() for path in PROGRAMS.rglob("with_megatron.py"))
+    for old, new in MEGATRON_CHECKPOINT.items():
+        assert old in source
+        source = source.replace(old, new)
+    script = tmp_path / "train.py"
+    script.write_text(source)
+    with nursery_with(IMPORTED["with_megatron.py"]) as nursery:
+        trial = Trial(nursery, tmp_path, str(script), "--steps", "30", env=TORCHRUN)
+        recorded = trial.recorded(9)
+        script.write_text(source.replace("1e-2", "4e-3"))
+        life = trial.resumed(9, settings={"trial_until_step": 14}, env={"KIT_PREVIOUS_SOURCE": source})
+        expected = trial.clean()
+    assert life.codes == [0], (life.noted("failure"), life.err)
+    rates = [line for line in life.out[0].splitlines() if line.startswith("rate")]
+    assert len(rates) == 21 and "\n".join(rates) in expected.out[0] and rates[-2] not in recorded.out[0]
+    assert any("max_lr of optimizer" in line for note in life.noted("updated") for line in note[1])

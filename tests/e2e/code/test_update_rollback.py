@@ -81,6 +81,25 @@ def test_broken_updates_leave_the_run_as_it_was(tmp_path: Path) -> None:
         assert run.cluster.all_events("update_accepted") == run.cluster.all_events("resume_degraded") == []
 
 
+def test_a_rehearsal_runs_the_pinned_code_unless_it_is_asked_not_to(tmp_path: Path) -> None:
+    with editable(tmp_path, nnodes="2:2") as run:
+        first, _ = run.cluster.form("a", "b")
+        run.wait_step(5)
+        edit(run, in_setup("print('edited', flush=True)"))
+        lmres(run.cluster, "rehearse")
+        assert "edited\n" not in first.log
+        lmres(run.cluster, "rehearse", "--from-disk")
+        assert "edited\n" in first.log
+
+
+def test_a_run_that_ends_during_the_trial_has_not_passed_it(tmp_path: Path) -> None:
+    with editable(tmp_path, nnodes="2:2") as run:
+        run.cluster.form("a", "b")
+        run.wait_step(5)
+        result = update_to(run, in_step(f"if {THIRD_STEP}: raise SystemExit(0)"))
+        assert (result.outcome, result.succeeded) == ("not_rolled_back", False) and "ended before" in result.message
+
+
 def test_updates_that_hang_are_rolled_back(tmp_path: Path) -> None:
     with editable(tmp_path, nnodes="1:1", max_restarts=0, policy="") as run:
         run.cluster.form("a")

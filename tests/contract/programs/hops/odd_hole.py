@@ -1,4 +1,4 @@
-"""A counter in the global state of an installed package, whose value reaches no variable. A hop misses it."""
+"""A counter in the global state of an installed package, whose value reaches no variable."""
 
 import json
 
