@@ -47,7 +47,7 @@ class Drill:
     def reported(self, failure_class, would_have):
         event = wait_until(f"a report of {failure_class}", lambda: self.reports(failure_class))[-1]
         assert event["reaction"] == "report" and event["would_have"].startswith(would_have), event
-        assert f"lmres would have {would_have}" in wait_until("the log", lambda: self.nodes[0].log)
+        wait_until("the log line", lambda: f"lmres would have {would_have}" in self.nodes[0].log)
         return event
 
     def plans(self):
