@@ -72,6 +72,7 @@ class KeptVersion:
         self.revision = 0
         self.has_completed_setup = False
         self.unpinned: set[str] = set()
+        self._source_folders: tuple[int, set[str]] = (-1, set())
         self._folders: dict[str, set[str]] = {}
         self._journal = f"{directory}/journal"
 
@@ -161,7 +162,10 @@ class KeptVersion:
             self._append(f"unpinned {os.fsencode(path).hex()}")
 
     def source_folders(self) -> set[str]:
-        return {os.path.dirname(path) for path in self.kept() if path.endswith(".py")}
+        if self._source_folders[0] != self.revision:
+            folders = {os.path.dirname(path) for path in self.kept() if path.endswith(".py")}
+            self._source_folders = self.revision, folders
+        return self._source_folders[1]
 
     def record_folders(self, began_s: float) -> None:
         """Record the modules that the source folders have had since the Unix time ``began_s``, unless that is known."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 MAX_FILE_BYTES = 1 << 20
+_MIN_SECRET_CHARS = 16
 
 _NAME_PATTERN = re.compile(r"""(?:["']|\$\{?|env:)([A-Za-z]\w*)\b""")
 """Matches a quoted word, a shell variable, or an OmegaConf ``env:`` interpolation."""
@@ -20,8 +21,21 @@ _IGNORED_VARIABLES = re.compile(
 """Matches secrets, and variables that differ between two launches of the same training run."""
 
 
-def referenced_env_variables(files: Iterable[str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of ``environment`` whose names appear in these files. Missing files are skipped."""
+def referenced_env_variables(
+    files: Iterable[str], environment: Mapping[str, str], *, with_short_keys: bool = False
+) -> dict[str, str]:
+    """Return the variables of ``environment`` whose names appear in these files. Missing files are skipped.
+
+    Args:
+        files: The files to search.
+        environment: The variables.
+        with_short_keys: Whether to include a token or a key that is too short for a secret, such as ``PAD_TOKEN_ID``.
+    """
+
+    def is_setting(name: str) -> bool:
+        is_short_key = bool({"TOKEN", "KEY"} & set(name.split("_"))) and len(environment[name]) < _MIN_SECRET_CHARS
+        return (with_short_keys and is_short_key) or not _IGNORED_VARIABLES.fullmatch(name)
+
     names: set[str] = set()
     for path in map(Path, files):
         with contextlib.suppress(OSError, ValueError):
@@ -32,7 +46,7 @@ def referenced_env_variables(files: Iterable[str], environment: Mapping[str, str
 
     prefixes = tuple(name for name in names if name.endswith("_") and len(name) > 2)  # as in startswith("HP_")
     referenced = sorted(name for name in environment if name in names or name.startswith(prefixes))
-    return {name: environment[name] for name in referenced if not _IGNORED_VARIABLES.fullmatch(name)}
+    return {name: environment[name] for name in referenced if is_setting(name)}
 
 
 def value_digests(variables: Mapping[str, str]) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from io import FileIO
 
 from lmres.link.code import CONFIG_SUFFIXES, MAX_FILE_BYTES, is_in_config_folder, is_named_by, is_named_config
 from lmres.link.modules import InstallLocations
@@ -90,6 +91,16 @@ def is_data(path: str, content: bytes) -> bool:
         return isinstance(value, list)
     lists = [each for each in value.values() if isinstance(each, list) and each]
     return not is_named_config(path) and any(_lists_data(each, os.path.dirname(path)) for each in lists)
+
+
+def may_have_settings(path: str) -> bool:
+    """Return whether a file that ``is_data`` has rejected is a small JSON object, which can hold settings too."""
+    try:
+        with FileIO(path) as file:
+            content = file.read(MAX_FILE_BYTES + 1)
+    except OSError:
+        return False
+    return len(content) <= MAX_FILE_BYTES and content.lstrip().startswith(b"{")
 
 
 def _lists_data(items: list[object], folder: str) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import sys
 
-from lmres.adapters.code.selection import ProgramPaths, is_data, is_state_or_credential
+from lmres.adapters.code.selection import ProgramPaths, is_data, is_state_or_credential, may_have_settings
 from lmres.link import code
 from lmres.link.code import CONFIG, LIVE, SOURCE, CodeSettings, KeptVersion, absolute, changed_at, read_disk
 from lmres.system.log_output import write_log_line
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     T = TypeVar("T")
 
+MAX_OTHER_INPUTS = 16
 MAX_READ_SOURCES = 64
 """A setup that opens more Python files than this without importing them is scanning a package, and keeps none."""
 
@@ -47,7 +48,7 @@ class CodeSession:
     Attributes:
         is_active: False after an error.
         late_imports: The edited files that were imported from their copies after the setup.
-        config_paths: The first files in a configuration format that the setup has read, whether kept or not.
+        config_paths: The files in a configuration format that the setup has read, also some that are not kept.
         must_watch_writes: Whether the process uses a kept file that its training loop might rewrite.
     """
 
@@ -60,6 +61,7 @@ class CodeSession:
         self.must_watch_writes = False
         self.late_imports: set[str] = set()
         self.config_paths: set[str] = set()
+        self._other_inputs = 0
         self._is_child = is_child
         self._has_ended_setup = False
         self._inherited = set(self.version.entries)
@@ -173,19 +175,33 @@ class CodeSession:
                 self._mark_live(path)
             return None
 
-        if is_state_or_credential(path):
-            return None
         entry = self.version.entries.get(path)
-        if not path.endswith(".py") and len(self.config_paths) < code.MAX_FILES[CONFIG]:
-            self.config_paths.add(path)
-        if entry is None or entry.kind != SOURCE:
+        is_state = is_state_or_credential(path)
+        if not is_state and (entry is None or entry.kind != SOURCE):
             self._record_read(path)
+        self._record_input(path, is_state=is_state)
+        if is_state:
+            return None
         if not self._is_served(path):
             return None
 
         self.version.refresh()
         self._follow_if_regenerated(path)
         return self._existing_copy(path)
+
+    def _record_input(self, path: str, *, is_state: bool) -> None:
+        """Add a file to ``config_paths``. A file that is not kept may be one of very many, so few of those count."""
+        if path in self.config_paths:
+            return
+        if path in self._reads or path in self.version.entries:
+            self.config_paths.add(path)
+        elif self.paths.is_argument(path):
+            self.config_paths.add(path)
+            if is_state or may_have_settings(path):
+                self.version.mark_unpinned(path)
+        elif not is_state and self._other_inputs < MAX_OTHER_INPUTS:
+            self._other_inputs += 1
+            self.config_paths.add(path)
 
     def _existing_copy(self, path: str) -> str | None:
         copy = self.version.copy_of(path)

@@ -8,7 +8,7 @@ import copy
 import itertools
 import math
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -196,20 +196,20 @@ class HyperparameterUpdater:
         """Return the current learning rate of each optimizer's first parameter group."""
         return [_as_number(optimizer.param_groups[0].get("lr")) for optimizer, groups in self._initial_groups if groups]
 
-    def regroup(self, earlier: Mapping[str, object]) -> list[str]:
+    def regroup(self, captured_counts: Sequence[int]) -> list[str]:
         """Give each optimizer whose number of groups has changed the settings of this setup, at the restored step.
 
         Args:
-            earlier: The initial settings of the captured process.
+            captured_counts: The number of groups of each optimizer in the snapshot.
 
         Returns:
             The display names of these optimizers and their schedulers.
         """
         regrouped = []
+        counts = {f"optimizer {index}": count for index, count in enumerate(captured_counts)}
         for optimizer, groups in self._initial_groups:
             name = next((name for name, instance in self._instances.items() if instance is optimizer), "")
-            rates = earlier.get(f"lr{_PATH_SEPARATOR}{name}")
-            if rates is None or len(groups) == (len(rates) if isinstance(rates, list) else 1):
+            if name not in counts or counts[name] == len(optimizer.param_groups):
                 continue
             schedulers = self._initial_states_of(optimizer)
             _step_to(optimizer, groups, schedulers, tuple(_step_count(scheduler) for scheduler, _ in schedulers))

@@ -104,9 +104,11 @@ class SetupInputs:
         """Return the files of the program's own modules, in the order of their import."""
         if not self.is_started:
             return []
-        modules = [module for name, module in list(sys.modules.items()) if is_user_module(name)]
-        files = [vars(module).get("__file__") for module in modules[:MAX_MODULES]]
-        return [file for file in files if file]
+        return [file for module in self.user_modules() if (file := module.get("__file__"))]
+
+    def user_modules(self) -> list[dict[str, Any]]:
+        """Return the globals of the program's own modules, in the order of their import."""
+        return [vars(module) for name, module in list(sys.modules.items()) if is_user_module(name)][:MAX_MODULES]
 
     def _config_files(self) -> list[str]:
         return [path for path in self.paths if path.endswith(CONFIG_SUFFIXES)][:MAX_FILES]

@@ -14,7 +14,7 @@ from lmres.adapters.program.clock_analysis import named_children
 from lmres.adapters.variables.nodes import Graph, Kind, is_node
 
 _EXCLUDED_VARIABLES = re.compile(
-    r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|PATH|DIR|HOME|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"
+    r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|^(PATH|HOME|TMPDIR)$|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"
 )
 """Matches environment variables that are host-specific or must not be stored."""
 _TORCH_FLAGS = {
@@ -92,10 +92,12 @@ def is_clock_reading(value: float) -> bool:
 
 def is_address(value: int) -> bool:
     """Return whether a number points into this process's memory, as the result of ``id`` or ``data_ptr`` does."""
+    if value >> 32 <= 0:
+        return False
     regions = (
         line.partition(" ")[0].split("-") for line in Path("/proc/self/maps").read_text(errors="replace").splitlines()
     )
-    return value >> 32 > 0 and any(int(start, 16) <= value < int(end, 16) for start, end in regions)
+    return any(int(start, 16) <= value < int(end, 16) for start, end in regions)
 
 
 def shift_timestamps(

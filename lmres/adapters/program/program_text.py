@@ -23,17 +23,18 @@ class ProgramText:
 
     Args:
         modules: The globals of the program's modules.
-        main_files: The source files on the stack, which are searched for the names of environment variables.
     """
 
-    def __init__(self, modules: Iterable[Mapping[str, object]] = (), main_files: Iterable[str] = ()) -> None:
+    def __init__(self, modules: Iterable[Mapping[str, object]] = ()) -> None:
         session = code_sessions.current()
         files = (module.get("__file__") for module in modules)
-        self._sources = [file for file in files if type(file) is str and is_user_file(file)]
+        sources = {file for file in files if type(file) is str and is_user_file(file)}
+        self._sources = sorted(sources)
         self._are_configs_known = session is not None
-        self._configs = sorted(session.config_paths) if session is not None else []
-        searched = map(code_sessions.pinned_path, [*filter(is_user_file, main_files), *self._configs])
-        self._words = [*sys.argv[1:], *referenced_env_variables(searched, os.environ).values()]
+        self._configs = sorted(session.config_paths - set(map(os.path.abspath, sources))) if session is not None else []
+        searched = map(code_sessions.pinned_path, [*self._sources, *self._configs])
+        variables = referenced_env_variables(searched, os.environ, with_short_keys=True)
+        self._words = [*sys.argv[1:], *variables.values()]
 
     def digest(self) -> str | None:
         """Return a digest of all inputs except the source, or None if it is unknown which files the setup has read."""

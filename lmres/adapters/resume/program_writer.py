@@ -637,10 +637,20 @@ class ProgramWriter(VariableWriter):
         others = changes.other_values(differences)
         if others:
             self._findings.environment_changes.append("values")
-        if ranks.is_primary() and len(edited) > MAX_SHOWN_FINDINGS:
-            write_log_line(f"lmres: this job has changed settings: {_list_values(edited)}")
-        if ranks.is_primary() and others:
-            write_log_line(f"lmres: no edit explains these differences from the earlier job: {_list_values(others)}")
+        reported = {diff.path for diff in self._data_changes}
+        names = [diff for diff in changes.other_names(differences) if diff.path not in reported]
+        remaining = {diff.path for diff in differences}
+        lists = {
+            "this job has changed settings": edited if len(edited) > MAX_SHOWN_FINDINGS else [],
+            "no edit explains these differences from the earlier job": others,
+            "this job has other names or paths": [diff for diff in names if not self._is_renamed(diff)],
+            "these values keep their earlier state, although an edit may have changed them": [
+                diff for diff in changes.overwritten_values(self.setup_differences) if diff.path not in remaining
+            ],
+        }
+        for heading, values in lists.items():
+            if values and ranks.is_primary():
+                write_log_line(f"lmres: {heading}: {_list_values(values)}")
 
     def _check_loaders(self) -> None:
         """Report the problems that occurred while the data loaders were repositioned."""

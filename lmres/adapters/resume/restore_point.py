@@ -217,7 +217,7 @@ class RestorePoint:
         else:
             changed_settings = []
 
-        regrouped = self._schedules.regroup(attempt.captured.metadata.set_up.built) if changed_settings else []
+        regrouped = self._schedules.regroup(attempt.captured.group_counts) if changed_settings else []
         applied = [change for change in changed_settings if hyperparameters.owner_name(change) in regrouped]
         attempt.verifier.findings.differences.extend(map(str, applied))
         changed_settings = [change for change in changed_settings if change not in applied]

@@ -181,6 +181,21 @@ class SetupChanges:
             and not self._varies(diff)
         ]
 
+    def other_names(self, differences: Iterable[VariableDifference]) -> list[VariableDifference]:
+        """Return the paths and generated names in the user's code that differ and are not known to vary."""
+        names = (diff for diff in self.select(differences, "name") if diff.is_user_code)
+        return [diff for diff in names if not is_withheld(diff.saved) and not self._varies(diff)]
+
+    def overwritten_values(self, differences: Iterable[VariableDifference]) -> list[VariableDifference]:
+        """Return the floats that the restore takes for state of a user checkpoint, although an edit may explain them."""
+        return [
+            diff
+            for diff in self.select(differences, "loaded")
+            if type(diff.live) is float
+            and self._is_written(diff.live)
+            and self.is_from_user_checkpoint(diff.path, diff.saved, diff.live)
+        ]
+
     def data_changes(
         self, differences: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
     ) -> list[VariableDifference]:

@@ -94,7 +94,7 @@ class ProgramUpdate:
         )
         """Whether the setup has loaded a checkpoint of this training, as opposed to data or pretrained weights."""
         settings = changes.select(setup_differences, "setting")
-        variables = [diff for diff in settings if not _HYPERPARAMETER_PATH.search(diff.path)]
+        variables = [diff for diff in settings if not _is_hyperparameter(diff)]
         self._edit.add_settings(variables[:MAX_REPORTED_SETTINGS])
         self._renew_identity()
 
@@ -211,7 +211,7 @@ class ProgramUpdate:
         schedules = self._schedules
         changed = hyperparameters.diff_settings(self._changes.old_setup.built, self._changes.new_setup.built)
         old_rates = schedules.learning_rates()
-        regrouped = schedules.regroup(self._changes.old_setup.built)
+        regrouped = schedules.regroup(self._attempt.captured.group_counts)
         rebuilt = [diff for diff in changed if hyperparameters.owner_name(diff) in regrouped]
         changed = [diff for diff in changed if diff not in rebuilt]
         if self._has_loaded_progress:  # a value that the edit does not explain may depend on the step of the checkpoint
@@ -244,7 +244,7 @@ class ProgramUpdate:
         for diff in self._setup_differences:
             if not diff.is_from_setup or diff.live is MISSING or diff.path not in remaining:
                 continue
-            if _HYPERPARAMETER_PATH.search(diff.path):
+            if _is_hyperparameter(diff):
                 continue
             if self._changes.classify(diff) == "setting" or self._edit.explains(diff.path, diff.saved, diff.live):
                 yield diff
@@ -274,6 +274,10 @@ class ProgramUpdate:
                 name = path if type(key) is int else key
                 if type(value) in (int, float, bool) and edit.replaces(name, value):
                     yield f"{nodes.path_of(path, node, key)} is still {value!r} after loading the checkpoint"
+
+
+def _is_hyperparameter(diff: VariableDifference) -> bool:
+    return not diff.is_user_code and bool(_HYPERPARAMETER_PATH.search(diff.path))
 
 
 def _is_rate(diff: VariableDifference) -> bool:

@@ -154,6 +154,11 @@ class SnapshotReader:
         return dict(self.loaded.meta["extra_tensors"])
 
     @property
+    def group_counts(self) -> list[int]:
+        """The number of parameter groups of each optimizer."""
+        return [len(optimizer["groups"]) for optimizer in self.loaded.meta["optimizers"]]
+
+    @property
     def has_graph(self) -> bool:
         """Whether the snapshot contains an object graph. Formats 1 to 4 do not."""
         return GRAPH in self.item_names

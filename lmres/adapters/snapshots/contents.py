@@ -139,8 +139,9 @@ class ProgramContents:
 
         process_variables = {name: os.environ.get(name, "") for name in PER_PROCESS_ENV_VARS}
         modules = [scope.names for scope in scopes(frame).values() if scope.names is not None]
+        modules += self.inputs.user_modules()
         source_hashes = _source_hashes(modules)
-        self.text = ProgramText(modules, {caller.f_code.co_filename for caller in program_stack(frame)})
+        self.text = ProgramText(modules)
         self.setup_metadata = SetupMetadata(
             built=hyperparameters.initial_settings(self._engine.objects),
             numbers=numeric_cli_options(),

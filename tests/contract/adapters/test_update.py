@@ -196,6 +196,21 @@ def test_an_update_that_unfreezes_layers_keeps_the_state_of_the_others(nursery, 
     assert job.updated(UNFREEZE, ("AdamW(head,", f"AdamW({groups},")).last_words == expected
 
 
+def test_a_group_that_the_setup_adds_is_no_change(nursery, tmp_path):
+    source = edited(
+        SOURCE,
+        ("model = net(32)", "model = net(32); *body, weight, bias = model.parameters()"),
+        ("AdamW(model.parameters(),", "AdamW(body,"),
+        ("# end of setup", "optimizer.add_param_group({'params': [weight, bias], 'lr': 0.01})"),
+        ("step += 1", "step += 1; optimizer.param_groups[1]['lr'] *= 0.9; optimizer.param_groups[1]['eps'] *= 2"),
+        (f"torch.optim.lr_scheduler.{LAMBDA}", "torch.optim.lr_scheduler.StepLR(optimizer, 5)"),
+    )
+    job = Job(nursery, tmp_path, source=source)
+    life = job.updated(("# loop head", "# a comment"), same=True)
+    assert report(life) == ("", "")
+    assert life.last_words == job.recorded.last_words
+
+
 @pytest.mark.parametrize(
     "edit", [("AdamW(", "RMSprop("), ("AdamW(model.parameters(),", "AdamW([*model.parameters()][1:],")]
 )

@@ -156,15 +156,16 @@ def test_a_node_without_the_version_does_not_train(tmp_path: Path, unedited_resu
 
 
 def test_a_new_job_tells_noise_from_an_edit(tmp_path: Path) -> None:
-    source = (
-        "import os, random\nos.environ['STEP_S'] = '0.05'\nnonce = random.SystemRandom().random()\nmax_tokens = 2e9\n"
-    )
+    source = "import os, random\nos.environ['STEP_S'] = '0.05'\nnonce = random.SystemRandom().random()\n"
+    source += "exec(open('settings.py').read())\n"
+    settings = "max_tokens = 2e9\ncorpus = 's3://bucket/v2e9'\n"
     source += (PROGRAMS / "state" / "stumbles.py").read_text()
     line = "lmres run --id same --checkpoints files -- torchrun train.py --steps 9000"
     with Shell(tmp_path / "run", is_forked=True) as shell:
         shutil.copy(PROGRAMS / "state" / "common.py", shell.folder)
-        for number, text in enumerate((source, source, source.replace("2e9", "3e9"))):
-            (shell.folder / "train.py").write_text(text)
+        (shell.folder / "train.py").write_text(source)
+        for number, text in enumerate((settings, settings, settings.replace("2e9", "3e9"))):
+            (shell.folder / "settings.py").write_text(text)
             job = shell.start(line)
             wait_until("a snapshot", lambda: shell.log.count("the run is protected") > number)  # noqa: B023
             assert shell.run("lmres stop") == [0] and job.wait(WAIT_S) == 1
@@ -172,3 +173,4 @@ def test_a_new_job_tells_noise_from_an_edit(tmp_path: Path) -> None:
         assert "no edit explains these differences from the earlier job: nonce" in unchanged
         assert "not exactly" not in unchanged
         assert "not exactly, and repeats 0 steps: max_tokens was 2000000000.0, is 3000000000.0\n" in edited
+        assert "other names or paths: corpus was 's3://bucket/v2e9', is 's3://bucket/v3e9'" in edited

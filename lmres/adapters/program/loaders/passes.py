@@ -278,7 +278,8 @@ def _sampler_sizes(loader: DataLoader) -> tuple[int, int]:
     """Return the number of batches and of samples per pass. Either is 0 if it is unknown."""
     try:
         return loader_length(loader), len(loader.sampler)
-    except (TypeError, NotImplementedError):
+    except Exception as error:  # beside a batch sampler, torch never asks for this length, so it may raise anything
+        reraise_if_from_signal(error)
         return loader_length(loader), 0
 
 
