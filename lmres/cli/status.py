@@ -329,6 +329,8 @@ def _warm_worker_lines(nodes: Sequence[NodeStatus], local_world_size: int | None
     ]
     if pending:
         text = f"warm workers are not ready yet on {', '.join(pending)}: a restart is slower until they are"
+        if reasons := dict.fromkeys(node.cold_reason for node in nodes if node.cold_reason):
+            text += f" ({join_truncated(list(reasons), 2)})"
     else:
         text = "warm workers are ready on every node"
     return ["", *wrap(text, width=width)]

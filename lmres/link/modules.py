@@ -247,6 +247,9 @@ def list_imported_modules() -> list[str]:
         spec = _namespace_of(module).get("__spec__")
         if spec is None or spec.name != name or name.partition(".")[0] in ("lmres", "__main__", "sitecustomize"):
             continue
+        parents = (name.rsplit(".", depth)[0] for depth in range(1, name.count(".") + 1))
+        if not all(parent in sys.modules for parent in parents):  # the import of its package has failed
+            continue
         if locations.is_installed(spec):
             names.append(name)
         elif "." not in name:

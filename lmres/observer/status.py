@@ -100,6 +100,7 @@ class NodeStatus:
     heartbeat_moved: bool | None = None
     step: int | None = None
     warm_workers: int | None = None
+    cold_reason: str | None = None
     state: VaultSummary | None = None
     failure_domain: str
     strikes: int = 0
@@ -666,6 +667,7 @@ def _node_status(
         step=step,
         worker_pids=worker_pids,
         warm_workers=lease.warm if lease is not None else None,
+        cold_reason=lease.cold_reason if lease is not None else None,
         state=lease.keeping if lease is not None else None,
         strikes=strikes,
         restarts_left=ready.restarts_left if ready is not None else None,

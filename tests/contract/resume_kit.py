@@ -434,7 +434,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
             note("numbers")(message.detail) if hasattr(message, "trouble") else note("losses")(*message.losses)
         ),
         report_and_exit=lambda found: note("off")(found.detail),
-        report_protection_off=note("off"),
+        report_protection_off=lambda reason, is_final=True: note("off" if is_final else "suspended")(reason),
         report_protection_on=note("armed"),
         report_replay_coverage=note("replays"),
         report_cannot_seek=note("unsought"),

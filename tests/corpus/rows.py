@@ -157,6 +157,14 @@ FAILING = [
     *own("failing", "sqlite_metrics.py", save=24),
     *own("failing", "uuid_log.py", needs_files=True, varies=["logs/*"]),
     *own("failing", "fsdp1_evaluates_first.py", ranks=2, edge=21),
+    *own("failing", "copies_of_checkpoints.py", needs_files=True, varies=["output/*"]),
+    *own("failing", "partial_accumulation.py", ranks=2, edge=24),
+    *own("failing", "refuses_old_output.py", ", setup", needs_files=True),
+    *own("failing", "shared_epoch.py", edge=24),
+    *own("failing", "table_as_sharded_tensor.py", ranks=2),
+    *own("failing", "tally_in_rerun_steps.py", edge=24),
+    *own("failing", "unused_meta_optimizer.py"),
+    *own("failing", "uploader_in_flight.py"),
 ]
 
 EFFECTS = [

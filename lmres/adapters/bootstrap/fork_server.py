@@ -14,8 +14,9 @@ program sets environment variables to other values than the imports saw, the chi
 is a slightly delayed cold start with the same pid.
 
 The server and the agent exchange JSON messages with a 4-byte length prefix over a stream socket. The agent sends module
-names as it learns them, and the server replies after importing each batch. A message with an environment and five file
-descriptors requests a worker.
+names as it learns them, and the server replies after importing each batch. It reports at once if an import reads a
+variable whose value is unknown, and tells on request which modules depend on a reader. A message with an environment
+and five file descriptors requests a worker.
 """
 
 from __future__ import annotations
@@ -86,12 +87,16 @@ def serve() -> Callable[[], None]:
     sys.modules.pop(linux.__name__)  # a cold worker has not imported this module yet
     del vars(sys.modules["lmres.system"])["linux"]
 
+    def report_unknown_value(variable: str) -> None:
+        if variable in message.get("unknown", ()):
+            _send(channel, {"kind": "read", "variable": variable})
+
     try:
         # Python 3.15 counts as initialized only after ``site``. Until then, torch does not count its references to
         # Python objects, so tensors would be freed while in use.
         if not ctypes.pythonapi.Py_IsInitialized():
             raise CannotStartWarm("torch cannot be used during the startup of this Python version")
-        preimporter = Preimporter(InstallLocations())
+        preimporter = Preimporter(InstallLocations(), report_unknown_value)
         env_block = _EnvironmentBlock(token_placeholder)
         while True:
             if "modules" in message:
@@ -102,6 +107,8 @@ def serve() -> Callable[[], None]:
                 gc.collect()
                 gc.freeze()  # otherwise garbage collection in a worker would touch all copy-on-write pages
                 _send(channel, {"kind": "ready", "pid": os.getpid(), **preimporter.summary()})
+            elif "dependents" in message:
+                _send(channel, {"kind": "dependents", "modules": preimporter.graph.dependents(message["dependents"])})
             elif _fork_worker(channel, message["agent"], descriptors):
                 break
             message, descriptors = _receive(channel)
@@ -307,7 +314,11 @@ def _become_worker(
     try:
         env_block.write_token(env[TOKEN_VARIABLE])
         output.connect(stream_fds)
-        for name in (__name__, Preimporter.__module__):  # a cold worker does not import these modules
+        for name in (
+            __name__,
+            Preimporter.__module__,
+            type(preimporter.graph).__module__,
+        ):  # a cold worker does not import these modules
             sys.modules.pop(name, None)
         os.environ.clear()
         os.environ.update(

@@ -7,7 +7,8 @@ a violation raises ``CannotStartWarm`` with the name of the module to skip:
 2. An import leaves no open accelerator, child process or thread behind, and draws no random numbers.
 3. No import fails, because that would leave a partially imported package behind.
 
-``EnvReadTracker`` records the environment variables that the imports read, and the agent evaluates them. If the program
+``EnvReadTracker`` records the environment variables that each module reads at its import, and the agent evaluates them.
+``ImportGraph`` tells which other modules need such a module, so that the next server skips all of them. If the program
 sets a variable between two imports, the variable is *preset* here at the same position. A worker starts without the
 variable and sets it itself, which ``fork_server`` verifies.
 
@@ -28,6 +29,7 @@ from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
+from lmres.adapters.bootstrap.import_graph import ImportGraph, importing_module
 from lmres.link.modules import (
     ALL_VARIABLES,
     ENV_ENTRY_PREFIX,
@@ -112,7 +114,7 @@ def _with_parents(names: Iterable[str]) -> Iterable[str]:
 class Preimporter:
     """Imports modules and checks them for side effects. During imports, it is the first finder in ``sys.meta_path``."""
 
-    def __init__(self, install_paths: InstallLocations) -> None:
+    def __init__(self, install_paths: InstallLocations, on_read: Callable[[str], None] = lambda _: None) -> None:
         for name in ("sitecustomize", "usercustomize"):  # these must run before all other imports
             spec = PathFinder.find_spec(name)
             if spec is None:
@@ -127,7 +129,8 @@ class Preimporter:
         self._error: CannotStartWarm | None = None
         self._order = ImportOrderRecorder()
         self._working_dir = os.getcwd()  # noqa: PTH109
-        self._environ = EnvReadTracker()
+        self._environ = EnvReadTracker(on_read)
+        self.graph = ImportGraph()
         self._device_counts = DeviceCountProxy()
         self.changed_variables: dict[str, str | None] = {}
         """The environment variables that the imports have changed. None marks a deleted variable."""
@@ -139,6 +142,7 @@ class Preimporter:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
         sys.meta_path.insert(0, self)
         self._environ.install()
+        self.graph.install()
         rng_state = _random_state()
         try:
             for name in _with_parents(names):
@@ -155,6 +159,7 @@ class Preimporter:
                     raise CannotStartWarm(f"import {name} draws random numbers", name)
                 _check_side_effects(name)
         finally:
+            self.graph.uninstall()
             self._environ.uninstall()
             self._device_counts.uninstall()
             sys.meta_path.remove(self)
@@ -188,7 +193,7 @@ class Preimporter:
         return [
             (index, name, value)
             for index, name, value in self._preset_variables
-            if name in self._environ.first_readers or name.startswith(LOAD_TIME_ENV_PREFIXES)
+            if name in self._environ.readers or name.startswith(LOAD_TIME_ENV_PREFIXES)
         ]
 
     def _import(self, name: str) -> None:
@@ -252,7 +257,7 @@ class Preimporter:
         stamps = {path: file_stamp(path) for path in sorted(paths)}
         assignments = [without_value(entry) for entry in self._order.entries.values()]
         return {
-            "by": self._environ.first_readers,
+            "readers": {variable: list(modules) for variable, modules in self._environ.readers.items()},
             "set": assignments,
             "set_by_imports": [entry for entry in assignments if env_name_of(entry) in self.changed_variables],
             "files": {path: stamp for path, stamp in stamps.items() if stamp is not None},
@@ -264,12 +269,17 @@ class Preimporter:
 
 
 class EnvReadTracker:
-    """Records which environment variables are read through ``os.environ``, and by which import."""
+    """Records which environment variables are read through ``os.environ``, and by which import.
 
-    def __init__(self) -> None:
+    Args:
+        on_read: Called with the name of each variable at its first read.
+    """
+
+    def __init__(self, on_read: Callable[[str], None] = lambda _: None) -> None:
         self.current_import = ""
-        self.first_readers: dict[str, str] = {}
-        """Maps each variable to the first import that read it. ``ALL_VARIABLES`` means that all were listed."""
+        self.readers: dict[str, dict[str, None]] = {}
+        """The modules whose own code has led to a read, by variable. ``ALL_VARIABLES`` means that all were listed."""
+        self._on_read = on_read
         self.rank_variables = {"RANK", "LOCAL_RANK"}
         """The rank variables that come from the launcher and that the program does not overwrite."""
         self._originals = {name: vars(type(os.environ))[name] for name in ("__getitem__", "__iter__", "__len__")}
@@ -291,13 +301,14 @@ class EnvReadTracker:
         def wrapper(env: object, *keys: object) -> object:
             key = keys[0] if keys else ALL_VARIABLES
             name = os.fsdecode(key) if isinstance(key, (str, bytes)) else repr(key)
-            if name not in self.first_readers:
-                reader = sys._getframe()
-                while reader.f_back and reader.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
-                    reader = reader.f_back
-                module = reader.f_globals.get("__name__")
-                if module not in ENV_LISTING_MODULES and not (module in RANK_READERS and name in self.rank_variables):
-                    self.first_readers[name] = self.current_import
+            reader = sys._getframe()
+            while reader.f_back and reader.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
+                reader = reader.f_back
+            module = reader.f_globals.get("__name__")
+            if module not in ENV_LISTING_MODULES and not (module in RANK_READERS and name in self.rank_variables):
+                if name not in self.readers:
+                    self._on_read(name)
+                self.readers.setdefault(name, {})[importing_module(reader) or self.current_import] = None
             return original(env, *keys)
 
         return wrapper

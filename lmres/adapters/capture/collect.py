@@ -182,7 +182,9 @@ class _ItemTable:
         view = unexpand(source)
         shape = view.shape
         stride = view.stride()
-        if view.numel():
+        wrapper = wrapper_subclass_of(tensor)
+        self.has_subclasses |= wrapper is not None
+        if view.numel() and len(subclasses.local_shards(tensor)) == 1:
             memory_key = (view.data_ptr(), shape, stride, view.dtype, view.device)
         else:
             memory_key = None
@@ -209,8 +211,7 @@ class _ItemTable:
         self.items.append(
             TensorItem(name=name, tensor=view, is_parameter=is_parameter, device_rows=device_rows, is_mask=is_mask)
         )
-        if (wrapper := wrapper_subclass_of(tensor)) is not None:
-            self.has_subclasses = True
+        if wrapper is not None:
             metadata["wrapper"] = subclasses.describe(
                 wrapper, lambda key, inner: self.add_tensor(f"{name}.{key}", inner, where)
             )

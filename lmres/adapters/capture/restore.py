@@ -216,7 +216,12 @@ class _RestorePlan:
     def _cuda_generators(self) -> list[tuple[int, str]]:
         """Return ``(device index, item)`` for each CUDA RNG state, remapped if this rank now uses other devices."""
         captured = self._meta["rng"]["cuda"]
-        current_devices = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors.values())
+        current_devices = devices_in_use(
+            shard
+            for tensors in self._parameters.values()
+            for tensor in tensors.values()
+            for shard in subclasses.local_shards(tensor)
+        )
         if len(current_devices) == len(captured):
             indices = current_devices
         else:
@@ -360,7 +365,11 @@ class _RestorePlan:
         elif metadata is not None and wrapper is not None:
             for name, inner_item in metadata["inner"][1:]:
                 get_tensor = self._tensor_getter(primary_tensor(tensor, where))
-                current = getattr(wrapper, name, None)
+                current = (
+                    getattr(wrapper, name, None)
+                    if hasattr(type(wrapper), "__tensor_flatten__")
+                    else subclasses.inner_tensors(wrapper).get(name)
+                )
                 value = get_tensor(inner_item, current)
                 if value is not current:
                     self.actions.append(partial(setattr, wrapper, name, value))
@@ -655,7 +664,7 @@ class _RestorePlan:
     def _plan_gradients(self) -> None:
         for item, parameters in self._parameters.items():
             for parameter in parameters.values():
-                if parameter.is_leaf:
+                if not subclasses.has_sharded_tensors([parameter]) and parameter.is_leaf:
                     self._plan_gradient(item, parameter)
 
     def _plan_gradient(self, item: str, parameter: torch.Tensor) -> None:

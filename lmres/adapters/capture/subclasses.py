@@ -1,5 +1,7 @@
 """Flatten and rebuild wrapper tensor subclasses through torch's ``__tensor_flatten__`` protocol.
 
+A ``ShardedTensor`` lacks that protocol. Its local shards are its inner tensors, and their offsets are its context.
+
 The first inner tensor represents the subclass among a snapshot's items. That item's metadata has a ``wrapper`` entry:
 
 | key | value |
@@ -10,7 +12,7 @@ The first inner tensor represents the subclass among a snapshot's items. That it
 | ``is_packed`` | true if the first inner tensor alone may not hold the outer tensor's values, as with quantization |
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -20,18 +22,36 @@ from lmres.adapters.capture.values import Json, decode, encode
 from lmres.errors import CaptureError, UnsupportedState
 from lmres.system.classes import subclasses
 
+_NO_SHARD = torch.empty(0, device="cpu")
+
 
 def wrapper_subclass_of(tensor: torch.Tensor) -> Any:
     """Return the tensor, or a DTensor's local shard, if it is a wrapper subclass. Otherwise return None."""
     cls = type(tensor)
     if not hasattr(cls, "__tensor_flatten__") or cls.__name__ == "AsyncCollectiveTensor":
-        return None
+        return tensor if hasattr(cls, "local_shards") else None
     if issubclass(cls, dtensor_class() or ()):
         return wrapper_subclass_of(tensor._local_tensor)
     return tensor
 
 
-def inner_tensors(wrapper: torch.Tensor) -> dict[str, Any]:
+def has_sharded_tensors(tensors: Iterable[torch.Tensor]) -> bool:
+    return any(
+        hasattr(cls, "local_shards") and not hasattr(cls, "__tensor_flatten__") for cls in set(map(type, tensors))
+    )
+
+
+def local_shards(tensor: Any) -> list[torch.Tensor]:
+    """Return the local shards of a ``ShardedTensor``, or any other tensor by itself."""
+    if has_sharded_tensors([tensor]):
+        return [shard.tensor for shard in tensor.local_shards()]
+    return [tensor]
+
+
+def inner_tensors(wrapper: Any) -> dict[str, Any]:
+    if not hasattr(type(wrapper), "__tensor_flatten__"):
+        shards = {f"shard{number}": shard for number, shard in enumerate(local_shards(wrapper))}
+        return shards or {"none": _NO_SHARD}
     names, _ = wrapper.__tensor_flatten__()
     return {name: getattr(wrapper, name) for name in names}
 
@@ -74,7 +94,9 @@ def describe(wrapper: torch.Tensor, add_tensor: Callable[[str, torch.Tensor], st
     }
 
 
-def _encode_context(wrapper: torch.Tensor) -> list[Json]:
+def _encode_context(wrapper: Any) -> list[Json]:
+    if not hasattr(type(wrapper), "__tensor_flatten__"):
+        return [[list(shard.metadata.shard_offsets) for shard in wrapper.local_shards()]]
     try:
         _, context = wrapper.__tensor_flatten__()
         return [encode(context, ())]
@@ -94,7 +116,8 @@ def describe_mismatch(metadata: Mapping[str, Any] | None, tensor: torch.Tensor) 
     current_class = "plain tensor" if wrapper is None else _qualified_name(type(wrapper))
     if saved_class != current_class:
         is_packed = (metadata is not None and metadata["is_packed"]) or (wrapper is not None and _is_packed(wrapper))
-        if not is_packed:
+        is_alias = any(name.endswith(".ShardedTensor") for name in (saved_class, current_class))  # of its only shard
+        if not is_packed or is_alias:
             return ""
         return f"was captured as a {saved_class}, but here it is a {current_class}"
 
@@ -114,7 +137,7 @@ def rebuild(metadata: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torc
     cls: Any = next(
         (subclass for subclass in subclasses(torch.Tensor) if _qualified_name(subclass) == metadata["class"]), None
     )
-    if cls is None or not metadata["context"]:
+    if not hasattr(cls, "__tensor_unflatten__") or not metadata["context"]:
         return None
     context = decode(metadata["context"][0], lambda *_: torch.empty(0))
     tensor: torch.Tensor = cls.__tensor_unflatten__(

@@ -288,10 +288,10 @@ PERSISTENT_WORKERS = Patch(
 )
 FETCHERS = Patch(
     "torch.utils.data._utils.fetch._MapDatasetFetcher.fetch"
-    " torch.utils.data._utils.fetch._IterableDatasetFetcher.fetch",
+    " torch.utils.data._utils.fetch._IterableDatasetFetcher.fetch multiprocessing.sharedctypes.Synchronized.value",
     name=ESSENTIAL,
     when="in a loader's worker",
-    purpose="send that worker's state back with a batch",
+    purpose="send that worker's state, and its changes to shared values, back with a batch",
     reason="`worker_init_fn` runs only once",
 )
 LOADER_PROCESSES = Patch(
@@ -381,7 +381,7 @@ REPLAY_WARNINGS = Patch(
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 SANDBOX = Patch(
-    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace"
+    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace tarfile.bltn_open"
     " torch.serialization._open_zipfile_writer safetensors.torch.serialize_file",
     name=ESSENTIAL,
     when="in a restarted worker, until its state is restored",
@@ -405,9 +405,9 @@ BREAKPOINTS = Patch(
 HIDDEN_CHECKPOINTS = Patch(
     "os.stat os.lstat os.listdir os.scandir os.mkdir",
     name=ESSENTIAL,
-    when="after a restarted worker failed during setup, until its state is restored; in a loader worker, for"
-    " the first batch of a stream that is reread",
-    purpose="hide the checkpoints that the training loop wrote from the setup code",
+    when="in a restarted worker, until its state is restored; in a loader worker, for the first batch of a stream"
+    " that is reread",
+    purpose="hide this run's output from a check that would refuse it, and its checkpoints from a failed setup",
     reason="moving the checkpoints away would risk losing them",
 )
 DEFERRED_READS = Patch(
@@ -435,7 +435,8 @@ REPEATED_FILE_OPS = Patch(
     "os.remove .unlink .mkdir .rename .replace .link .symlink shutil.rmtree",
     name="repeated_file_ops",
     when="after a restore",
-    purpose="let repeated steps create or remove a path again; one error per path is suppressed",
+    purpose="let repeated steps create or remove a path again; one error per path is suppressed. Delete"
+    " a checkpoint's links in earlier output folders with it",
     reason="an audit hook does not see the error",
 )
 

@@ -81,13 +81,18 @@ def lifetime() -> tuple[float, ...]:
     return _PROCESS_START_S, time.monotonic(), *sorted(_shifted_timestamps)
 
 
+def age_s() -> float:
+    """Return how long this process has existed."""
+    start_ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_START_TIME_FIELD])
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+
+
 def is_clock_reading(value: float) -> bool:
     """Return whether a number, in any usual unit, is a time at which this process was running."""
-    start_ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_START_TIME_FIELD])
-    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
-    is_unix_time = any(-1 <= time.time() - value / unit <= age_s + _OTHER_RANK_LEAD_S for unit in _UNITS)
+    lifetime_s = age_s()
+    is_unix_time = any(-1 <= time.time() - value / unit <= lifetime_s + _OTHER_RANK_LEAD_S for unit in _UNITS)
     units = (_NS_PER_S,) if type(value) is int else (1,)
-    return is_unix_time or any(0 <= time.monotonic() - value / unit <= age_s for unit in units)
+    return is_unix_time or any(0 <= time.monotonic() - value / unit <= lifetime_s for unit in units)
 
 
 def is_address(value: int) -> bool:

@@ -4,6 +4,8 @@ The references are weak, because a program may create new objects for each fold 
 old objects.
 """
 
+import itertools
+import sys
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -12,6 +14,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.program import walk_modules
+from lmres.adapters.capture.subclasses import has_sharded_tensors, local_shards
 
 REGISTRY_NAMES = ("roots", "optimizers", "schedulers", "scalers")
 
@@ -61,6 +64,9 @@ class WeakRegistry:
         self._last_used_steps = {}
         for instance, step in zip(instances, last_used_steps, strict=True):
             self.record_use(instance, step)
+
+    def remove(self, instance: object) -> None:
+        self._drop(id(instance), self._number_by_id[id(instance)])
 
     def _drop(self, key: int, number: int) -> None:
         self._number_by_id.pop(key, None)
@@ -136,14 +142,34 @@ class ProgramObjects:
         self.roots.set_drop_callback(on_drop)
         self.optimizers.set_drop_callback(on_drop)
 
+    def drop_drafts(self) -> None:
+        """Forget the optimizers that hold only tensors on the meta device. A step would register them again.
+
+        Such an optimizer only carries settings, for example until TorchRec has sharded its tables.
+        """
+        for optimizer in self.optimizers:
+            tensors = (tensor for group in optimizer.param_groups for tensor in group["params"])
+            first = next(tensors, None)
+            if first is not None and all(map(_is_meta, itertools.chain([first], tensors))):
+                self.optimizers.remove(optimizer)
+
     def modules(self) -> list[torch.nn.Module]:
         """Return all root modules and their submodules."""
         return [module for root in self.roots for _, module in walk_modules(root)]
 
     def parameters(self, modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
-        """Return the direct parameters of ``modules`` and the parameters of all optimizers, with duplicates."""
+        """Return the direct parameters of ``modules`` and the parameters of all optimizers, with duplicates.
+
+        A ``ShardedTensor``, which supports hardly any operation, is replaced by its local shards.
+        """
         parameters = [tensor for module in modules for tensor in module._parameters.values() if tensor is not None]
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
                 parameters.extend(group["params"])
+        if "torch.distributed._shard.sharded_tensor" in sys.modules and has_sharded_tensors(parameters):
+            return [shard for tensor in parameters for shard in local_shards(tensor)]
         return parameters
+
+
+def _is_meta(tensor: torch.Tensor) -> bool:
+    return type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.is_meta

@@ -25,26 +25,35 @@ from lmres.adapters.program.clock_analysis import ClockAnalyzer
 from lmres.adapters.program.engine import SETUP_DEPTH_KEY, ForwardArguments
 from lmres.adapters.program.loaders.mover import READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.adapters.program.loaders.passes import LoaderPosition
-from lmres.adapters.program.loaders.sources import SourceCount
+from lmres.adapters.program.loaders.sources import SourceCount, are_threads_idle
 from lmres.adapters.program.outputs import bars, places
 from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
-from lmres.adapters.resume import restore
+from lmres.adapters.resume import archives, loop_position, restore
 from lmres.adapters.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.cross_rank import CrossRankRules
+from lmres.adapters.resume.placeholders import PLACEHOLDER
 from lmres.adapters.resume.progress import CapturedLoop
-from lmres.adapters.resume.sandbox import PLACEHOLDER
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.setup_changes import MAX_VARYING, VARYING_KEY, SetupChanges, is_data
+from lmres.adapters.resume.warmup_objects import WarmupObjects
+from lmres.adapters.snapshots import handovers
 from lmres.adapters.snapshots.captured import SnapshotReader
-from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT, ProgramContents, optimizer_state_tensors
+from lmres.adapters.snapshots.contents import (
+    ARGUMENTS_ROOT,
+    ENDED_LOOPS_ROOT,
+    REPLIES_ROOT,
+    ProgramContents,
+    optimizer_state_tensors,
+)
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.variables import compare, frames, nodes, opaque, views, withheld
+from lmres.adapters.variables import compare, frames, nodes, opaque, shared_values, views, withheld
 from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, GraphNode, Kind
 from lmres.adapters.variables.opaque import has_opaque_source
 from lmres.adapters.variables.scopes import scope_of, scopes
+from lmres.adapters.variables.values import SHARED_VALUE_LABEL
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
@@ -117,6 +126,8 @@ class ProgramWriter(VariableWriter):
         self._setup_walk = setup_walk
         self._findings = verifier.findings
         self._donor_rules = donor_rules
+        self._is_for_restore_point = True
+        self._reread_sources: list[object] = []
         self._data_changes: Sequence[compare.VariableDifference] = ()
 
         settings = changes.select(self.setup_differences, "setting")
@@ -140,7 +151,7 @@ class ProgramWriter(VariableWriter):
             has_new_length=changes.may_change_loop_length
             and (donor_rules is None or donor_rules.uses_local_loop_length or changes.edit is not None),
             move_pass=self.mover,
-            creates_library_objects=not is_last_attempt,
+            creates_library_object=lambda _: not is_last_attempt,
             may_be_disabled=changes.expects_new_settings and any(diff.live in (None, MISSING, 0) for diff in settings),
             has_same_settings=not changes.is_new_job and donor_rules is None and not changes.changed_arguments,
             expects_edits=changes.expects_new_settings,
@@ -232,9 +243,11 @@ class ProgramWriter(VariableWriter):
         graph = earlier.graph
         earlier.reveal_strings(self._setup_walk.graph)
         preserved = {index for index, node in enumerate(graph) if _is_preserved_in_warmup(node)}
+        missing_objects = WarmupObjects(graph, preserved)
 
         writer = copy.copy(self)
         writer.written = {}
+        writer._is_for_restore_point = False
         writer._captured = earlier
         writer._donor_rules = None
         writer._source_counts = ()
@@ -243,7 +256,8 @@ class ProgramWriter(VariableWriter):
             skipped_nodes=preserved,
             forces_write=self._changes.is_from_user_checkpoint,
             move_pass=writer.mover,
-            creates_library_objects=False,
+            creates_library_object=missing_objects.can_create,
+            stand_in=missing_objects.stand_in,
         )
         writer._writer = GraphWriter(graph, TensorWriter({}), writer._rules, earlier.baseline_graph, self._setup_walk)
         return writer
@@ -492,7 +506,10 @@ class ProgramWriter(VariableWriter):
                 findings.faults.append(problem)
             elif count < 0:
                 findings.faults.append(f"the data source {name} was already read past its saved position")
-            if caveat:
+            has_replies = saved.node in self._captured_replies() and are_threads_idle()
+            if not caveat:
+                self._reread_sources.append(source)
+            elif not has_replies:
                 findings.unverified.append(caveat)
             self._rules.skipped_nodes = {*self._rules.skipped_nodes, saved.node}
             self.has_reread_data = True
@@ -500,8 +517,15 @@ class ProgramWriter(VariableWriter):
     def write(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> dict[str, Any]:
         self._rules.is_at_forward = arguments is not None
         process.apply_settings(self._captured.metadata.settings)
-        self._adapt_to(self._contents.walk(self._roots(frame, arguments)), frame, move_iterators=move_iterators)
+        walk = self._contents.walk(self._roots(frame, arguments))
+        matches = self._adapt_to(walk, frame, move_iterators=move_iterators)
+        flags = loop_position.flags_of_iteration(frame) if arguments is not None and move_iterators else []
         self.written = self._writer.write(self._roots(frame, arguments))
+        for scope, variable, value in flags if self._captured.call_path.running else ():
+            scope.assign(variable, value)
+        if self._is_for_restore_point and self._donor_rules is None:
+            self._refill_archives(walk, matches)
+            self._refill_queues(walk, matches)
 
         # Inert objects such as threads are not restored. Their variables must still exist, because the program may join
         # such a thread later. A placeholder for a CUDA graph would silently skip the steps.
@@ -519,8 +543,8 @@ class ProgramWriter(VariableWriter):
                     scope.assign(variable, PLACEHOLDER)
         return self.written
 
-    def _adapt_to(self, walk: WalkResult, frame: FrameType, *, move_iterators: bool) -> None:
-        """Adapt the captured graph and the write rules to the live objects, just before the write."""
+    def _adapt_to(self, walk: WalkResult, frame: FrameType, *, move_iterators: bool) -> dict[int, int]:
+        """Adapt the captured graph and the write rules to the live objects. Return the matches between their nodes."""
         graph = self._captured.graph
         baseline = self._captured.baseline_graph
         rules = self._rules
@@ -539,11 +563,12 @@ class ProgramWriter(VariableWriter):
         if self._donor_rules is not None:
             rules.skipped_nodes = {*rules.skipped_nodes, *self._donor_rules.rank_local_nodes(matches, walk)}
 
-        # Start new generators now. With its restored variables, a generator could end before its first yield.
-        for (
-            index,
-            live_index,
-        ) in matches.items():
+        for index, live_index in matches.items():
+            if graph[index].label == SHARED_VALUE_LABEL and index not in rules.skipped_nodes:
+                shared_values.restore(walk.objects[live_index], graph[index].data)
+                rules.skipped_nodes = {*rules.skipped_nodes, index}
+
+            # Start new generators now. With its restored variables, a generator could end before its first yield.
             is_suspended = graph[index].kind is Kind.GENERATOR and graph[index].data > 0
             if not is_suspended or index in rules.skipped_nodes:
                 continue
@@ -551,6 +576,29 @@ class ProgramWriter(VariableWriter):
             if type(generator) is types.GeneratorType and not views.yield_number(generator):
                 next(generator, None)
         bars.accept_old_tasks(walk.objects)
+        return matches
+
+    def _captured_replies(self) -> dict[int, nodes.Part]:
+        """Return the list of each queue's captured items, by the queue's node index."""
+        graph = self._captured.graph
+        root = graph[0].parts().get(REPLIES_ROOT)
+        pairs = [graph[part[0]].items for part in graph[root[0]].items] if root is not None else []
+        return {queue[0]: items for queue, items in pairs}
+
+    def _refill_queues(self, walk: WalkResult, matches: dict[int, int]) -> None:
+        """Put the captured replies back, except into a queue whose thread has produced its items again."""
+        for index, items in self._captured_replies().items():
+            live = walk.objects[matches[index]] if index in matches else None
+            if not any(live is source for source in self._reread_sources):
+                handovers.restore_replies(live, self._writer.make(items))
+
+    def _refill_archives(self, walk: WalkResult, matches: dict[int, int]) -> None:
+        for index, node in enumerate(self._captured.graph):
+            if node.kind is Kind.INERT and node.data:
+                loss = f"the archive {self._path_of(index)} was not opened again"
+                if index in matches:
+                    loss = archives.refill(walk.objects[matches[index]], node.data)
+                self._findings.differences.extend([loss] if loss else [])
 
     def write_optimizer_states(
         self, frame: FrameType, arguments: ForwardArguments | None, optimizers: Sequence[object]

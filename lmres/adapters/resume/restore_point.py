@@ -17,7 +17,7 @@ from lmres.adapters.program import hyperparameters
 from lmres.adapters.program.engine import ForwardArguments
 from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.program.structure import WarmupRange
-from lmres.adapters.resume import resizing, restore
+from lmres.adapters.resume import loop_position, resizing, restore
 from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.update import ProgramUpdate
 from lmres.adapters.runtime import device_waits
@@ -28,6 +28,7 @@ from lmres.adapters.spi.registry import incompatibilities
 from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import join_findings
+from lmres.errors import ResumeError
 from lmres.system.log_output import write_log_line
 
 
@@ -126,9 +127,8 @@ class RestorePoint:
         device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
 
         problems: list[str] = []
-        targets = self.restore_models(
-            self._write_variables(frame, arguments, move_iterators=move_iterators), problems, search_heap=True
-        )
+        written = self._write_variables(frame, arguments, move_iterators=move_iterators)
+        targets = self.restore_models(written, problems, search_heap=True)
         for problem in problems:
             # If loading an object's state failed, writing the variables may still have restored the same values.
             if problem.startswith(PARTIAL_RESTORE):
@@ -153,6 +153,8 @@ class RestorePoint:
                 else:
                     self._update.apply(frame)
                 self.restore_stop_flags(frame)
+        if arguments is not None and move_iterators:
+            self._require_loop_position(frame, has_variables=self._has_variables and bool(written))
         for restore_rng in rng_restorers:
             restore_rng()
         self._record_findings(skipped_seek=arguments is not None and move_iterators)
@@ -185,6 +187,22 @@ class RestorePoint:
                 written = dict(write())
             attempt.engine.loops.restore_ended_loops(attempt.captured.call_path.ended, written[ENDED_LOOPS_ROOT])
         return written
+
+    def _require_loop_position(self, frame: FrameType, *, has_variables: bool) -> None:
+        """Raise ``ResumeError`` if a restore at a forward pass has not brought back the position of a captured loop."""
+        attempt = self._attempt
+        captured = attempt.captured
+        running = captured.call_path.running
+        if not running or not captured.has_graph:
+            return
+        has_position = has_variables and loop_position.runs_loop_functions(frame, running)
+        if has_position and attempt.resize_rules is None:  # a new world size changes the positions
+            has_position = loop_position.has_same_iterators(captured.graph, attempt.contents.walk(scopes(frame)).graph)
+        if not has_position:
+            raise ResumeError(
+                f"the position in the loop {running[-1]} could not be restored, so the program would train its"
+                f" {captured.step} steps again on the restored weights"
+            )
 
     def _check_structure(self, frame: FrameType, *, has_warmup: bool) -> None:
         """Record a fault for each difference from the captured model structure, and resume tracking its changes."""

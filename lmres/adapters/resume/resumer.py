@@ -29,7 +29,7 @@ from lmres.adapters.capture import rng
 from lmres.adapters.program.call_path import CallPath, LoopSite
 from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
 from lmres.adapters.program.hyperparameters import HyperparameterUpdater
-from lmres.adapters.program.outputs import clearing, places, repeated_file_ops
+from lmres.adapters.program.outputs import clearing, places, refusals, repeated_file_ops
 from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.resume import resizing, restore, stateful_files, warmup
 from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
@@ -42,6 +42,7 @@ from lmres.adapters.resume.restore_point import RestorePoint
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.setup_changes import VARYING_KEY, SetupChanges
+from lmres.adapters.resume.strategy import choose_strategy
 from lmres.adapters.resume.update import ProgramUpdate, read_edit
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
@@ -149,8 +150,6 @@ class Resumer:
         self._on_failure = fail
         self._move_iterators = settings.resume != "env"
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
-        self._writes_objects_early = not settings.failures or settings.hides_own_checkpoints
-        """Whether objects are also written at outer loop heads. False if that may have caused the last failure."""
 
         reporter.report_state_loaded(restored.bytes)
         captured = _parse_snapshot(restored)
@@ -192,14 +191,14 @@ class Resumer:
             hashes.retry_hints.discard_previous()
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
-        self._hide_checkpoints()
+        self._strategy = choose_strategy(settings, hashes.retry_hints, engine.learned)
+        self._hide_outputs()
         if not attempt.is_snapshot_shared:
             stateful_files.back_up_before_setup(
                 captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
             )
 
         call_path = self._call_path_to_follow(captured.call_path)
-        match_any_caller = settings.failures > 0
         # A seeking rank waits for the shared part later, when the ranks synchronize at the end of the setup.
         if not (call_path.running and self._move_iterators and captured.has_graph):
             self._await_shared_part()
@@ -208,14 +207,14 @@ class Resumer:
             self,
             sandbox,
             deferred_reads,
-            match_any_caller=match_any_caller,
+            match_any_caller=self._strategy.is_cautious,
             after_blocked_call=self._replace_placeholders,
         )
 
         user_checkpoints.register_save_hook(sandbox.before_save)
         contents.passes.set_error_callback(functools.partial(hashes.retry_hints.record, other_data=True))
         needs_loaded_values = settings.is_new_job and settings.check_identity
-        if not settings.failures and not needs_loaded_values:  # a deferred read may have caused the failure
+        if not self._strategy.is_cautious and not needs_loaded_values:  # a deferred read may have caused the failure
             user_checkpoints.register_save_hook(lambda _: deferred_reads.read_all())
             deferred_reads.install()
         with attempt.best_effort("the position in the training loop"):
@@ -256,22 +255,27 @@ class Resumer:
             attempt.captured.loaded = _parse_snapshot(complete).loaded
             self._state = _InSetup(replace(attempt, restored=complete))
 
-    def _hide_checkpoints(self) -> None:
-        """Hide the user checkpoints from the setup if an earlier setup failed, or if the settings ask for it.
-
-        After a failed setup they stay hidden until a resume succeeds, or until the setup also fails without them.
-        """
+    def _hide_outputs(self) -> None:
+        """Hide this run's outputs from the setup: from its refusals, and the checkpoints if the strategy says so."""
+        settings = self._settings
+        strategy = self._strategy
+        learned = self._engine.learned
         hints = self._attempt.hashes.retry_hints
-        should_hide = hints.previous.get("hides")
-        if self._settings.has_set_up_failed and not self._settings.follows_rejected_update:
-            should_hide = should_hide is None
-            hints.record(hides=should_hide)
 
-        if (should_hide or self._settings.hides_own_checkpoints) and self._move_iterators:
+        def is_in_setup() -> bool:
+            return self._sandbox.is_in_setup
+
+        digest, began_s = learned.get(places.RUN_START_KEY, (None, 0.0))
+        if not settings.is_new_job or (digest == places.command_digest() and not settings.is_finished):
+            began_s = began_s or settings.job_began_s
+            refusals.pass_checks(began_s, is_in_setup, lambda folder: hints.record(refused=folder))
+        if strategy.hides_checkpoints and self._move_iterators:
             clearing.hide_checkpoints(
-                functools.partial(places.is_loop_output, self._engine), lambda: self._sandbox.is_in_setup
+                functools.partial(places.is_loop_output, self._engine),
+                is_in_setup,
+                lambda path: refusals.folder_digest(path) == strategy.refused_folder,
             )
-            if should_hide and os.environ.get("RANK", "0") == "0":
+            if settings.has_set_up_failed and os.environ.get("RANK", "0") == "0":
                 write_log_line(
                     "lmres: the program's setup failed; retrying it without the checkpoints that the program saved"
                 )
@@ -386,7 +390,7 @@ class Resumer:
             state.restore_point.save_stop_flags(frame)
             state.has_stale_models = True
             if state.writer is not None:
-                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._writes_objects_early)
+                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._strategy.writes_objects_early)
                 state.restore_point.restore_stop_flags(frame)
 
     def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
@@ -424,7 +428,7 @@ class Resumer:
             with state.attempt.best_effort(VARIABLES_LABEL):
                 state.has_stale_models = True
                 if writer is not None:
-                    writer.write_early(frame, is_deep=self._writes_objects_early)
+                    writer.write_early(frame, is_deep=self._strategy.writes_objects_early)
                     state.restore_point.restore_stop_flags(frame)
 
     def on_loop_exited(self, site: LoopSite) -> None:
@@ -567,7 +571,11 @@ class Resumer:
         if writer is not None:
             with self._sandbox.seek_to_end_after():
                 places.copy_previous_outputs(
-                    engine, writer.renames, captured_setup.files, contents.setup_metadata.files
+                    engine,
+                    writer.renames,
+                    captured_setup.files,
+                    contents.setup_metadata.files,
+                    may_link=changes.new_inputs is None,
                 )
 
         use_user_checkpoint = self._prefers_user_checkpoint(step, writer)
@@ -742,6 +750,7 @@ class Resumer:
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
         places.record_loop_start(self._engine)
+        self._strategy.remember(self._engine.learned)
         repeated_file_ops.install(self._engine)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()

@@ -29,7 +29,7 @@ import shutil
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from types import BuiltinFunctionType, FrameType, MethodDescriptorType
 from typing import Any, Literal
@@ -39,15 +39,14 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence, stateful_files
+from lmres.adapters.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
 from lmres.adapters.resume.scratch import ScratchFiles
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.scopes import is_user_file, module_of, program_stack
 from lmres.link.code import CODE_DIR
-from lmres.system.internal_errors import SKIPPED_CALL
 from lmres.system.linux import mtime_barrier
 
 _CACHE_PATH = re.compile(
@@ -85,49 +84,6 @@ _SEND_METHODS = ("send", "sendall", "sendto", "sendmsg")
 
 class RefusedCall(BaseException):
     """Aborts a call that the sandbox blocks. It is not an ``Exception``, so libraries do not catch it and retry."""
-
-
-class _Nothing:
-    """The result of a blocked call: a null object that accepts the usual operations on a response or a file."""
-
-    def _return_self(self, *args: object, **kwargs: object) -> _Nothing:
-        return self
-
-    __call__ = _return_self
-    __enter__ = _return_self
-    __getitem__ = _return_self
-    __add__ = _return_self
-    __radd__ = _return_self
-    __sub__ = _return_self
-    __rsub__ = _return_self
-    __mul__ = _return_self
-    __rmul__ = _return_self
-    __truediv__ = _return_self
-    __rtruediv__ = _return_self
-
-    def __getattr__(self, name: str) -> _Nothing:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        return None
-
-    def __iter__(self) -> Iterator[object]:
-        return iter(())
-
-    def __bool__(self) -> bool:
-        return False
-
-    def __format__(self, spec: str) -> str:
-        return "?"
-
-    def __repr__(self) -> str:
-        return f"<{SKIPPED_CALL}>"
-
-
-_Nothing.__name__ = SKIPPED_CALL  # Python puts this name into its error messages
-PLACEHOLDER = _Nothing()
 
 
 class Sandbox:
@@ -173,12 +129,15 @@ class Sandbox:
         """The directories that warm-up iterations have created."""
         self._databases: dict[Any, bool] = {}
         """The SQLite connections that were made read-only, and whether each was in a transaction at that time."""
+        self._setup_events: list[object] = []
         self._silencer: silence.WarmupSilencer | None = None
 
         self._original_open: Any = builtins.open
         patched = functools.wraps(self._original_open)(functools.partial(self._patched_open))
         for owner in (builtins, io):
             patches.set_attribute(table.SANDBOX, owner, "open", patched)
+        if (tarfile := sys.modules.get("tarfile")) is not None:  # it has bound ``open`` at its import
+            patches.set_attribute(table.SANDBOX, tarfile, "bltn_open", patched)
         for module, (name, position) in _WRITERS.items():
             wrap = functools.partial(self._wrap_writer, name, position)
             when_imported(module, wrap, "the program's setup may overwrite a checkpoint that its training loop wrote")
@@ -261,7 +220,7 @@ class Sandbox:
     def begin_warmup(self) -> None:
         """Start silencing the program for a warm-up iteration."""
         if self._silencer is None:
-            self._silencer = silence.WarmupSilencer(self._block, self.guards)
+            self._silencer = silence.WarmupSilencer(self._block, self.guards, self._setup_events)
 
     def record_forward(self) -> None:
         if self._silencer is not None:
@@ -280,7 +239,7 @@ class Sandbox:
         if self._silencer is not None and not training_thread.is_current():
             self._block("a checkpoint save")
 
-    def register_open_files(self, objects: Iterable[object], positioned: Iterable[str]) -> None:
+    def register_open_files(self, objects: Collection[object], positioned: Iterable[str]) -> None:
         """Register the files that the program has open. Must be called before ``begin``.
 
         Args:
@@ -288,6 +247,7 @@ class Sandbox:
             positioned: The paths of the files whose offsets are stored in the snapshot.
         """
         self._scratch.positioned = set(map(os.path.realpath, positioned))
+        self._setup_events = [obj for obj in objects if issubclass(type(obj), threading.Event)]
         self._muted_writers.enter_context(stateful_files.muted_writers(objects))
 
     def begin(self) -> None:
@@ -570,6 +530,8 @@ class Sandbox:
     def guard_call(self, frame: FrameType) -> None:
         """Wrap the call that the frame is about to make, if any, so that a blocked effect aborts only that call."""
         if self.is_guarding:
+            if self.skip_count:
+                skip_instruction(frame)
             wrap_call(frame, self._call_guarded)
 
     def exempt_call(self, frame: FrameType, event: str) -> None:
@@ -590,10 +552,13 @@ class Sandbox:
             return callee(*args, **kwargs)
         except (RefusedCall, Exception) as error:
             is_caused_by_rerun = self._silencer is not None and isinstance(error, FileExistsError)
-            follows_skip = self.skip_count != skips_before and not isinstance(error, StopIteration)
+            has_skipped = self.skip_count != skips_before or has_placeholder(*args, *kwargs.values())
+            follows_skip = has_skipped and not isinstance(error, StopIteration)
             if self._stage != "closed" or not (follows_skip or is_caused_by_rerun or isinstance(error, RefusedCall)):
                 raise
-            if type(error).__module__ == "sqlite3" and self._silencer is None:
+            if self._silencer is not None:
+                self._silencer.on_blocked_call(error, (*args, *kwargs.values()))
+            elif type(error).__module__ == "sqlite3":
                 self.blocked_effects.append("a write to an SQLite database")
 
         self._after_blocked_call()  # Python dropped the trace or profile function when it raised
@@ -619,18 +584,6 @@ def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
         callee = frames.read_stack(frame, slot)
         if callable(callee) and getattr(callee, "__module__", None) not in _CALLER_SENSITIVE_MODULES:
             frames.write_stack(frame, slot, functools.partial(wrapper, callee))
-
-
-def placeholder_for(frame: FrameType) -> object:
-    """Return the result for an aborted call: ``PLACEHOLDER``, or a tuple of them if the caller unpacks the result."""
-    while module_of(frame).startswith("lmres.") and frame.f_back is not None:
-        frame = frame.f_back
-
-    flow = control_flow(frame.f_code)
-    next_instruction = flow.instructions[flow.index(frame.f_lasti) + 1]
-    if next_instruction.opname == "UNPACK_SEQUENCE":
-        return (PLACEHOLDER,) * next_instruction.argval
-    return PLACEHOLDER
 
 
 def _is_remote_write(name: str, variables: dict[str, Any]) -> bool:

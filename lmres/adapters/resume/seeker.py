@@ -25,6 +25,7 @@ from lmres.adapters.program import loop_end
 from lmres.adapters.program.call_path import CallPath, LoopSite, calling_statements
 from lmres.adapters.program.source import SourceLoop, Statement, StatementId, function_for_frame
 from lmres.adapters.resume.deferred_reads import DeferredReads
+from lmres.adapters.resume.placeholders import skip_instruction
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.untraced_setup import IMPORT_FUNCTION, UntracedSetup
 from lmres.adapters.variables import frames
@@ -97,6 +98,7 @@ class Seeker:
         self._untraced = UntracedSetup(self._tracing, texts, match_any_caller=match_any_caller)
         self._loop_functions = {(site.loop.module, site.loop.function) for site in sites}
 
+        self._is_abandoning = False
         self._is_active = False
         self._is_past_setup = False
         self._event_counts: dict[int, int] = {}
@@ -132,6 +134,10 @@ class Seeker:
         """
         self._on_warmup_line = on_line
 
+    def abandon_statement(self) -> None:
+        """Skip the rest of the statement whose call was aborted, until ``resume_seeking``."""
+        self._is_abandoning = True
+
     def resume_seeking(self, frame: FrameType, loop: SourceLoop, *, is_at_head: bool) -> None:
         """Continue seeking after a warm-up iteration.
 
@@ -141,6 +147,7 @@ class Seeker:
             is_at_head: True if the frame is at the loop head, False if it is at the ``for`` or ``while`` statement.
         """
         self._on_warmup_line = None
+        self._is_abandoning = False
         self.refresh_tracing()
         tracer = self._tracer_of(frame)
         assert tracer is not None
@@ -348,6 +355,8 @@ class _FrameTracer:
         if event == "opcode" and seeker._is_active:
             if frame.f_lasti in self._gates:
                 frames.replace_operand(frame, self._gates[frame.f_lasti])
+            elif seeker._is_abandoning and self._entered_loops:
+                skip_instruction(frame, is_abandoned=True)
             elif self._is_guarded:
                 seeker._sandbox.guard_call(frame)
             if self._entered_loops and seeker._on_loop_instruction is not None:

@@ -187,7 +187,7 @@ class SetupChanges:
         return [diff for diff in names if not is_withheld(diff.saved) and not self._varies(diff)]
 
     def overwritten_values(self, differences: Iterable[VariableDifference]) -> list[VariableDifference]:
-        """Return the floats that the restore takes for state of a user checkpoint, although an edit may explain them."""
+        """Return the floats that are taken for state of a user checkpoint, although an edit may explain them."""
         return [
             diff
             for diff in self.select(differences, "loaded")

@@ -32,6 +32,8 @@ _SIGNATURES = (
 )
 _SUFFIXES = (".gz", ".tgz", ".bz2", ".xz", ".lzma", ".zst", ".lz4", ".br", ".zip", ".npz", ".tar", ".parquet", ".wav")
 _RECORD_WRITERS = {"zipfile": ("write", "writestr"), "tarfile": ("addfile",)}
+backups: dict[str, str] = {}
+"""Where this process has moved each file, by its resolved path."""
 
 
 def has_stateful_format(path: str) -> bool:
@@ -71,6 +73,7 @@ def move_to_backup(path: str) -> None:
     backup_path = next(name for name in candidates if not os.path.lexists(name))
     with contextlib.suppress(FileNotFoundError):  # another rank has renamed it
         Path(path).rename(backup_path)
+        backups[os.path.realpath(path)] = backup_path
         write_log_line(
             f"lmres: cannot append to {path} after the restart, because its file format does not allow it. The program"
             f" starts a new file, and the earlier contents are in {backup_path}"

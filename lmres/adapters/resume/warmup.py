@@ -38,8 +38,9 @@ from lmres.adapters.program.source import SourceLoop, function_for_frame
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.new_variables import NewVariables
+from lmres.adapters.resume.placeholders import PLACEHOLDER, placeholder_for
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.sandbox import PLACEHOLDER, placeholder_for, wrap_call
+from lmres.adapters.resume.sandbox import wrap_call
 from lmres.adapters.resume.seeker import Seeker, matches_loop
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.passive_ranks import PASSIVE_KEY
@@ -581,6 +582,7 @@ class WarmupRunner:
     def _handle_unwind(self, code: CodeType, unwind: _UnwindToLoop) -> None:
         if self._unwind_target is None or self._unwind_target.code is not code:
             raise unwind
+        self._seeker.abandon_statement()
         self._seeker.refresh_tracing()  # Python dropped the trace function when it raised
 
     # -- evaluations ---------------------------------------------------------------------------------------------------

@@ -51,7 +51,7 @@ from lmres.adapters.variables.scopes import scope_of
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, hash_batch, resolve_hash
 from lmres.adapters.verification.verifier import ResumeVerifier
-from lmres.errors import VaultAway, VaultError
+from lmres.errors import CaptureError, VaultAway, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
@@ -144,7 +144,7 @@ class Checkpointer(ReleasedCheckpointer):
 
         self._pause = WorkerPause(reporter, snapshot_timeout_s=lambda: vault.snapshot_timeout_s)
         self._gradients = GradientDropTracker(engine)
-        self._background = BackgroundWork()
+        self._background = BackgroundWork(contents.handovers)
         self._pending_user_checkpoints = user_checkpoints if settings.steps_made else None
         """Set until the first forward pass if a user checkpoint may contain steps from an earlier process."""
         self._has_left_start_undecided = False
@@ -751,7 +751,11 @@ class Checkpointer(ReleasedCheckpointer):
                 process_id=self._hashes.process_id,
                 seek_problem=inexact_reason,
             )
-            snapshot = self._collector.collect(state, assumptions, discard_gradients=omit_gradients)
+            try:
+                snapshot = self._collector.collect(state, assumptions, discard_gradients=omit_gradients)
+            except CaptureError as error:
+                error.args = (contents.name_variables(str(error), capture_point[0]),)
+                raise
 
         if not inexact_reason and contents.opaque_summary:
             inexact_reason = (
@@ -766,6 +770,7 @@ class Checkpointer(ReleasedCheckpointer):
         self, capture_point: CapturePoint, assumptions: list[DeviceAssumption]
     ) -> CollectedState | None:
         """Return the state to capture, or None while the program has unfinished work in the background."""
+        self._background.await_handovers()
         for _ in range(2):  # ``allows_capture`` waits briefly, so the work may be finished on the second attempt
             assumptions.clear()
             state = self.collect_state(capture_point, assumptions)

@@ -12,6 +12,7 @@ import itertools
 import math
 import operator
 import os
+import re
 import socket
 import sys
 import time
@@ -50,17 +51,19 @@ from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
 from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SetupMetadata, SnapshotMetadata
 from lmres.adapters.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
+from lmres.adapters.snapshots.handovers import Handovers
 from lmres.adapters.spi.registry import exposed_state, framework_of, managed_modules
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
-from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind
-from lmres.adapters.variables.scopes import is_user_file, program_stack, scopes
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, reachable_nodes
+from lmres.adapters.variables.scopes import is_user_file, scopes
 from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import WalkResult, walk
 from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.errors import CaptureError
 
 ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
+REPLIES_ROOT = f"{SYNTHETIC_PREFIX}replies in queues"
 ENDED_LOOPS_ROOT = f"{SYNTHETIC_PREFIX}left by ended loops"
 PER_PROCESS_ENV_VARS = (
     "MASTER_ADDR",
@@ -99,6 +102,7 @@ class ProgramContents:
         self.sources = SourceTracker(engine)
         self.structure = StructureTracker(engine)
         self.graph_memory = GraphMemory()
+        self.handovers = Handovers()
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
         self.setup_metadata = SetupMetadata()
@@ -126,6 +130,7 @@ class ProgramContents:
         self.inputs.stop()
         end_setup()
         self.structure.end_setup()
+        self._engine.objects.drop_drafts()
         for calls in self._engine.loops.setup.possible_future_calls():
             self.baseline = Baseline()
             self._baselines_by_depth[len(calls)] = self.baseline
@@ -134,6 +139,7 @@ class ProgramContents:
         self.baseline = Baseline()
         walked = self.walk(scopes(frame, setup_only=True) | self.registered_roots())
         self._encoded_baseline = self.baseline.encode()
+        self.handovers.watch(walked.objects)
         self._setup_settings = process.read_settings()
         self._expected_folders = places.find_pending_dirs(walked.graph)
 
@@ -271,11 +277,13 @@ class ProgramContents:
         call_path, ended_loop_values = engine.loops.get_call_path(frame)
         is_in_loop = bool(call_path.running)
         self._select_baseline()
+        objects.drop_drafts()
 
-        walked = self.walk(
-            scopes(frame) | self.registered_roots() | {ENDED_LOOPS_ROOT: ended_loop_values, ARGUMENTS_ROOT: arguments},
-            assumptions,
-        )
+        roots = scopes(frame) | self.registered_roots()
+        roots |= {ENDED_LOOPS_ROOT: ended_loop_values, ARGUMENTS_ROOT: arguments}
+        if replies := self.handovers.replies():
+            roots[REPLIES_ROOT] = replies
+        walked = self.walk(roots, assumptions)
         edit_graph(walked)
         source_counts = self.sources.counts(walked)
         encoded_graph = self.baseline.strings.encode(walked.graph)
@@ -326,9 +334,23 @@ class ProgramContents:
             device_rows=walked.parts,
         )
 
+    def name_variables(self, message: str, frame: FrameType) -> str:
+        """Add the program's variable, or else the class, to each "model N" and "optimizer N" in an error message."""
+        walked = self.walk(scopes(frame), [])
+        paths = {id(node): path for path, node in reachable_nodes(walked.graph, [0])}
+        variables = {id(obj): paths.get(id(node)) for node, obj in zip(walked.graph, walked.objects, strict=True)}
+
+        def add_name(match: re.Match[str]) -> str:
+            registry = self._engine.objects.roots if match[1] == "model" else self._engine.objects.optimizers
+            obj = list(registry)[int(match[2])]
+            return f"{match[0]} ({', '.join(filter(None, (variables.get(id(obj)), type(obj).__qualname__)))})"
+
+        return re.sub(r"\b(model|optimizer) (\d+)\b(?! \()", add_name, message)
+
     def _unfinished_futures(self, walked: WalkResult) -> list[Future[object]]:
         """Return the futures that were created after setup and had no result during the walk, unless they failed."""
-        inert = (obj for node, obj in zip(walked.graph, walked.objects, strict=True) if node.kind is Kind.INERT)
+        inert = [obj for node, obj in zip(walked.graph, walked.objects, strict=True) if node.kind is Kind.INERT]
+        self.handovers.watch(inert)
         unfinished = []
         for obj in inert:
             if issubclass(type(obj), Future) and self.baseline.index_of(obj) is None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from lmres.adapters.program.limits import TookTooLong
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.errors import LmresError, UnsupportedState, VaultError
+from lmres.errors import CaptureError, LmresError, UnsupportedState, VaultError
 from lmres.system.torch_support import explain_error
 
 INITIAL_BACKOFF_S = 2.0
@@ -43,7 +43,9 @@ class CaptureRetry:
 
     def record_failure(self, error: Exception) -> None:
         if not self.reason:
-            self._reporter.report_protection_off(f"{failure_reason(error)}. Snapshots will be retried", is_final=False)
+            is_from_state = isinstance(error, CaptureError) and error.__cause__ is None
+            outlook = "Snapshots continue only if that changes" if is_from_state else "Snapshots will be retried"
+            self._reporter.report_protection_off(f"{failure_reason(error)}. {outlook}", is_final=False)
         self.reason = failure_reason(error)
 
         # An attempt that times out blocks the training, so such attempts must be rarer.

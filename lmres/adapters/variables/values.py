@@ -23,7 +23,7 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.tensors import DTYPES, as_bytes
 from lmres.adapters.capture.values import decode, encode
-from lmres.adapters.variables import names
+from lmres.adapters.variables import names, shared_values
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
 
@@ -220,7 +220,7 @@ def _state_of(value: Any) -> object:
         return [value.getvalue(), value.tell()]
     if rng.is_generator(value):
         return json.dumps(rng.get_generator_state(value))
-    return value.get_obj().value
+    return shared_values.settled_value(value) if torch.utils.data.get_worker_info() is None else 0
 
 
 def restore_state(node: GraphNode, live: Any) -> object:
@@ -246,7 +246,7 @@ def restore_state(node: GraphNode, live: Any) -> object:
         accessor.set_state(live, decode(json.loads(data)))
     elif rng.is_generator(live):
         rng.set_generator_state(live, json.loads(data))
-    elif live is not MISSING:
+    elif live is not MISSING and torch.utils.data.get_worker_info() is None:  # only its owner restores a shared value
         live.get_obj().value = data
     return live
 

@@ -58,6 +58,8 @@ HOOKS = (
 )
 SPECIAL: dict[type, Viewer] = {}
 """Additional viewers, by base class."""
+CHANNELS: weakref.WeakSet[object] = weakref.WeakSet()
+"""The conditions on which another thread has been seen waiting. The queue of such a condition holds jobs."""
 ITERATORS = {
     label_of(factory): factory
     for factory in (iter, reversed, enumerate, zip, map, filter, *vars(itertools).values())
@@ -67,6 +69,7 @@ _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compi
 _OPTIMIZER_INTERNALS = ("state", "step", "_zero_grad_profile_name")
 _CODE_TYPES = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
 _PROGRESS_BAR_PACKAGES = ("tqdm", "rich")
+ARCHIVE_LABELS = ("zipfile:ZipFile", "tarfile:TarFile")
 _MAX_STATE_BYTES = 1 << 16
 _POINTER_BYTES = 8
 _STDERR_FD = 2
@@ -110,6 +113,8 @@ def _choose_viewer(cls: Any) -> Viewer:
         return lambda value: GraphNode(Kind.TUPLE, label, items=list(_container_base(cls).__iter__(value)))
     if issubclass(cls, torch.optim.Optimizer) or (is_walked(module) and _layout(cls).is_plain):
         return functools.partial(_object_node, label, _layout(cls).base, _layout(cls).slots)
+    if any(label_of(base) in ARCHIVE_LABELS for base in cls.__mro__):
+        return _archive_node
     if hasattr(cls, "__next__") and module != "unittest.mock":  # libraries use mocks for missing dependencies
         if module in ("builtins", "itertools", "collections", "_collections", "array"):
             return _iterator_node
@@ -642,10 +647,29 @@ def _file_node(file: Any) -> GraphNode:
     return GraphNode(Kind.FILE, "file", data=data)
 
 
+def archive_members(archive: object) -> list[object] | None:
+    """Return the live list of members of a zip or tar archive, or None unless it is open for writing."""
+    fields = vars(archive)
+    is_open = fields.get("fp") is not None or fields.get("closed") is False
+    members: list[object] | None = fields.get("filelist", fields.get("members"))
+    return members if is_open and fields.get("mode", "r") != "r" else None
+
+
+def _archive_node(archive: object) -> GraphNode:
+    """Build an inert node with the number of members written. Flush them, so that a resume can copy them."""
+    members = archive_members(archive)
+    if members is None:
+        return _inert_node(archive)
+    file = vars(archive).get("fp") or vars(archive).get("fileobj")
+    with contextlib.suppress(AttributeError, OSError, ValueError):  # the resume reports what the file lacks
+        file.flush()  # type: ignore[union-attr]
+    return GraphNode(Kind.INERT, label_of(type(archive)), data=len(members))
+
+
 def _queue_node(value: queue.Queue[object]) -> GraphNode:
     """Build the node of a queue, which is opaque if it appears to hold batches and inert otherwise."""
     head = list(value.queue)[:1]
-    if head and isinstance(head[0], (torch.Tensor, tuple, list, dict)):
+    if head and isinstance(head[0], (torch.Tensor, tuple, list, dict)) and value.not_empty not in CHANNELS:
         return _hidden_node(value)
     return _inert_node(value)
 

@@ -17,6 +17,7 @@ import copy
 import enum
 import functools
 import inspect
+import threading
 import types
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
@@ -65,6 +66,7 @@ until no iterator needs to advance.
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
 _EAGER_ITERATORS = (":product", ":permutations", ":combinations", "_with_replacement")
 """Label suffixes of the iterators that consume their arguments on construction."""
+_EVENT_LABEL = names.label_of(threading.Event)
 PartRestorer = Callable[[str, object], Any]
 """Restores one attribute of a node, given the attribute's name and its live value."""
 
@@ -90,8 +92,9 @@ class WriteRules:
         static_nodes: The indices of the tensors that a CUDA graph may use. They are filled in place too.
         has_new_length: Whether the outermost loop keeps this process's end instead of the captured end.
         is_at_forward: Whether the program has already passed tensors to a forward pass.
-        creates_library_objects: Whether to create a library's object even if the location has no live object of the
-            same class. The result may be incomplete.
+        creates_library_object: Called with a node's index. Returns whether to create this object of a library even if
+            the location has no live object of the same class.
+        stand_in: Called with the index of a skipped node whose location does not exist. Returns a value or ``MISSING``.
         may_be_disabled: Whether a location may be empty because a changed setting has disabled a feature.
         expects_edits: Whether the program may have been edited, as in an update or a new job.
         has_same_settings: Whether no setting is known to have changed, so that an empty location is assumed to be
@@ -110,7 +113,8 @@ class WriteRules:
     static_nodes: Collection[int] = ()
     has_new_length: bool = False
     is_at_forward: bool = False
-    creates_library_objects: bool = True
+    creates_library_object: Callable[[int], bool] = lambda index: True
+    stand_in: Callable[[int], object] = lambda index: MISSING
     may_be_disabled: bool = False
     expects_edits: bool = False
     has_same_settings: bool = False
@@ -509,8 +513,10 @@ class GraphWriter:
         index = part[0]
         node = self._graph[index]
         live = unwrap_proxy(live)
-        if index in self._rules.skipped_nodes or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
+        if self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE:
             return live
+        if index in self._rules.skipped_nodes:
+            return self._rules.stand_in(index) if live is MISSING and not is_member else live
         if node.is_record and not self._changes_strings and id(live) not in self._rules.in_place:
             return self._restore_record(index, node)
 
@@ -647,6 +653,10 @@ class GraphWriter:
                 return self._restore_object(index, target, template, baseline)
             case Kind.TENSOR | Kind.ARRAY:
                 return self._restore_tensor(index, target, template, baseline, is_member)
+            case Kind.INERT if node.label == _EVENT_LABEL and node.first is None and template is MISSING:
+                event = threading.Event()  # the work that would set it has ended with the captured process
+                event.set()
+                return event
             case _ if self._depth is not _Depth.ALL:
                 pass
             case Kind.STATE if (
@@ -704,9 +714,9 @@ class GraphWriter:
                 template = self._restore_function(node)
             live = template
         elif (
-            self._rules.creates_library_objects
+            not self._is_library_object(node)
+            or self._rules.creates_library_object(index)
             or _matching_node(template, node) is not None
-            or not self._is_library_object(node)
         ):
             live = views.create_empty(node, template)
             self._built[index] = live

@@ -198,6 +198,7 @@ class RetryHints:
 
     - ``in_round``: The attempt ended during its warm-up iterations.
     - ``hides``: True if user checkpoints were hidden from the setup. False if the setup failed even without them.
+    - ``refused``: Identifies the last folder that the setup looked up shortly before a possible refusal.
     - ``other_structure``: The warm-up iterations produced a different model structure.
     - ``other_data``: A repositioned data loader raised an error or returned a different batch.
     - ``result``: The step that the attempt could not reproduce, and the value that it computed there.

@@ -445,6 +445,7 @@ class ControlLoop:
                 counter=0,
                 step=step,
                 warm=None if workers.is_wrapped else self._readiness.warm_workers,
+                cold_reason=None if workers.is_wrapped else self._readiness.cold_reason,
                 keeping=vault.summary if vault is not None else None,
                 paces=detectors.paces,
                 round_trips_us=detectors.round_trips.measured_us or None,

@@ -81,6 +81,11 @@ class Readiness:
         return self._context.local_world_size
 
     @property
+    def cold_reason(self) -> str | None:
+        """Why a restart would be cold now, or None if it would be warm or there is no fork server."""
+        return (self.fork_server.delay_reason or None) if self.fork_server is not None else None
+
+    @property
     def reports(self) -> tuple[object, ...]:
         """The records to publish: the host fingerprint and, in slot 0, the program's imports."""
         if not self._is_first_slot:

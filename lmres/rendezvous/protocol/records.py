@@ -681,6 +681,7 @@ class Lease:
         counter: Incremented by each heartbeat.
         step: The newest step that a local worker has completed.
         warm: The number of warm workers that are ready, or None if the node does not use warm starts.
+        cold_reason: Why no warm workers are ready.
         keeping: The status of the node's vault.
         paces: The timings of the local ranks.
         clock_s: The host's Unix time, used to detect clock skew.
@@ -692,6 +693,7 @@ class Lease:
     counter: int
     step: int | None = None
     warm: int | None = None
+    cold_reason: str | None = None
     keeping: VaultSummary | None = None
     paces: tuple[RankTiming, ...] = ()
     clock_s: float | None = None

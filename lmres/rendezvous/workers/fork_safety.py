@@ -70,6 +70,8 @@ LAUNCH_VARIABLES = frozenset(
 torch and numpy read none of them at import time (checked with torch 2.13). If another package does, the fork server
 reports it.
 """
+UNKNOWN_VARIABLES = LAUNCH_VARIABLES | {ALL_VARIABLES}
+"""What no preloaded module may read, whatever the program."""
 
 _INHERITED_STATUS_FIELDS = (
     "Umask",
@@ -114,8 +116,8 @@ class ImportReport(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", 
     pid: int
     modules: int
     """The number of modules loaded in the fork server."""
-    by: dict[str, str]
-    """Maps each environment variable that was read to the module whose import read it first.
+    readers: dict[str, list[str]]
+    """Maps each environment variable that was read to the modules that read it at their import.
 
     The key ``ALL_VARIABLES`` means that an import enumerated the environment.
     """
@@ -139,6 +141,18 @@ class UnsafeImport(msgspec.Struct, frozen=True, tag_field="kind", tag="unfit"):
 
     name: str | None
     reason: str
+
+
+class UnknownValueRead(msgspec.Struct, frozen=True, tag_field="kind", tag="read"):
+    """The fork server's notice, during its imports, that a module has read a variable that differs between workers."""
+
+    variable: str
+
+
+class Dependents(msgspec.Struct, frozen=True, tag_field="kind", tag="dependents"):
+    """The fork server's list of the modules that cannot be imported without certain others."""
+
+    modules: list[str]
 
 
 def cold_start_reason(server_launch: WorkerLaunch, imports: ImportReport, launch: WorkerLaunch) -> str | None:
@@ -179,22 +193,18 @@ def launch_difference(server_launch: WorkerLaunch, launch: WorkerLaunch) -> str 
     return None
 
 
-def variable_read_too_early(imports: ImportReport, set_by_program: Iterable[str]) -> str | None:
-    """Find an environment variable that the fork server's imports read before it had its final value.
+def variables_read_too_early(imports: ImportReport, set_by_program: Iterable[str]) -> list[str]:
+    """Find the environment variables that the fork server's imports read before they had their final values.
 
     Such a variable either differs between workers, or is set by the program to a value that the server never had.
 
     Args:
         imports: The fork server's report on its imports.
         set_by_program: The program's assignments, as ``$NAME=...`` entries (see ``lmres.link.modules``).
-
-    Returns:
-        The name of one such variable, or None if there is none.
     """
     program_variables = {env_name_of(entry) for entry in set_by_program if without_value(entry) not in imports.set}
-    conflicts = sorted(imports.by.keys() & {*LAUNCH_VARIABLES, *program_variables, ALL_VARIABLES})
-    conflicts += sorted(name for name in program_variables if name.startswith(LOAD_TIME_ENV_PREFIXES))
-    return conflicts[0] if conflicts else None
+    conflicts = sorted(imports.readers.keys() & {*UNKNOWN_VARIABLES, *program_variables})
+    return conflicts + sorted(name for name in program_variables if name.startswith(LOAD_TIME_ENV_PREFIXES))
 
 
 def has_other_environment(requested: Sequence[str], wanted: Sequence[str], imports: ImportReport) -> bool:

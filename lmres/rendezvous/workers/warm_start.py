@@ -5,12 +5,14 @@ command. That process imports the modules and stops before the program begins. F
 milliseconds, and one server serves all local ranks for any number of restarts. Unmodified memory stays shared.
 
 1. A worker starts cold (as a new process) unless the server is ready and a fork is certain to behave identically.
-   ``fork_safety`` checks this, and the reason for a cold start is logged whenever it changes.
+   ``fork_safety`` checks this, and the reason for a cold start is logged in each generation.
 2. The server follows the first worker: it imports each package as soon as that worker has. So it lags by about
    one package. Nothing is forked before a worker has reported its complete list of imports.
 3. A launch waits for a server that is still importing, because new processes would repeat those imports from the
-   beginning. If that server fails, the launch does not wait for another one, except with ``preload``.
-4. If importing a module makes the server unusable, a new server skips that module. The number of retries is limited.
+   beginning. It does not wait for a server that will be replaced, except with ``preload``.
+4. If modules read the rank or another unknown value, the server still imports the whole list, to find all of them. The
+   next server skips them and their importers (``exclusions``). After any other side effect, the next server skips that
+   module. The number of retries is limited.
 5. The server terminates when its channel closes, when the ``ForkServer`` thread exits, or when the guardian kills it.
    Forked workers are children of the agent and do not depend on the server. A server that dies is replaced.
 
@@ -47,15 +49,19 @@ from lmres.link.modules import (
     has_value,
     without_value,
 )
+from lmres.rendezvous.workers.exclusions import Exclusions
 from lmres.rendezvous.workers.fork_safety import (
+    UNKNOWN_VARIABLES,
+    Dependents,
     ImportReport,
+    UnknownValueRead,
     UnsafeImport,
     WorkerLaunch,
     cold_start_reason,
     has_other_environment,
     is_from_torchrun,
     launch_difference,
-    variable_read_too_early,
+    variables_read_too_early,
 )
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import (
@@ -67,6 +73,7 @@ from lmres.rendezvous.workers.process import (
     start_with_pdeathsig,
 )
 from lmres.rendezvous.workers.proctree import read_process
+from lmres.system.formatting import join_truncated, pluralize
 from lmres.system.framing import FrameReader, frame
 from lmres.system.oom_score import FORK_SERVER_SCORE, reset_oom_score, set_oom_score
 from lmres.system.process_memory import anonymous_bytes
@@ -83,6 +90,7 @@ IMPORT_TIMEOUT_S = 120.0
 """A launch waits for the server's imports until they have run for this long. After that the worker starts cold."""
 
 _MAX_EXCLUDED = 10
+_MAX_LISTED_PACKAGES = 6
 _MAX_ATTEMPTS = 4
 _CHECK_INTERVAL_S = 5.0
 """The interval between checks that the server is still alive."""
@@ -93,6 +101,7 @@ _STALL_TIMEOUT_S = 5.0
 _JOIN_TIMEOUT_S = 5.0
 _REPLY_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
+_Reply = ImportReport | UnsafeImport | UnknownValueRead | Dependents
 
 
 class ForkServer:
@@ -120,13 +129,17 @@ class ForkServer:
         self._partial_imports: tuple[str, ...] = ()
         """What a starting worker has imported so far. Used only until there are ``reported_imports``."""
         self._default_imports_only = False
-        self._excluded: dict[str, str] = {}
+        self._excluded = Exclusions()
+        self._retries_left = _MAX_EXCLUDED
+        self._obstacle = ""
+        """Why no server was started, or why the last one was replaced."""
         self._attempts_left = 0
         self._needs_refresh = False
         """Whether the thread must bring the server up to date."""
         self._refresh_started_s = 0.0
         self._is_disabled = False
         self._closing = False
+        self._cold_generation = 0
         self._logged: dict[str, str] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-warm", daemon=True)
 
@@ -200,6 +213,20 @@ class ForkServer:
             return False
         return server.is_verified or self._preload
 
+    @property
+    def delay_reason(self) -> str:
+        """Why workers cannot be forked now, or an empty string."""
+        server = self._server
+        if self.ready:
+            return ""
+        if server is not None and server.unknown_read:
+            return f"a module reads {server.unknown_read} at its import, and the fork server looks for others"
+        if server is None:
+            return self._obstacle or "the fork server has not started"
+        if server.imports is not None:
+            return "no worker has reported all its imports yet"
+        return "the fork server is importing" + (f" again, because {self._obstacle}" if self._obstacle else "")
+
     # -- forking workers -----------------------------------------------------------------------------------------------
 
     def fork(
@@ -232,32 +259,33 @@ class ForkServer:
 
         try:
             launch = WorkerLaunch(args=tuple(args), env=dict(env))
-            server = self._await_server(launch, identity, is_cancelled)
+            server, delay_reason = self._await_server(launch, identity, is_cancelled)
             imports = server.imports if server is not None else None
             reason: str | None
             if not self.reported_imports and not self._preload:
                 reason = "no worker has reported yet which environment variables the program sets"
             elif server is None or imports is None or not self.ready:
-                reason = "no warm workers are ready"
+                reason = delay_reason or "no warm workers are ready"
             else:
                 reason = cold_start_reason(server.launch, imports, launch) or server.unavailable_reason()
                 if reason is None:
-                    return self._fork_from(server, env, stdout, stderr)
+                    return self._fork_from(server, env, identity, stdout, stderr)
 
             if identity.generation > 1 or self._preload:  # without preload, the first workers always start cold
-                self._log_cold_start(reason)
+                self._log_cold_start(identity, reason)
         except Exception:
             log.exception("the fork server failed; the worker starts cold (without preloaded imports)")
         return None
 
     def _fork_from(
-        self, server: ForkProcess, env: Mapping[str, str], stdout: Stream, stderr: Stream
+        self, server: ForkProcess, env: Mapping[str, str], identity: WorkerIdentity, stdout: Stream, stderr: Stream
     ) -> tuple[Child, WorkerPipe] | None:
         """Create a worker's communication channels and fork the worker. Return None if the fork fails.
 
         Args:
             server: A server process that has finished its imports.
             env: The worker's environment, without the token.
+            identity: The worker's generation and ranks.
             stdout: The destination of the worker's stdout, or None to use the agent's.
             stderr: The destination of the worker's stderr, or None to use the agent's.
         """
@@ -267,19 +295,22 @@ class ForkServer:
             child = server.fork({**env, TOKEN_VARIABLE: self._token}, descriptors)
         except OSError as error:
             pipe.close()
-            self._log_cold_start(f"the fork server failed to fork it: {error}")
+            self._log_cold_start(identity, f"the fork server failed to fork it: {error}")
             return None
 
         pipe.close_worker_end()
         return child, pipe
 
-    def _log_cold_start(self, reason: str) -> None:
+    def _log_cold_start(self, identity: WorkerIdentity, reason: str) -> None:
+        if identity.generation != self._cold_generation:
+            self._cold_generation = identity.generation
+            self._logged.pop("launch", None)
         self._log_if_changed("launch", f"a worker starts cold (without preloaded imports): {reason}")
 
     def _await_server(
         self, launch: WorkerLaunch, identity: WorkerIdentity, is_cancelled: Callable[[], bool]
-    ) -> ForkProcess | None:
-        """Record a launch and return the current server. Imports that are not worth waiting for are interrupted."""
+    ) -> tuple[ForkProcess | None, str]:
+        """Record a launch, and return the server and the ``delay_reason``. Imports not worth a wait are interrupted."""
         with self._changed:
             expected = self._launch
             if expected is not None and launch_difference(expected, launch) is None:
@@ -288,8 +319,11 @@ class ForkServer:
 
             if identity.local_rank == 0 or self._launch is None:
                 self._launch = launch
+            delay_reason = self.delay_reason
+            if self._needs_refresh:
+                self._obstacle = f"a restart has interrupted the fork server: {delay_reason}"
             self._interrupt()
-            return self._server
+            return self._server, delay_reason
 
     def _await_imports(self, is_cancelled: Callable[[], bool], *, is_preloading: bool) -> None:
         """Wait for the pending refresh for as long as that is faster than a cold start. The caller holds the lock."""
@@ -299,7 +333,7 @@ class ForkServer:
         progress_s = time.monotonic()
         while self._needs_refresh and time.monotonic() < deadline_s and not is_cancelled():
             if not is_preloading:
-                if server is None or server is not self._server or not self.reported_imports:
+                if server is None or server is not self._server or server.unknown_read or not self.reported_imports:
                     return
                 process = read_process(server.child.pid)
                 if process is not None and process.cpu_ticks != cpu_ticks:
@@ -384,10 +418,14 @@ class ForkServer:
             must_import = bool(missing) and self._needs_refresh
             if must_import:
                 server.imports = None  # mark the server as not ready
-            else:
+            elif missing or server.imports is None or not self._has_conflict(server, server.imports):
                 if self.reported_imports and not missing:
                     server.is_verified = True
+                    self._obstacle = ""
                 self._set_needs_refresh(False)
+            else:
+                server.is_verified = False
+                must_import = True  # of nothing, which leads to the exclusions
 
         if must_import:
             self._import(server, missing)
@@ -398,11 +436,6 @@ class ForkServer:
         """Return why the server must be replaced, or None if it can still serve this launch."""
         reason = cold_start_reason(server.launch, imports, launch)
         if reason is not None:
-            return reason
-
-        conflict = self._find_conflict(server, imports)
-        if conflict is not None:
-            _, reason = conflict
             return reason
 
         if has_other_environment(server.requested_imports, self._wanted_imports, imports):
@@ -442,6 +475,7 @@ class ForkServer:
             return None
 
         self._attempts_left -= 1
+        self._excluded.recall(launch)
         try:
             server = start_server(launch, token_length=len(self._token))
         except OSError as error:
@@ -462,14 +496,16 @@ class ForkServer:
 
         launch = self._launch
         assert launch is not None
+        may_fork = server.is_verified or self._preload
         if isinstance(reply, UnsafeImport):
-            self._exclude_module(reply.name, reply.reason)
+            self._exclude([reply.name] if reply.name else [], reply.reason)
         elif reply.pid != server.child.pid:
             self._give_up("the Python interpreter is started through a wrapper process", permanently=True)
         elif has_other_environment(server.requested_imports, self._wanted_imports, reply):  # a new report has arrived
             self._attempts_left += 1
-        elif (conflict := self._find_conflict(server, reply)) is not None:
-            self._exclude_module(*conflict)
+        elif self._has_conflict(server, reply) and (may_fork or not self._missing_imports(server)):
+            with contextlib.suppress(OSError):  # as above
+                self._exclude_readers(server, reply)
         elif (reason := cold_start_reason(server.launch, reply, launch)) is not None:
             self._give_up(reason, permanently=False)  # a new server would have the same problem
         else:
@@ -487,28 +523,35 @@ class ForkServer:
         if self._attempts_left <= 0:
             return "the fork server exited too many times"
         if "torch" in self._excluded:
-            return self._excluded["torch"]
+            return self._excluded.reasons["torch"]
         return _memory_shortage()
 
-    def _find_conflict(self, server: ForkProcess, imports: ImportReport) -> tuple[str | None, str] | None:
-        """Check the server's imports against the variables that the program sets and the modules that it defines.
+    def _has_conflict(self, server: ForkProcess, imports: ImportReport) -> bool:
+        """Return whether a fork would differ from a new process. That is decided for a complete list only."""
+        is_complete = bool(self.reported_imports) or self._preload
+        return is_complete and bool(_variables_read_too_early(server, imports) or self._shadowed_modules(imports))
 
-        Returns:
-            The offending module (None if unknown) and the reason why a fork would differ from a new process, or None if
-            there is no conflict.
-        """
-        assignments = (name for name in server.requested_imports if name.startswith(ENV_ENTRY_PREFIX))
-        variable = variable_read_too_early(imports, assignments)
-        if variable is not None:
-            module = imports.by.get(variable) or None
-            reader = f"import {module}" if module is not None else "a compiled library"
-            return module, f"{reader} reads {variable}, whose value is unknown until the program starts"
-
+    def _shadowed_modules(self, imports: ImportReport) -> list[str]:
         reported = set(self._wanted_imports)
-        shadowed = sorted(name for name in imports.tops if USER_MODULE_PREFIX + name in reported)
-        if not shadowed:
-            return None
-        return None, f"the program has its own module {shadowed[0]}, which shadows the installed one"
+        return sorted(name for name in imports.tops if USER_MODULE_PREFIX + name in reported)
+
+    def _exclude_readers(self, server: ForkProcess, imports: ImportReport) -> None:
+        """Make later servers skip all modules that have read an unknown value, and those that import them."""
+        variables = _variables_read_too_early(server, imports)
+        if not variables:
+            name = self._shadowed_modules(imports)[0]
+            self._exclude([], f"the program has its own module {name}, which shadows the installed one")
+            return
+
+        readers = {module: variable for variable in variables for module in imports.readers.get(variable, ())}
+        module, variable = next(iter(readers.items()), (None, variables[0]))
+        reader = f"import {module}" if module is not None else "a compiled library"
+        self._exclude(
+            server.dependents(readers), f"{reader} reads {variable}, whose value is unknown until the program starts"
+        )
+        of_launch = [module for variable in UNKNOWN_VARIABLES for module in imports.readers.get(variable, ())]
+        if of_launch and of_launch[0] in self._excluded.reasons:
+            self._excluded.remember(server.dependents(of_launch), server.launch, imports.files)
 
     def _may_import(self, name: str) -> bool:
         """Return whether an entry of the import list may be sent to the server."""
@@ -517,18 +560,21 @@ class ForkServer:
         if name.startswith((USER_MODULE_PREFIX, LATE_IMPORT_PREFIX)):
             return False
 
-        is_excluded = any(name == excluded or name.startswith(excluded + ".") for excluded in self._excluded)
-        return not is_excluded and (name in DEFAULT_IMPORTS or not self._default_imports_only)
+        return name not in self._excluded and (name in DEFAULT_IMPORTS or not self._default_imports_only)
 
-    def _exclude_module(self, name: str | None, reason: str) -> None:
-        """Make later servers skip a module whose import made forking unsafe.
+    def _exclude(self, names: Sequence[str], reason: str) -> None:
+        """Make later servers skip the modules whose import made forking unsafe.
 
-        If the module is unknown or too many are excluded already, fall back to ``DEFAULT_IMPORTS``. If those are unsafe
-        too, disable the fork server.
+        If the modules are unknown or too many servers have failed, fall back to ``DEFAULT_IMPORTS``. If those are
+        unsafe too, disable the fork server.
         """
-        if name is not None and len(self._excluded) < _MAX_EXCLUDED:
-            self._log_if_changed(f"exclude {name}", f"warm workers do not import {name}: {reason}", logging.DEBUG)
-            self._excluded[name] = reason
+        self._obstacle = reason
+        if names and self._retries_left:
+            packages = join_truncated(sorted({name.partition(".")[0] for name in names}), _MAX_LISTED_PACKAGES)
+            count = pluralize(len(names), "module")
+            self._log_if_changed(f"exclude {names[0]}", f"each warm worker imports {count} of {packages}: {reason}")
+            self._excluded.add(names, reason)
+            self._retries_left -= 1
             self._attempts_left += 1  # excluding a module is progress, so this attempt does not count as a failure
         elif not self._default_imports_only:
             self._log_if_changed("stop", f"warm workers import only torch in advance, nothing else: {reason}")
@@ -548,6 +594,7 @@ class ForkServer:
             self._log_if_changed("stop", f"no warm workers, so restarts will be slower: {reason}")
         else:
             self._log_if_changed("spawn", f"no warm workers for now, so restarts will be slower: {reason}")
+        self._obstacle = reason
         self._is_disabled = permanently
         self._set_needs_refresh(False)
 
@@ -565,6 +612,12 @@ class ForkServer:
         if self._logged.get(topic) != text:
             self._logged[topic] = text
             log.log(level, "%s", text)
+
+
+def _variables_read_too_early(server: ForkProcess, imports: ImportReport) -> list[str]:
+    return variables_read_too_early(
+        imports, (name for name in server.requested_imports if name.startswith(ENV_ENTRY_PREFIX))
+    )
 
 
 def _memory_shortage(server_bytes: int = 0) -> str | None:
@@ -595,6 +648,7 @@ class ForkProcess:
         requested_imports: The import list entries sent to the server so far.
         imports: The server's latest report, or None until the requested imports are complete.
         is_verified: Whether the server's imports were checked against a worker's complete list.
+        unknown_read: A variable of the launch that an import has read, so that this server will be replaced.
     """
 
     child: subprocess.Popen[bytes]
@@ -603,6 +657,7 @@ class ForkProcess:
     requested_imports: list[str] = field(default_factory=list)
     imports: ImportReport | None = None
     is_verified: bool = False
+    unknown_read: str = ""
 
     @property
     def is_disconnected(self) -> bool:
@@ -622,12 +677,24 @@ class ForkProcess:
         Raises OSError if the server exits or ``disconnect`` is called.
         """
         self.requested_imports += names
-        self._send({"modules": names})
+        self._send({"modules": names, "unknown": sorted(UNKNOWN_VARIABLES)})
         frames = FrameReader(MAX_MESSAGE_BYTES)
+        while isinstance(reply := self._receive(frames), UnknownValueRead):
+            self.unknown_read = self.unknown_read or reply.variable
+        assert not isinstance(reply, Dependents)
+        return reply
+
+    def dependents(self, modules: Iterable[str]) -> list[str]:
+        """Return these modules and all that the server could not import without them. Raises OSError as above."""
+        self._send({"dependents": list(modules)})
+        reply = self._receive(FrameReader(MAX_MESSAGE_BYTES))
+        assert isinstance(reply, Dependents)
+        return reply.modules
+
+    def _receive(self, frames: FrameReader) -> _Reply:
         while True:
             try:
-                fields = json.loads(frames.read(self.channel.recv))
-                reply: ImportReport | UnsafeImport = msgspec.convert(fields, ImportReport | UnsafeImport)
+                reply: _Reply = msgspec.convert(json.loads(frames.read(self.channel.recv)), _Reply)
                 return reply
             except TimeoutError:
                 continue

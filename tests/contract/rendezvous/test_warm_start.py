@@ -1,6 +1,7 @@
 """Warm workers behave the same as cold ones for a program and for torch. In doubt, the worker starts cold."""
 
 import base64
+import contextlib
 import os
 import re
 import shutil
@@ -29,7 +30,8 @@ from tests.support.waiting import BOUND_S, until
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> Iterator[Pair]:
+def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     made = Pair(tmp_path)
     yield made
     made.close()
@@ -788,9 +790,57 @@ def test_a_standby_that_has_not_run_the_program(pair: Pair) -> None:
     assert pair.finish(worker).out == "3\n"
 
 
+def test_one_round_finds_all_readers_of_the_rank_and_the_next_job_needs_none(pair, monkeypatch, tmp_path, caplog):
+    own = _installed(pair, monkeypatch, "") | {"PYTHONPATH": str(ROOT)}
+    (folder,) = (pair.folder / "base").glob("lib/*/site-packages")
+    sources = {
+        "__init__": "",
+        "tools": "import os\ndef rank(): return os.environ['RANK']",
+        "place": "from . import tools\nRANK = tools.rank()",
+        "port": "import os; os.environ.get('MASTER_PORT')",
+        "lazy": "import importlib; importlib.import_module('.place', __package__)",
+        **{f"part{number}": "from .place import RANK" for number in range(_MAX_EXCLUDED + 1)},
+    }
+    (folder / "trainer").mkdir()
+    for name, source in sources.items():
+        (folder / "trainer" / f"{name}.py").write_text(source)
+    script = pair.write(
+        "main.py",
+        """
+        import sys
+        print(sorted(name for name in sys.modules if name.startswith("trainer")))
+        from trainer.part3 import RANK
+        print(RANK)
+        """,
+    )
+    names = [f"trainer.{name}" for name in reversed(sources) if name != "__init__"]
+    (tmp_path / "next").mkdir()
+    with caplog.at_level("INFO", "lmres"), contextlib.closing(Pair(tmp_path / "next", ())) as next_job:
+        for job, servers in ((pair, 2), (next_job, 1)):
+            job.finish(job.launch(script, env=own))
+            job.server.add_imports(names)
+            job.warm_up()
+            assert len(job.spawned) == servers, job.server._logged
+            worker = job.launch(script, env=own | {"RANK": "3"})
+            assert forked(worker) and job.finish(worker).out == "['trainer', 'trainer.tools']\n3\n"
+    assert "import trainer.port reads MASTER_PORT" in caplog.text
+
+
+def test_a_restart_does_not_wait_for_a_server_that_will_be_replaced(pair: Pair, monkeypatch) -> None:
+    env = _libraries(pair, slow="os.environ.get('RANK')\nimport time\ntime.sleep(600)")
+    monkeypatch.setattr(warm_start, "_STALL_TIMEOUT_S", 1e6)
+    monkeypatch.setattr(warm_start, "IMPORT_TIMEOUT_S", 1e6)
+    script = pair.write("main.py", "print(1)")
+    pair.finish(pair.launch(script, env=env))
+    pair.server.add_imports(["slow"])
+    pair.server.refresh()
+    until(lambda: "reads RANK" in pair.server.delay_reason, "the server has seen the read")
+    assert not pair.is_warm(script, env=env)
+
+
 def test_a_standby_that_cannot_import_the_modules_of_other_nodes(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each of these modules reads a variable that is still unknown here. The server must then use its first guess."""
-    own = _installed(pair, monkeypatch, "import os; os.environ.get('RANK')")
+    """Each of these modules fails here. The server must then use its first guess."""
+    own = _installed(pair, monkeypatch, "1 / 0")
     (folder,) = (pair.folder / "base").glob("lib/*/site-packages")
     names = [f"installed_{number}" for number in range(_MAX_EXCLUDED + 1)]
     for name in names:

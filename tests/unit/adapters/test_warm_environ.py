@@ -27,15 +27,15 @@ def look(code: str, module: str) -> None:
 
 def test_reading_by_prefix_does_not_count_as_listing(watch: EnvReadTracker) -> None:
     look(BY_PREFIX, "tqdm.utils")
-    assert watch.first_readers == {}
+    assert watch.readers == {}
 
 
 @pytest.mark.parametrize("code", [BY_PREFIX, "list(os.environ)", "len(os.environ)", "dict(os.environ)"])
 def test_any_other_module_counts_as_listing(watch: EnvReadTracker, code: str) -> None:
     look(code, "site_tools")
-    assert ALL_VARIABLES in watch.first_readers
+    assert ALL_VARIABLES in watch.readers
 
 
 def test_a_single_variable(watch: EnvReadTracker) -> None:
     look("os.environ.get('RANK'); os.getenv('HOME')", "site_tools")
-    assert watch.first_readers.keys() == {"RANK", "HOME"}
+    assert watch.readers.keys() == {"RANK", "HOME"}

@@ -6,6 +6,7 @@ per pass, so each batch only needs to be counted.
 
 import functools
 import itertools
+import sys
 import time
 import weakref
 import zlib
@@ -29,13 +30,14 @@ from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, 
 from lmres.adapters.runtime import loader_signals
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.variables import views
+from lmres.adapters.variables import shared_values, views
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.serialization import restore_objects, root_classes, serialize_objects
 from lmres.adapters.verification.step_hashes import hash_batch
 
 _PASS_ATTRIBUTE = "_lmres_pass"
+_LEDGER_ATTRIBUTE = "_lmres_ledger"
 HELD_BATCHES = 2
 """The number of batches that the program may hold: the current batch and one prefetched batch."""
 
@@ -149,7 +151,7 @@ class LoaderPass:
             length=self.length,
             batch_size=getattr(self.loader(), "batch_size", None) or 0,
             indices=indices,
-            notes={worker: list(note) for worker, note in self.worker_states.items()},
+            notes={worker: [note.count, note.data] for worker, note in self.worker_states.items()},
             is_in_thread=self.is_in_thread,
             start_time_s=self.pending.start_time_s or self.start_time_s,
             draws=self.draws.states_from(skippable - 1),
@@ -225,6 +227,8 @@ class LoaderPass:
             return task
 
         task.count = self.pending.skipped_per_worker
+        if (ledger := get_ledger(iterator)) is not None:
+            task.ledger = ledger.path
         if is_stateful:  # a stateful loader may start with any worker
             task.notes = self.pending.worker_states
         else:
@@ -258,6 +262,24 @@ def get_loader_pass(iterator: object) -> LoaderPass | None:
     if not issubclass(type(iterator), LoaderIterator):
         return None
     return vars(iterator).get(_PASS_ATTRIBUTE)
+
+
+def get_ledger(iterator: LoaderIterator) -> shared_values.Ledger | None:
+    ledger: shared_values.Ledger | None = vars(iterator).get(_LEDGER_ATTRIBUTE)
+    return ledger
+
+
+def _settled_totals(reference: weakref.ref[LoaderIterator], worker: int) -> shared_values.Totals | None:
+    """Return a worker's changes to shared values at its saved state, or None if a resume would not fetch from there."""
+    loader_pass = get_loader_pass(reference())
+    if loader_pass is None:
+        return None
+    notes = loader_pass.worker_states
+    if loader_pass.is_over:  # see ``LoaderRestorer.move``
+        is_persistent = getattr(loader_pass.loader(), "persistent_workers", False)
+        if not is_persistent or loader_pass.kind is not None or len(notes) < loader_pass.num_workers:
+            return None
+    return (notes[worker].totals if worker in notes else None) or {}
 
 
 def is_stream(iterator: LoaderIterator) -> bool:
@@ -402,6 +424,11 @@ class LoaderTracker:
             # dataset iterators are captured through the object graph.
             if self._engine.is_protected and isinstance(loader, DataLoader) and "sampler" in vars(loader):
                 self._start_pass(iterator, loader, rng.pack(rng.get_rng()))
+                if (old_ledger := get_ledger(iterator)) is not None:  # a resume has stopped the earlier workers
+                    old_ledger.undo_since_mark()
+                if loader.num_workers and "multiprocessing.sharedctypes" in sys.modules:
+                    settled = functools.partial(_settled_totals, weakref.ref(iterator))
+                    vars(iterator)[_LEDGER_ATTRIBUTE] = shared_values.Ledger(loader.num_workers, settled)
                 if loader.persistent_workers and not patches.is_installed(table.PERSISTENT_WORKERS):
                     patches.wrap(table.PERSISTENT_WORKERS, LoaderIterator, "_reset", self._wrap_reset)
             previous_dataset = vars(iterator).get("_dataset")
@@ -424,7 +451,7 @@ class LoaderTracker:
                 # state with every batch anyway.
                 if new_pass.kind is not None:
                     new_pass.worker_states = {
-                        worker: WorkerNote(0, note.data) for worker, note in old_pass.worker_states.items()
+                        worker: note._replace(count=0) for worker, note in old_pass.worker_states.items()
                     }
                     unloaded = (
                         worker

@@ -8,6 +8,7 @@ forward after a source is created, when a ``CountedSource`` proxy replaces it.
 import contextlib
 import functools
 import queue
+import threading
 import time
 import types
 import weakref
@@ -267,8 +268,16 @@ class SourceTracker:
             counted.first_sketch = saved.first_sketch
 
 
+def are_threads_idle() -> bool:
+    """Return whether the program has other threads, and all of them wait for a job, so that none will fill a queue."""
+    threads = [thread for thread in threading.enumerate() if not thread.name.startswith("lmres")]
+    return sum(len(vars(channel)["_waiters"]) for channel in views.CHANNELS) == len(threads) - 1 > 0
+
+
 def _get_from_queue(source: queue.Queue[object], report_progress: Callable[[], None]) -> object:
     for _ in range(QUEUE_TIMEOUT_S):
+        if are_threads_idle() and source.empty():
+            break
         with contextlib.suppress(queue.Empty):
             return source.get(timeout=1)
         report_progress()

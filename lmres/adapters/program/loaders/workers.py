@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import sys
 import time
 import weakref
 from collections.abc import Callable, Mapping
@@ -28,7 +29,7 @@ from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.outputs import clearing
 from lmres.adapters.runtime import loader_signals
-from lmres.adapters.variables import nodes
+from lmres.adapters.variables import nodes, shared_values
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.opaque import has_opaque_source
@@ -47,10 +48,12 @@ class WorkerNote(NamedTuple):
     Attributes:
         count: The number of batches that the worker had fetched in the current pass.
         data: The encoded RNG states, dataset and iterator position.
+        totals: The worker's changes to shared values until then. A snapshot does not store them.
     """
 
     count: int  # type: ignore[assignment]
     data: bytes
+    totals: shared_values.Totals | None = None
 
 
 def skippable_batches(worker_states: Mapping[int, WorkerNote], num_workers: int) -> int:
@@ -64,7 +67,7 @@ def skippable_batches(worker_states: Mapping[int, WorkerNote], num_workers: int)
 class Task:
     """The request that a DataLoader worker receives instead of a batch's indices.
 
-    ``count``, ``notes`` and ``began_s`` are set only in a worker's first task.
+    ``count``, ``notes``, ``began_s`` and ``ledger`` are set only in a worker's first task.
 
     Attributes:
         indices: The indices of the batch.
@@ -73,6 +76,7 @@ class Task:
         count: The number of this worker's batches that were skipped.
         notes: The states to load, by worker id. A worker answers without a batch until it reaches its state's count.
         began_s: For a reread iterable dataset, the Unix time at which the pass originally started.
+        ledger: The path of the ledger for changes to shared values, if the program has any.
     """
 
     indices: object
@@ -81,9 +85,18 @@ class Task:
     count: int = 0
     notes: Mapping[int, WorkerNote] | None = None
     began_s: float = 0.0
+    ledger: str = ""
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _received, (self.indices, self.must_note, self.is_bare, self.count, self.notes, self.began_s)
+        return _received, (
+            self.indices,
+            self.must_note,
+            self.is_bare,
+            self.count,
+            self.notes,
+            self.began_s,
+            self.ledger,
+        )
 
 
 @dataclass(slots=True)
@@ -164,6 +177,7 @@ class _TaskRunner:
         self._pending_state: WorkerNote | None = None
         self._count = 0
         self._next_save_s = 0.0
+        self._ledger: shared_values.WorkerLedger | None = None
 
     def run(self, task: Task, fetcher: Fetcher, fetch: Callable[[], object]) -> WorkerAnswer:
         """Fetch a task's batch, loading a pending state before the fetch and saving the state afterwards if due.
@@ -172,6 +186,8 @@ class _TaskRunner:
         the dataset's own state, propagate.
         """
         answer = WorkerAnswer(torch.utils.data.get_worker_info().id)
+        if task.ledger and self._ledger is None:
+            self._count_shared_changes(task.ledger, answer.worker)
         if self._baseline is None:
             self._baseline = Baseline()
             with contextlib.suppress(Exception):  # on failure, saving fails too, and a resume rereads the batches
@@ -207,6 +223,13 @@ class _TaskRunner:
             answer.note = self._save_state(fetcher, rng_only=task.is_bare)
         return answer
 
+    def _count_shared_changes(self, path: str, worker: int) -> None:
+        module = sys.modules.get("multiprocessing.sharedctypes")
+        if module is not None:  # a spawned worker has imported it if it has received a shared value
+            self._ledger = shared_values.WorkerLedger(path, worker)
+            counting = self._ledger.counting_property(module.Synchronized.value)
+            patches.set_attribute(table.FETCHERS, module.Synchronized, "value", counting)
+
     def restart(self, saved_state: WorkerNote | None) -> WorkerNote | None:
         """Return the worker's state at the start of a new pass.
 
@@ -239,7 +262,7 @@ class _TaskRunner:
         self._next_save_s = time.monotonic() + cost_s / STATE_TIME_BUDGET
         if data is None:
             return None
-        return WorkerNote(self._count, data)
+        return WorkerNote(self._count, data, self._ledger.totals() if self._ledger is not None else None)
 
     def _serialize(self, fetcher: Fetcher, *, rng_only: bool) -> bytes:
         """Serialize the dataset and the position of its stream. The result is empty if that position is unknown."""

@@ -86,13 +86,13 @@ def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
     def call_unless_intercepted(
         intercept: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
     ) -> None:
-        if is_in_setup() and intercept(_resolve_path(path, kwargs.get("dir_fd"))):
+        if is_in_setup() and intercept(resolve_path(path, kwargs.get("dir_fd"))):
             return
         original(path, *args, **kwargs)
 
     def move(original: Callable[..., object], src: str, dst: str, **kwargs: Any) -> None:
         if is_in_setup():
-            target = _resolve_path(dst, kwargs.get("dst_dir_fd"))
+            target = resolve_path(dst, kwargs.get("dst_dir_fd"))
             if target in cleared_dirs:
                 subdirs = {path for path in kept_dirs if path.is_relative_to(target)}
                 kept_dirs.difference_update(subdirs)
@@ -112,24 +112,33 @@ def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
         patch_os(table.SANDBOX, name, move)
 
 
-def _resolve_path(path: str, dir_fd: int | None) -> Path:
+def resolve_path(path: str, dir_fd: int | None) -> Path:
     """Return the absolute path, with symbolic links resolved in all but the last component."""
     base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
     full_path = Path(base, os.fsdecode(path))
     return full_path.parent.resolve() / full_path.name
 
 
-def hide_checkpoints(is_loop_output: Callable[[Path], bool], is_in_setup: Callable[[], bool]) -> None:
+def hide_checkpoints(
+    is_loop_output: Callable[[Path], bool],
+    is_in_setup: Callable[[], bool],
+    is_refused: Callable[[Path], bool] = lambda _: False,
+) -> None:
     """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_CHECKPOINTS`` is removed.
 
     Args:
         is_loop_output: Returns whether the training loop wrote a path.
         is_in_setup: Returns whether hiding currently applies.
+        is_refused: Returns whether to hide a directory whatever it holds.
     """
     visible_dirs = {Path.cwd(), *Path.cwd().parents}
 
     def is_hidden(path: Path) -> bool:
-        if path in visible_dirs or not is_loop_output(path):
+        if path in visible_dirs:
+            return False
+        if is_refused(path):
+            return True
+        if not is_loop_output(path):
             return False
         has_checkpoint = path.suffix in _CHECKPOINT_SUFFIXES
         if path.is_dir():

@@ -3,13 +3,15 @@
 Many programs name their output directory after the time or the next free number, and a new job may get a different
 ``--out``. New paths are found by comparing the old and the new setup: their strings, open files and working
 directories, and the environment variables that the program references. Before training continues, the loop's earlier
-output is copied to the new path, and earlier lines are prepended to logs. The old files are never modified.
+output is brought to the new path, and earlier lines are prepended to logs.
 
 1. Only files written during training are copied. Nothing is copied into a directory that had files before the run, such
    as a different dataset.
 2. A file from a lost step is skipped if its name contains a number. Other files, such as ``best.pt``, were overwritten
    in that step, so no other version exists.
 3. A path that the training loop has written is never a target: ``step-80`` must not receive the files of ``step-10``.
+4. A numbered binary file, such as a checkpoint, becomes a hard link, unless the user has chosen the new path. Any other
+   file is copied, because the program may overwrite it. See also ``linked_files``.
 """
 
 import contextlib
@@ -30,7 +32,8 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from lmres.adapters.program.outputs import tensorboard
+from lmres.adapters.program import process
+from lmres.adapters.program.outputs import linked_files, tensorboard
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.nodes import Graph
@@ -38,6 +41,7 @@ from lmres.adapters.variables.scopes import is_user_file, program_stack
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
+RUN_START_KEY = "the command line, and when it was first started"
 LOOP_START_KEY = "time at which the loop first began"
 SETUP_INTERVALS_KEY = "times of the later set-ups"
 ENVIRONMENT_PATHS_KEY = "paths in the environment"
@@ -53,6 +57,8 @@ MIN_NAME_LENGTH = 4
 """The minimum length for a changed string to be treated as a path or as part of a file name."""
 CHUNK_BYTES = 1 << 24
 POLL_S = 0.05
+START_MARGIN_S = 600
+"""Another rank may have started, and created the output folder, this much earlier."""
 TEMPORARY_PREFIX = ".lmres-"
 """The file name prefix of locks and incomplete copies."""
 
@@ -61,6 +67,8 @@ def record_loop_start(engine: Memory) -> None:
     """Record the time, the working directories and the paths in the environment when training starts or resumes."""
     now_s = mtime_barrier()
     engine.learned.setdefault(LOOP_START_KEY, now_s)
+    _, began_s = engine.learned.get(RUN_START_KEY, (None, now_s - process.age_s() - START_MARGIN_S))
+    engine.learned[RUN_START_KEY] = [command_digest(), began_s]
 
     # Only variables that the running source files mention can be output paths. Other values may be secrets.
     files = {frame.f_code.co_filename for frame in program_stack(sys._getframe())}
@@ -75,6 +83,10 @@ def record_loop_start(engine: Memory) -> None:
         _, restart_s = engine.lost_times[-1]
         setup_intervals = [*engine.learned.get(SETUP_INTERVALS_KEY, ()), (restart_s, now_s)]
         engine.learned[SETUP_INTERVALS_KEY] = setup_intervals[-MAX_SETUP_INTERVALS:]
+
+
+def command_digest() -> int:
+    return zlib.crc32(repr(sys.orig_argv[1:]).encode())
 
 
 def _looks_like_path(value: str) -> bool:
@@ -210,7 +222,12 @@ def _has_loop_output(engine: Memory, path: str) -> bool:
 
 
 def copy_previous_outputs(
-    engine: Memory, moves: Mapping[str, str], old_open_files: Sequence[str], new_open_files: Sequence[str]
+    engine: Memory,
+    moves: Mapping[str, str],
+    old_open_files: Sequence[str],
+    new_open_files: Sequence[str],
+    *,
+    may_link: bool = False,
 ) -> None:
     """Copy earlier training output to the new paths, and recreate the directories that the loop had created.
 
@@ -219,6 +236,7 @@ def copy_previous_outputs(
         moves: The result of ``find_moved_paths``.
         old_open_files: The result of ``written_files`` after the old setup.
         new_open_files: The result of ``written_files`` after the new setup.
+        may_link: Whether the new paths continue the same output, as opposed to one that the user has branched off.
     """
     pairs = {}
     if engine.lost_times:  # these times are needed to select the files
@@ -227,7 +245,9 @@ def copy_previous_outputs(
     num_copied = 0
     for old, new in sorted(pairs.items()):
         try:
-            num_copied += _copy_missing(engine, old, new)
+            num_copied += _copy_missing(engine, old, new, may_link=may_link)
+            if may_link and old.is_dir():
+                linked_files.record_folders(engine, old, new)
         except OSError as error:
             write_log_line(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
             break
@@ -289,7 +309,7 @@ def _substitute_in_names(folders: Collection[Path], old: str, new: str) -> Itera
                 yield str(entry), str(renamed)
 
 
-def _copy_missing(engine: Memory, old: Path, new: Path) -> int:
+def _copy_missing(engine: Memory, old: Path, new: Path, *, may_link: bool) -> int:
     """Copy the output that ``new`` lacks, unless another rank does so. Return the number of files copied."""
     if not any(_plan_copies(engine, old, new)):
         return 0
@@ -300,7 +320,9 @@ def _copy_missing(engine: Memory, old: Path, new: Path) -> int:
             return 0
         operations = list(_plan_copies(engine, old, new))
         for copy, source, target in operations:
-            copy(source, target)
+            is_checkpoint = copy is copy_file and old.is_dir() and _is_numbered_binary(source, old)
+            if not (may_link and is_checkpoint and linked_files.try_link(source, target)):
+                copy(source, target)
 
     if old.is_dir():
         _copy_folder(old, new)
@@ -332,6 +354,11 @@ def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callabl
             is_from_setup = target.stat().st_mtime >= restart_s
             if is_from_setup and _common_prefix_bytes(source, target) < source_stat.st_size and is_text(source):
                 yield _prepend_lines, source, target
+
+
+def _is_numbered_binary(path: Path, folder: Path) -> bool:
+    is_numbered = re.search(r"\d", str(path.relative_to(folder))) and "tfevents" not in path.name
+    return bool(is_numbered) and path.is_file() and not path.is_symlink() and not is_text(path)
 
 
 def is_text(path: Path) -> bool:

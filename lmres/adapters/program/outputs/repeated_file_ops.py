@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.program.outputs import clearing, linked_files
 from lmres.adapters.spi.engine import Memory
 
 MAX_LOST_S = 600.0
@@ -65,7 +66,18 @@ def install(engine: Memory) -> None:
 
         patches.set_attribute(table.REPEATED_FILE_OPS, owner, name, wrapper)
 
+    if linked_files.FOLDERS_KEY in engine.learned:
+        for name in ("remove", "unlink"):
+            clearing.patch_os(table.REPEATED_FILE_OPS, name, functools.partial(_unlink_everywhere, engine))
     for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
         patch(owner, name, 0, was_already_removed)
     for name, path_index in (("mkdir", 0), ("rename", 1), ("replace", 1), ("link", 1), ("symlink", 1)):
         patch(os, name, path_index, was_already_created)
+
+
+def _unlink_everywhere(engine: Memory, original: Callable[..., None], path: str, *, dir_fd: int | None = None) -> None:
+    """Delete a file, and its links in the program's earlier output folders."""
+    status = os.lstat(path, dir_fd=dir_fd)
+    original(path, dir_fd=dir_fd)
+    if status.st_nlink > 1:
+        linked_files.remove_earlier_links(engine, clearing.resolve_path(path, dir_fd), status.st_ino)

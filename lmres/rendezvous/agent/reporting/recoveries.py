@@ -123,6 +123,8 @@ class RecoveryReporter:
                 and _made_no_step(plans, previous.generation)
             ):
                 self._timestamps.attempts = previous.attempts + 1
+                if cause is not None and cause.on_way_back and cause.exception is not None:
+                    self._timestamps.cause = previous.cause  # only the attempt has failed
                 self._timestamps.first_failure_ms = previous.downtime_start_ms
             self._last_timestamps = self._timestamps
 

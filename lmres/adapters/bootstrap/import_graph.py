@@ -1,0 +1,87 @@
+"""Record which modules each module imports while it is loaded, in the fork server.
+
+The graph only has to be nearly complete. If it misses an import, the next server finds the same problem again.
+"""
+
+import builtins
+import importlib
+import sys
+from collections.abc import Iterable
+from importlib.util import resolve_name
+from types import FrameType
+from typing import Any
+
+
+def importing_module(frame: FrameType | None) -> str:
+    """Return the name of the innermost module whose body is running, or an empty string."""
+    while frame is not None:
+        if frame.f_code.co_name == "<module>":
+            name = frame.f_globals.get("__name__")
+            if type(name) is str and name in sys.modules:  # not the code of an ``exec``
+                return "" if name in ("__main__", "site", "sitecustomize") else name
+        frame = frame.f_back
+    return ""
+
+
+class ImportGraph:
+    """Observes import statements and ``importlib.import_module`` while it is installed."""
+
+    def __init__(self) -> None:
+        self._importers: dict[str, set[str]] = {}
+        self._originals: tuple[Any, Any] | None = None
+        self._installed: object = None
+
+    def install(self) -> None:
+        bootstrap: Any = vars(importlib)["_bootstrap"]
+        original_import, original_gcd_import = self._originals = builtins.__import__, bootstrap._gcd_import
+
+        def record_import(
+            name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
+        ) -> Any:
+            module = original_import(name, globals, locals, fromlist, level)
+            if self._originals is not None and fromlist:
+                namespace = getattr(module, "__dict__", {})
+                name = str(namespace.get("__name__", name))
+                # A package that loads its parts lazily keeps their classes and functions as its own attributes.
+                members = (namespace.get(member) for member in fromlist)
+                owners = (vars(member).get("__module__") for member in members if type(member) is type)
+                self._add([name, *(f"{name}.{member}" for member in fromlist), *owners])
+            elif self._originals is not None:
+                self._add([name])
+            return module
+
+        def record_gcd_import(name: str, package: str | None = None, level: int = 0) -> Any:
+            module = original_gcd_import(name, package, level)
+            self._add([resolve_name("." * level + name, package)])
+            return module
+
+        builtins.__import__ = record_import  # type: ignore[assignment]
+        bootstrap._gcd_import = record_gcd_import
+        self._installed = record_import
+
+    def uninstall(self) -> None:
+        assert self._originals is not None
+        original_import, vars(importlib)["_bootstrap"]._gcd_import = self._originals
+        if builtins.__import__ is self._installed:  # otherwise a module has put its own function around it
+            builtins.__import__ = original_import
+        self._originals = None
+
+    def _add(self, names: Iterable[object]) -> None:
+        importer = importing_module(sys._getframe())
+        for name in names:
+            if importer and type(name) is str and name in sys.modules:
+                self._importers.setdefault(name, set()).add(importer)
+
+    def dependents(self, modules: Iterable[str]) -> list[str]:
+        """Return these modules, their submodules, and all modules that import any of them, directly or not."""
+        children: dict[str, list[str]] = {}
+        for name in list(sys.modules):
+            children.setdefault(name.rpartition(".")[0], []).append(name)
+
+        found = list(dict.fromkeys(modules))
+        seen = set(found)
+        for name in found:
+            new = sorted({*self._importers.get(name, ()), *children.get(name, ())} - seen)
+            seen.update(new)
+            found += new
+        return found
