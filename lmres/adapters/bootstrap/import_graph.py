@@ -30,6 +30,10 @@ class ImportGraph:
         self._importers: dict[str, set[str]] = {}
         self._originals: tuple[Any, Any] | None = None
         self._installed: object = None
+        self._loaded_lazily: list[list[str]] = [[]]
+        """For each running import statement, the modules that ``import_module`` has loaded for it."""
+        self._origins: dict[str, list[str]] = {}
+        """Those modules for each name that a statement has taken from a package, which loads them only once."""
 
     def install(self) -> None:
         bootstrap: Any = vars(importlib)["_bootstrap"]
@@ -38,24 +42,29 @@ class ImportGraph:
         def record_import(
             name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
         ) -> Any:
-            module = original_import(name, globals, locals, fromlist, level)
+            loaded: list[str] = []
+            self._loaded_lazily.append(loaded)
+            try:
+                module = original_import(name, globals, locals, fromlist, level)
+            finally:
+                self._loaded_lazily.pop()
             if self._originals is not None and fromlist:
-                namespace = getattr(module, "__dict__", {})
-                name = str(namespace.get("__name__", name))
-                # A package that loads its parts lazily keeps their classes and functions as its own attributes.
-                members = (namespace.get(member) for member in fromlist)
-                owners = (vars(member).get("__module__") for member in members if type(member) is type)
-                self._add([name, *(f"{name}.{member}" for member in fromlist), *owners])
+                name = str(getattr(module, "__dict__", {}).get("__name__", name))
+                members = [f"{name}.{member}" for member in fromlist]
+                origins = [origin for member in members for origin in self._origins.setdefault(member, loaded)]
+                self._add([name, *members, *origins])
             elif self._originals is not None:
                 self._add([name])
             return module
 
         def record_gcd_import(name: str, package: str | None = None, level: int = 0) -> Any:
             module = original_gcd_import(name, package, level)
-            self._add([resolve_name("." * level + name, package)])
+            name = resolve_name("." * level + name, package)
+            self._add([name])
+            self._loaded_lazily[-1].append(name)
             return module
 
-        builtins.__import__ = record_import  # type: ignore[assignment]
+        builtins.__import__ = record_import
         bootstrap._gcd_import = record_gcd_import
         self._installed = record_import
 

@@ -34,7 +34,7 @@ def refill(archive: Any, count: int) -> str:
     is_zip = hasattr(archive, "filelist")
     path = os.path.realpath((archive.filename if is_zip else archive.name) or "")
     backup = stateful_files.backups.get(path)
-    errors = (OSError, EOFError, ValueError, zlib.error, struct.error)
+    errors: tuple[type[Exception], ...] = (OSError, EOFError, ValueError, zlib.error, struct.error)
     errors += (sys.modules["zipfile"].BadZipFile,) if is_zip else (sys.modules["tarfile"].TarError,)
     with contextlib.suppress(*errors), Path(backup or path).open("rb") as earlier:  # a loss is reported below
         if is_zip:

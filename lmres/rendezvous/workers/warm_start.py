@@ -139,7 +139,7 @@ class ForkServer:
         self._refresh_started_s = 0.0
         self._is_disabled = False
         self._closing = False
-        self._cold_generation = 0
+        self._cold_generation = -1
         self._logged: dict[str, str] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-warm", daemon=True)
 
@@ -302,10 +302,10 @@ class ForkServer:
         return child, pipe
 
     def _log_cold_start(self, identity: WorkerIdentity, reason: str) -> None:
+        """Log the reason for the first cold start of each generation."""
         if identity.generation != self._cold_generation:
             self._cold_generation = identity.generation
-            self._logged.pop("launch", None)
-        self._log_if_changed("launch", f"a worker starts cold (without preloaded imports): {reason}")
+            log.info("a worker starts cold (without preloaded imports): %s", reason)
 
     def _await_server(
         self, launch: WorkerLaunch, identity: WorkerIdentity, is_cancelled: Callable[[], bool]

@@ -14,9 +14,9 @@ from common import finish, net
 from torch.utils.data import DataLoader, TensorDataset
 
 STEPS, LIMIT = 20, int(os.environ.get("LIMIT", "6"))
-logging.ticks = 0  # no snapshot has this
+logging.ticks = [0]  # no snapshot has this
 clock = types.ModuleType("clock")
-clock.time = clock.monotonic = lambda: float(logging.ticks)
+clock.time = clock.monotonic = lambda: float(logging.ticks[0])
 if os.environ["WORLD_SIZE"] != "1":
     dist.init_process_group("gloo")
 torch.manual_seed(0)
@@ -33,7 +33,7 @@ if sys.argv[2:] and os.path.exists(path):
 
 def loss_of(batch):
     global made
-    logging.ticks += 1
+    logging.ticks[0] += 1
     made += 1
     print("step", made)
     return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])

@@ -61,7 +61,9 @@ ALL_THERE_IS = """
     show(sys.stdout.tell() > 0, warnings.filters, gc.isenabled(), gc.get_threshold(), threading.active_count())
     show(sys.getrecursionlimit(), hash("a"), site.ENABLE_USER_SITE, sys.dont_write_bytecode)
     show([type(f) for f in sys.meta_path])
-    show([name for name in sorted(sys.modules) if name.startswith("lmres")], sys.path_hooks, sys.getswitchinterval())
+    pinning = ("lmres.adapters.code", "lmres.adapters.interpose", "lmres.link.code")  # needed only to pin files
+    show([name for name in sorted(sys.modules) if name.startswith("lmres") and not name.startswith(pinning)])
+    show(sys.path_hooks, sys.getswitchinterval())
     show(len(os.listdir("/proc/self/fd")), open("/proc/self/cmdline", "rb").read(), open("/proc/self/comm").read())
     show(open("/proc/self/environ").read().split("\\0").count("LMRES_WORKER_TOKEN=" + os.environ["LMRES_WORKER_TOKEN"]))
     show(sys.gettrace(), sys.getprofile(), sys.exc_info(), sys.stdin.buffer.raw.closefd)
@@ -794,7 +796,10 @@ def test_one_round_finds_all_readers_of_the_rank_and_the_next_job_needs_none(pai
     own = _installed(pair, monkeypatch, "") | {"PYTHONPATH": str(ROOT)}
     (folder,) = (pair.folder / "base").glob("lib/*/site-packages")
     sources = {
-        "__init__": "",
+        "__init__": "import importlib\ndef __getattr__(name):\n    if name != 'RANK': raise AttributeError(name)\n"
+        "    globals()[name] = importlib.import_module('trainer.place').RANK\n    return RANK",
+        "first": "from trainer import RANK",
+        "second": "from trainer import RANK",
         "tools": "import os\ndef rank(): return os.environ['RANK']",
         "place": "from . import tools\nRANK = tools.rank()",
         "port": "import os; os.environ.get('MASTER_PORT')",

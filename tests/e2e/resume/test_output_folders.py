@@ -28,7 +28,7 @@ for step in range(1, 61):
 
 def run(shell, setup, kills):
     (shell.folder / "train.py").write_text(PROGRAM.replace("SETUP", setup).replace("KILLS", str(kills)))
-    (shell.folder / "policy.yaml").write_text("checkpoint: {interval_steps: 1}\n")
+    (shell.folder / "policy.yaml").write_text("schema_version: 1\ncheckpoint: {interval_steps: 1}\n")
     assert shell.run("lmres run --policy policy.yaml -- torchrun train.py") == [0]
     recoveries = shell.events("recovery_completed")
     assert [each["level"] for each in recoveries] == ["exact", "exact"]

@@ -36,8 +36,8 @@ torch.manual_seed(0)
 model = net()
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 for step, x in zip(range(1, 21), torch.utils.data.DataLoader(Stream(), batch_size=None), strict=False):
-    os.steps = getattr(os, "steps", 0) + 1
-    scale = {"hidden": os.steps, "chance": random.SystemRandom().random()}.get(kind, 1)
+    vars(os).setdefault("steps", []).append(step)
+    scale = {"hidden": len(os.steps), "chance": random.SystemRandom().random()}.get(kind, 1)
     optimizer.zero_grad()
     (model(x) - scale).square().mean().backward()
     optimizer.step()
