@@ -71,7 +71,7 @@ FEATURES = {
     "resume": Feature(
         "returning an unchanged program to its step: loops, variables, loaders, outputs and verification",
         """*/adapters/*resume* */adapters/loader* */adapters/loop_exits */adapters/lines_before_step
-        */adapters/outputs */adapters/restore_point */adapters/changed_constants
+        */adapters/outputs */adapters/restore_point */adapters/changed_constants */adapters/trainer_habits
         */adapters/ddp_buckets */adapters/deferred_reads */adapters/clocks */adapters/process_clock
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables

@@ -112,6 +112,7 @@ ALONE = {
     "e2e/gpu/test_cuda_graphs.py::test_a_host_that_never_starts_its_replay_is_named",
     "e2e/stragglers/test_device_stragglers.py",
     "e2e/tools/test_drill.py",
+    "e2e/transparency/test_step_calls.py",  # in a slow step, something is always due
     "e2e/hangs/test_hangs.py",
     "e2e/hangs/test_late_hangs.py",
     "e2e/recovery/test_hosts.py",
