@@ -144,8 +144,8 @@ class ProgramContents:
         self._expected_folders = places.find_pending_dirs(walked.graph)
 
         process_variables = {name: os.environ.get(name, "") for name in PER_PROCESS_ENV_VARS}
-        modules = [scope.names for scope in scopes(frame).values() if scope.names is not None]
-        modules += self.inputs.user_modules()
+        modules = self.inputs.user_modules()
+        modules += [scope.names for scope in scopes(frame).values() if scope.names is not None]
         source_hashes = _source_hashes(modules)
         self.text = ProgramText(modules)
         self.setup_metadata = SetupMetadata(

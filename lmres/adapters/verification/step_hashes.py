@@ -22,7 +22,7 @@ import xxhash
 
 from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, signature_elements
-from lmres.adapters.capture.tensors import as_bytes, raw_real_view
+from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops, raw_real_view
 from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.verification.batch_sketch import make_sketch, sketches_match
 from lmres.errors import CaptureError
@@ -42,6 +42,7 @@ _ENTRY = struct.Struct("<QQQ")
 _ENTRIES_PER_KIND = 1024
 _ANY_PROCESS = 1
 _SEED_TAG_BITS = 16
+MAX_COPIED_ELEMENTS = 1 << 22
 RETRY_HINTS_BYTES = 1024
 REREAD_DATA = "a resume reads the data again"
 """Key in ``learned``, stored with each snapshot: resumes must reread the data up to its position."""
@@ -137,7 +138,7 @@ def hash_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> Hash
     args, kwargs = arguments
     tensors = [leaf for leaf in nested_items((*args, *kwargs.values()), 3) if isinstance(leaf, torch.Tensor)]
     try:
-        samples = [signature_elements(tensor) for tensor in tensors[:MAX_TENSORS]]
+        samples = [signature_elements(_in_row_order(tensor)) for tensor in tensors[:MAX_TENSORS]]
     except CaptureError:
         return 0
     if not samples:
@@ -169,6 +170,15 @@ def hash_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> Hash
     if pending:
         return PendingHash(pending, digest)
     return digest()
+
+
+def _in_row_order(tensor: torch.Tensor) -> torch.Tensor:
+    """Make a slice such as ``tokens[:, :-1]`` contiguous, as it is after a restore, so that its sample is the same."""
+    if type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_nested:
+        return tensor
+    with plain_tensor_ops():
+        is_slice = not tensor.is_contiguous() and 0 not in tensor.stride() and tensor.numel() <= MAX_COPIED_ELEMENTS
+        return tensor.contiguous() if is_slice else tensor
 
 
 def _is_inexact(tensor: torch.Tensor) -> bool:

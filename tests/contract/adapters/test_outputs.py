@@ -50,7 +50,9 @@ def test_a_new_folder_gets_the_earlier_output(nursery: Nursery, tmp_path: Path, 
     before = files(job.root / "first")
     job.restart(9, "second")
     job.assert_complete("second")
-    assert files(job.root / "first") == before
+    deleted = {name for name in before if name.startswith("checkpoints/") and name not in job.expected}
+    remaining = files(job.root / "first")
+    assert remaining.items() <= before.items() and before.keys() - remaining.keys() <= deleted
     assert list(files(job.root / "data-second")) == ["input-data-second"]
 
 

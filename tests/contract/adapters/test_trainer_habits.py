@@ -261,3 +261,48 @@ def test_a_table_with_several_local_shards_or_none_is_restored(nursery, tmp_path
     trial.ranks = 2
     life = resumed_exactly(trial, 6)
     assert "lmres/adapters" not in "".join(life.err)
+
+
+WINDOWS = """
+import torch
+from torch.utils.data import DataLoader
+
+def with_norm(batches):
+    group = []
+    for batch in batches:
+        group.append(batch)
+        if len(group) == 2:
+            for each in group:
+                yield each, len(group)
+            group = []
+
+def fit():
+    torch.manual_seed(0)
+    loader = DataLoader(torch.randn(24, 5), batch_size=2)
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    window, count = [], 0
+    for epoch in range(2):
+        for batch in loader:
+            window.append(batch[:, 1:])
+            if len(window) < 2:
+                continue
+            for x, norm in with_norm(window):
+                (model(x).pow(2).mean() / norm).backward()
+                count += 1
+                if count % 2 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+            window.clear()
+    print(count, model.weight.sum().item())
+
+fit()
+"""
+
+
+def test_a_loop_over_windows_of_sliced_batches(nursery, tmp_path):
+    (tmp_path / "windows.py").write_text(WINDOWS)
+    trial = Trial(nursery, tmp_path, str(tmp_path / "windows.py"))
+    recorded = trial.recorded(3, 6)
+    life = trial.resumed(3, later=6)
+    assert (life.level, life.verified, life.out) == (("exact", ""), "weights", recorded.out), life.noted("failure")
