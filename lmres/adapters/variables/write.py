@@ -63,6 +63,7 @@ MAX_SWEEPS = 4
 Advancing an iterator runs program code, which may modify restored values. The graph is therefore written repeatedly
 until no iterator needs to advance.
 """
+_MAX_BATCH_DEPTH = 3
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
 _EAGER_ITERATORS = (":product", ":permutations", ":combinations", "_with_replacement")
 """Label suffixes of the iterators that consume their arguments on construction."""
@@ -305,7 +306,11 @@ class _Baselines:
         The old baseline was taken at the first forward pass, so it includes the buffers, numbers and random generators
         that the first iteration created before that point.
         """
-        children = [self._graph[item[0]] for item in node.items if is_node(item)]
+        children: list[GraphNode] = []
+        level = [node]
+        for _ in range(_MAX_BATCH_DEPTH):  # a batch is often a tuple or a dict of tensors
+            level = [self._graph[item[0]] for parent in level for item in parent.items if is_node(item)]
+            children += level
         value_sources = [
             member.data[SOURCE_FIELD] for member in (node, *children) if member.kind in (Kind.TENSOR, Kind.ARRAY)
         ]

@@ -275,6 +275,8 @@ def with_norm(batches):
             for each in group:
                 yield each, len(group)
             group = []
+    for each in group:
+        yield each, len(group)
 
 def fit():
     torch.manual_seed(0)
@@ -284,10 +286,10 @@ def fit():
     window, count = [], 0
     for epoch in range(2):
         for batch in loader:
-            window.append(batch[:, 1:])
+            window.append((batch[:, 1:],))
             if len(window) < 2:
                 continue
-            for x, norm in with_norm(window):
+            for (x,), norm in with_norm(window):
                 (model(x).pow(2).mean() / norm).backward()
                 count += 1
                 if count % 2 == 0:
