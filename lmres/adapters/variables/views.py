@@ -103,6 +103,8 @@ def _choose_viewer(cls: Any) -> Viewer:
     viewer = _BY_TYPE.get(cls) or values.find_viewer(cls)
     if viewer is not None:
         return viewer
+    if label == "torch.nested._internal.nested_tensor:NestedTensor":
+        return _jagged_node
     for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
         if issubclass(cls, base):
             return special
@@ -687,6 +689,15 @@ def _dict_view_node(view: object) -> GraphNode:
     return GraphNode(Kind.TUPLE, type(view).__name__, items=gc.get_referents(view))
 
 
+def _jagged_node(value: Any) -> GraphNode:
+    """Build the node of a jagged nested tensor, such as a batch of packed sequences, from its plain parts."""
+    return GraphNode(Kind.TUPLE, _JAGGED, items=[value._values, value._offsets, value._lengths, value._ragged_idx])
+
+
+def _jagged_tensor(values: torch.Tensor, offsets: torch.Tensor, lengths: torch.Tensor | None, dim: int) -> object:
+    return torch.nested.nested_tensor_from_jagged(values, offsets, lengths, jagged_dim=dim)
+
+
 def _future_node(value: Future[object]) -> GraphNode:
     has_result = value.done() and not value.cancelled() and value.exception() is None
     if has_result:
@@ -707,6 +718,7 @@ def _weak_reference(target: object = None) -> object:
 
 
 _BUILTIN_METHOD = "method in C"
+_JAGGED = "jagged tensor"
 _FACTORIES: dict[str, Callable[..., object]] = {
     "dict_keys": dict.keys,
     "dict_values": dict.values,
@@ -716,6 +728,7 @@ _FACTORIES: dict[str, Callable[..., object]] = {
     WEAK_REFERENCE: _weak_reference,
     "slice": slice,
     ID: id,
+    _JAGGED: _jagged_tensor,
     FINISHED_FUTURE: _finished_future,
 }
 _BY_TYPE: dict[type, Viewer] = {

@@ -308,3 +308,12 @@ def test_a_loop_over_windows_of_sliced_batches(nursery, tmp_path):
     recorded = trial.recorded(3, 6)
     life = trial.resumed(3, later=6)
     assert (life.level, life.verified, life.out) == (("exact", ""), "weights", recorded.out), life.noted("failure")
+
+
+def test_a_batch_of_jagged_tensors_is_restored(nursery, tmp_path):
+    trial = trial_of(nursery, tmp_path)
+    script = tmp_path / "habits.py"
+    batches = "[{'x': torch.nested.as_nested_tensor(list(x.split([1, 2])), layout=torch.jagged)} for x in DATA]"
+    source = script.read_text().replace("torch.randn(4, 2, 4)", batches.replace("DATA", "torch.randn(4, 3, 4)"))
+    script.write_text(source.replace("model(x)", "model(x['x'].values() * x['x'].offsets().diff()[1])"))
+    resumed_exactly(trial, 6)
