@@ -12,9 +12,9 @@ BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs"]
 BROKEN_WAYS_BACK = [
     "head:raises",
     "tensors:raises",
-    "variables:raises",
-    "variables:nonsense",
-    "variables:hangs",
+    "variables:raises:2",  # without the position of the loop, a resume fails
+    "variables:nonsense:2",
+    "variables:hangs:2",
     "comparison:raises",
     "comparison:hangs",
     "verdict:raises",
@@ -83,3 +83,11 @@ def test_a_cache_of_the_setup_is_no_checkpoint(tmp_path: Path) -> None:
     with running(tmp_path, "faulty.py", "--cache", "FOLDER/tokens.pt", nnodes="2:2", env=env, policy=policy) as run:
         a, b = run.kill_when_held("a", "b")
         assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "rather than train again from step 0" in a.log
+
+
+def test_a_loop_that_does_not_get_its_position_back_is_not_run_again(tmp_path: Path) -> None:
+    env = {"PLANT": "variables:raises", "HOLD_AT": "8"}
+    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", env=env, policy=POLICY) as run:
+        a, b = run.kill_when_held("a", "b")
+        assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "steps again on the restored weights" in run.logs()
+        assert len(a.events("training_resumed")) == 1
