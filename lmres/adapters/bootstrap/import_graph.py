@@ -37,7 +37,9 @@ class ImportGraph:
 
     def install(self) -> None:
         bootstrap: Any = vars(importlib)["_bootstrap"]
-        original_import, original_gcd_import = self._originals = builtins.__import__, bootstrap._gcd_import
+        original_import = builtins.__import__
+        original_gcd_import = bootstrap._gcd_import
+        self._originals = (original_import, original_gcd_import)
 
         def record_import(
             name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0

@@ -72,7 +72,10 @@ def _zip_members(file: IO[bytes]) -> Iterator[tuple[Any, bytes]]:
 
         day = ((date >> 9) + 1980, date >> 5 & 15, date & 31)
         info = zipfile.ZipInfo(name, (*day, clock >> 11, clock >> 5 & 63, (clock & 31) * 2))
-        info.compress_type, info.compress_size, info.file_size, info.CRC = method, packed_size, size, crc
+        info.compress_type = method
+        info.compress_size = packed_size
+        info.file_size = size
+        info.CRC = crc
         end = file.tell() + packed_size
         yield info, zipfile.ZipExtFile(file, "r", info).read()
         file.seek(end)

@@ -52,7 +52,8 @@ def has_same_iterators(captured: Graph, live: Graph) -> bool:
 def _is_same(captured: Graph, old: Part, live: Graph, new: Part) -> bool:
     if not (is_node(old) and is_node(new)):
         return same_value(old, new)
-    old_node, new_node = captured[old[0]], live[new[0]]
+    old_node = captured[old[0]]
+    new_node = live[new[0]]
     if old_node.kind is not new_node.kind or old_node.kind is Kind.HIDDEN:
         return False
     if old_node.kind is Kind.PASS:

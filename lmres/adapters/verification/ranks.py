@@ -220,7 +220,7 @@ def announce_passive_rank() -> None:
 
 def has_passive_rank() -> bool:
     with contextlib.suppress(RuntimeError):
-        return bool(_store().check([PASSIVE_RANK_KEY]))
+        return has_peers() and bool(_store().check([PASSIVE_RANK_KEY]))
     return False
 
 

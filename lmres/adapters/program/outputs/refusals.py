@@ -105,7 +105,9 @@ def _refuses_if_found(node: ast.AST, called: str, *, may_exit: bool) -> bool:
     if not isinstance(node, ast.If):
         return False
     outcomes = _outcomes(node.test, called)
-    branch = node.body if outcomes == {True} else node.orelse if outcomes == {False} else []
+    if outcomes not in ({True}, {False}):
+        return False
+    branch = node.body if True in outcomes else node.orelse
     return bool(branch) and _is_refusal(branch[-1], may_exit=may_exit)
 
 
