@@ -148,6 +148,7 @@ def build(
     tracks_inputs = settings.check_identity and (ranks.env_rank() == 0 or settings.is_of_replica)
     on_load = contents.inputs.record_load if tracks_inputs else None
     user_checkpoints = UserCheckpointHooks(engine, reporter, settings.job_began_s, on_load=on_load)
+    contents.has_loaded_checkpoint = lambda: user_checkpoints.variables_before_load is not None
     hashes = StepHashes(vault.step_hashes)
     if tracks_inputs:
         contents.inputs.start()

@@ -227,8 +227,9 @@ class RestorePoint:
         """Apply changed optimizer and scheduler settings, and a changed epoch length, to the restored state."""
         attempt = self._attempt
         # After the program has loaded a user checkpoint, its settings may depend on the step at which it starts.
-        are_settings_comparable = attempt.user_checkpoints.variables_before_load is None or attempt.settings.is_new_job
-        if are_settings_comparable:
+        has_loaded = attempt.user_checkpoints.variables_before_load is not None
+        has_lost_checkpoint = attempt.captured.metadata.set_up.has_loaded and not attempt.settings.is_update
+        if attempt.settings.is_new_job or not (has_loaded or has_lost_checkpoint):
             changed_settings = hyperparameters.diff_settings(
                 attempt.captured.metadata.set_up.built, attempt.contents.setup_metadata.built
             )

@@ -7,7 +7,7 @@ category    value                                                               
 =========== ========================================================================== ==============================
 ``process`` one that is known to vary between starts, or that belongs to a library     none
 ``name``    a path, or a generated string with a timestamp or a random id              the outputs have a new path
-``loaded``  any other difference after the program has loaded a user checkpoint        none
+``loaded``  any other difference, if either setup has loaded a user checkpoint         none
 ``setting`` any other value in the user's code, or a number from the command line      the user may have changed it
 =========== ========================================================================== ==============================
 
@@ -76,9 +76,17 @@ class SetupChanges:
         return self.is_new_job or self.edit is not None
 
     @property
+    def may_stem_from_checkpoint(self) -> bool:
+        """Whether a user checkpoint can explain a difference, because one of the two setups has loaded it.
+
+        The checkpoint of the captured setup may be gone, for example because a killed worker was overwriting it.
+        """
+        return self.before_load is not None or (self.old_setup.has_loaded and not self.expects_new_settings)
+
+    @property
     def may_change_loop_length(self) -> bool:
         """Whether a new end of the outermost loop is a setting, rather than an effect of a user checkpoint."""
-        if self.is_new_job or self.before_load is None:
+        if self.is_new_job or not self.may_stem_from_checkpoint:
             return True
         return self.edit is not None and (self.edit.replaces_numbers or bool(self.changed_arguments))
 
@@ -134,7 +142,7 @@ class SetupChanges:
             return "setting"
         if not diff.is_user_code or self._varies(diff):
             return "process"
-        if self.before_load is not None:
+        if self.may_stem_from_checkpoint:
             return "loaded"
         return "setting"
 
@@ -286,10 +294,10 @@ class SetupChanges:
         In a new job or an update, the value could also be a new setting. There it counts only if the old value is
         typical of a start without a checkpoint, such as 0 or None.
         """
-        if self.before_load is None or type(old) is str:
+        if not self.may_stem_from_checkpoint or type(old) is str:
             return False
         is_number = type(new) in (int, float, bool)
-        if is_number and ((name, new) in self.before_load or self._is_changed_argument(new)):
+        if is_number and ((name, new) in (self.before_load or ()) or self._is_changed_argument(new)):
             return False
         if type(new) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False

@@ -52,6 +52,8 @@ class SetupMetadata:
     """A digest of the arguments, configuration files and environment variables. None if unknown or before format 13."""
     machine: str | None = None
     """The processor type and the library versions."""
+    has_loaded: bool = False
+    """Whether the setup has loaded a user checkpoint. False before format 13."""
 
     def __bool__(self) -> bool:
         return bool(self.life)

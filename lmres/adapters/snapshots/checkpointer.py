@@ -831,6 +831,8 @@ class Checkpointer(ReleasedCheckpointer):
         if is_undecided:
             step = ranks.propose_start_step(step)
 
+        if step:
+            user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
         ranks.publish_start_step(step)
         self._reporter.report_program_start(step, loaded=step > 0)
         engine.start_training(engine.steps + step)

@@ -20,6 +20,7 @@ import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -106,6 +107,8 @@ class ProgramContents:
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
         self.setup_metadata = SetupMetadata()
+        self.has_loaded_checkpoint: Callable[[], bool] = lambda: False
+        """Returns whether the setup has loaded a user checkpoint, which other ranks learn only after their setup."""
         self.opaque_summary = ""
         """Names a few opaque objects in the last snapshot, which change during training but cannot be restored."""
         self._engine = engine
@@ -304,7 +307,7 @@ class ProgramContents:
             changes=changes,
             taken=source_counts,
             updated=self.track_inplace_tensors(walked),
-            set_up=self.setup_metadata,
+            set_up=replace(self.setup_metadata, has_loaded=self.has_loaded_checkpoint()),
             learned=engine.learned,
             lost_times=engine.lost_times,
             time=time.time(),

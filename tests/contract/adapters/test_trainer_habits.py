@@ -317,3 +317,39 @@ def test_a_batch_of_jagged_tensors_is_restored(nursery, tmp_path):
     source = script.read_text().replace("torch.randn(4, 2, 4)", batches.replace("DATA", "torch.randn(4, 3, 4)"))
     script.write_text(source.replace("model(x)", "model(x['x'].values() * x['x'].offsets().diff()[1])"))
     resumed_exactly(trial, 6)
+
+
+LOADING = """
+import os
+import torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+first_epoch, history = 0, {}
+if "HAS_CHECKPOINT" in os.environ:
+    torch.save({"epoch": 2, "history": {0: {"loss": [0.5]}, 1: {"loss": [0.4]}}}, "own.pt")
+    loaded = torch.load("own.pt")
+    first_epoch = loaded["epoch"]
+    history.update(loaded.pop("history"))
+    del loaded
+
+for epoch in range(first_epoch, 5):
+    for x in torch.randn(4, 2, 4):
+        loss = model(x).pow(2).mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    history[epoch] = {"loss": [loss.item()]}
+print(first_epoch, history)
+"""
+
+
+@pytest.mark.parametrize("step", [3, 6])
+def test_what_the_setup_had_loaded_is_restored_when_that_checkpoint_is_gone(nursery, tmp_path, step):
+    (tmp_path / "loading.py").write_text(LOADING)
+    trial = Trial(nursery, tmp_path, str(tmp_path / "loading.py"))
+    recorded = trial.recorded(step, env={"HAS_CHECKPOINT": "1"})
+    life = trial.resumed(step)
+    assert life.codes == [0], (life.noted("failure"), life.err)
+    assert (life.level, life.last_words) == (("exact", ""), recorded.last_words)

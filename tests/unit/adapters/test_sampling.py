@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from lmres.adapters.runtime.step_hooks import HookCost
+from lmres.adapters.verification import ranks
 from lmres.adapters.watch import sampling
 from lmres.link import page
 from lmres.link.settings import WatchSettings
@@ -70,3 +71,8 @@ def test_a_slowdown_that_has_passed_costs_one_burst(train):
 
 def test_the_policy_can_record_every_step(train):
     assert train(200, lambda step: 8.6, 1.0, counts_always=True) == [range(1, 201)]
+
+
+def test_a_program_without_a_process_group_has_no_passive_rank():
+    # The end of the recorded steps asks this, and an error there would turn hang detection off.
+    assert not ranks.has_passive_rank()
