@@ -99,7 +99,7 @@ class LossHistory:
 def step_history(snapshot: RunSnapshot, step: int | None) -> StepHistory:
     """Build the step history of a run whose current step is ``step``.
 
-    The history is empty if the agents run an older version that reports no timestamps.
+    The history is empty until the agents have reported plausible timestamps.
     """
     view = snapshot.view
     leases = {node_id: entry.lease for node_id, entry in snapshot.leases.items() if entry.lease is not None}

@@ -151,7 +151,7 @@ class Incident:
         charged: The nodes on which the restart counts against ``--max-restarts``.
         phases: Each node's recovery report.
         run_s: Seconds from the start of the run to the plan. None if built from events that lack the first plan.
-        time: The Unix time of the plan. Older agents do not store it.
+        time: The Unix time of the plan, if it is known.
         replica: In quorum mode, the replica group that the plan applies to, or None if it applies to all.
         rank0_output: The last lines that rank 0 printed.
         result: ``recovered`` if the workers restored the training state, ``restarted`` if they train without it, and
@@ -328,7 +328,7 @@ def with_plan(
     level = None
     level_reason = ""
     if worst is not None:
-        # Older agents report neither a level nor a reason, and treat every restart as a recovery.
+        # The event files of early releases have neither a level nor a reason, and call every restart a recovery.
         if worst.level in RESTORED_LEVELS or not (worst.level or worst.reason):
             result = "recovered"
         else:

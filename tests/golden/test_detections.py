@@ -172,7 +172,7 @@ def test_corruption_of_one_of_two_evicts_nobody(golden: Golden) -> None:
 
 def test_corruption_and_nothing_is_trusted(golden: Golden) -> None:
     story = golden(watched(nodes="abc", checkpointing=True))
-    story.finds("a", "silent_corruption", "b", "its computation differs", evict=True, trusted=(0, 0))
+    story.finds("a", "silent_corruption", "b", "its computation differs", evict=True)
     for slot, node in enumerate("abc"):
         story.holds(node, f"{slot}@8/1")
     story.commits()
@@ -198,7 +198,7 @@ def test_corruption_in_files_is_not_taken_later(golden: Golden) -> None:
 
 def test_corruption_from_the_start_and_then_a_crash(golden: Golden) -> None:
     story = golden(watched(nodes="ab", checkpointing=True))
-    story.finds("a", "silent_corruption", "b", "its computation differs", trusted=(0, 0))
+    story.finds("a", "silent_corruption", "b", "its computation differs")
     story.holds("a", files="0@9/1 1@9/1").holds("b", files="0@9/1 1@9/1").commits()
     story.forms()
     story.exits("b", -9, step=2)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult
 from lmres.rendezvous.protocol.plan import Plan
@@ -674,7 +673,7 @@ def corruption(world: World) -> None:
     trusted = None
     if world.states.on:
         keys = sorted(world.states.keys(v for _, v in sorted(world.states.vaults.items())))
-        trusted = chance.choice([SnapshotKey(0, 0), *keys[-4:], *keys[-4:]]) if chance.random() < 0.9 else None
+        trusted = chance.choice([None, *keys[-4:], *keys[-4:]]) if chance.random() < 0.9 else None
         trusted = world.states.trusted_by_replay() if world.states.replays else trusted
     suspect, attributed = chance.choice(found), chance.random() < 0.6
     others = [pair for pair in found if pair is not suspect]

@@ -105,7 +105,7 @@ class Findings:
                 Taint(oracle.run_number, SnapshotKey(plan.recovery_step, plan.recovery_origin), before.origin)
             )
         for evidence in oracle.read(plan).evidence if before is not None else ():
-            if evidence.reaction == "recover" and evidence.trusted not in (None, (0, 0)) and before is not None:
+            if evidence.reaction == "recover" and evidence.trusted is not None and before is not None:
                 self.taints.append(Taint(oracle.run_number, SnapshotKey(*evidence.trusted), before.origin))
         if plan.action != "stop" and self._is_last_resort(plan):
             left = {(d.step, d.origin, d.until) for d in plan.doubts}

@@ -87,13 +87,11 @@ class StoreView:
         self.revision = max(self.revision, revision)
 
     def _apply_one(self, entry: StoreEntry) -> None:
-        relative_key = entry.key.removeprefix(self.keys.base)
-        path = "/".join(relative_key.split("/", 2)[:2])  # area and name, such as ``ctl/plan``
-        migrated_path = path.replace("reg/", "rep/", 1)  # earlier releases kept the reports of a small run in ``reg``
-        kind = RECORD_TYPES.get(path) or RECORD_TYPES.get(migrated_path)
-        if kind is None or not entry.key.startswith(self.keys.base):
+        key = entry.key
+        path = "/".join(key.removeprefix(self.keys.base).split("/", 2)[:2])  # area and name, such as ``ctl/plan``
+        kind = RECORD_TYPES.get(path)
+        if kind is None or not key.startswith(self.keys.base):
             return
-        key = self.keys.base + relative_key.replace(path, KEY_PATTERNS[kind].path, 1)
 
         try:
             record: Any = decode(kind, entry.value)

@@ -7,16 +7,13 @@ import pytest
 from lmres.rendezvous.protocol.codec import decode, encode, tag_of
 from lmres.rendezvous.protocol.records import (
     KEY_PATTERNS,
-    Done,
     Lease,
     PeerLoss,
     PreemptionNotice,
     RegistrationFence,
     RunKeys,
 )
-from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.report import HangReport
-from lmres.store.api import StoreEntry
 
 KEYS = {
     "AwaitingUpdate": "ctl/awaiting-update",
@@ -102,11 +99,3 @@ def test_leases_keep_their_tag_and_their_key():
 def test_a_class_with_a_tag_reads_and_writes_that_tag(kind, tag, fields):
     stored = {"record": tag, "node_id": "a", "incarnation": "i", **fields}
     assert json.loads(encode(decode(kind, json.dumps(stored)))) == stored
-
-
-def test_reports_are_read_where_earlier_releases_kept_them_in_a_small_run():
-    view, done = StoreView(keys=RunKeys(run="r")), Done(generation=1, node_id="a", incarnation="i")
-    view.apply(
-        [StoreEntry(key="/lmres/r/reg/done/00000001/a", value=encode(done), create_revision=1, mod_revision=1)], 1
-    )
-    assert view.get(Done, 1, "a") == done and not view.decode_errors

@@ -229,10 +229,7 @@ def is_from_previous_job(view: StoreView, newest: Plan, steps_made: int) -> bool
 
 def newest_trusted(view: StoreView, newest: Plan) -> tuple[int, int] | None:
     """Return the newest snapshot key that this generation's evidence still trusts, or None if it sets no limit."""
-    limits = [e.trusted for e in view.failures(newest.generation) if e.trusted is not None]
-    # Agents of earlier releases report (0, 0) if they trust no snapshot. Ignore that: suspected corruption must never
-    # send the run back to step 0.
-    return min(((step, origin) for step, origin in limits if step), default=None)
+    return min((e.trusted for e in view.failures(newest.generation) if e.trusted is not None), default=None)
 
 
 def next_suspect_ranges(newest: Plan | None, trusted: tuple[int, int] | None) -> tuple[SuspectStepRange, ...]:
