@@ -136,7 +136,7 @@ SECTIONS = (
     ),
     ApiSection(
         title="Deprecated names",
-        intro="These are kept for programs that were written for an earlier release. Do not use them in new code.",
+        intro="These keep working for programs that were written for an earlier release, with a `DeprecationWarning`.",
         listed={
             "lmres.adapters.frameworks.checkpoints": "saved to_begin_with",
             "lmres.adapters.spi.engine": "Hooks KeptState Loop Objects Reads Steps",
@@ -156,7 +156,7 @@ SECTIONS = (
         title="Deprecated import paths",
         intro=(
             "Earlier releases exported these names, which work on internal data structures. They can still be imported,"
-            "\nbut their parameters and fields may change."
+            "\nwith a `DeprecationWarning`, but their parameters and fields may change."
         ),
         listed={
             "lmres.adapters.capture.restore": "Loaded Misfit apply read",
@@ -169,3 +169,4 @@ SECTIONS = (
 )
 
 PUBLIC_PATHS = [path for section in SECTIONS for path in section.paths()]
+DEPRECATED_PATHS = [path for section in SECTIONS if section.title.startswith("Deprecated") for path in section.paths()]

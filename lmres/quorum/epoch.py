@@ -14,6 +14,7 @@ from enum import IntEnum
 import msgspec
 
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
+from lmres.system.deprecation import deprecate
 
 UNREACHABLE_TIMEOUT_S = 45.0
 """How long a joining replica waits before it evicts an unreachable member.
@@ -373,3 +374,6 @@ def _plan_result_transfers(finished: Mapping[int, tuple[int, ...]]) -> tuple[Res
             sender = next(i for i, member_counts in finished.items() if member_counts[group] == max_count)
             transfers.append(ResultTransfer(group=group, sender=sender, receivers=behind))
     return tuple(transfers)
+
+
+deprecate(__name__, "Epoch")

@@ -39,6 +39,7 @@ from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
 from lmres.quorum.state_sizes import prepared_buffers, publish_state_sizes
 from lmres.quorum.versions import VersionSwitch
+from lmres.system.deprecation import deprecate
 from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
@@ -829,3 +830,6 @@ def _resolve_timeout_s(env_name: str, default: timedelta | None) -> float | None
     if default is None:
         return None
     return default.total_seconds()
+
+
+deprecate(__name__, "JOIN_S", "Assigner")

@@ -32,6 +32,7 @@ from lmres.quorum.collectives.program_group import Tensors, reject_unsupported_c
 from lmres.quorum.collectives.works import FutureWork, completed_work
 from lmres.quorum.lighthouse.client import parse_host_port
 from lmres.store.address import join_host_port
+from lmres.system.deprecation import deprecate
 from lmres.system.time_limit import TimeLimit
 
 TIMEOUT = timedelta(seconds=60)
@@ -722,4 +723,14 @@ class ManagedProcessGroup(ProcessGroup):
 
 reject_unsupported_collectives(
     ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, but the program called {!r}"
+)
+
+
+deprecate(
+    __name__,
+    "TIMEOUT",
+    "BackgroundCollectives",
+    "unwrapped",
+    own_timeout="ProcessGroupGloo.timeout",
+    uses_nccl="isinstance(group, ProcessGroupNCCL)",
 )

@@ -46,6 +46,7 @@ from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
+from lmres.system.deprecation import deprecate
 from lmres.system.formatting import join_truncated
 
 PARTIAL_RESTORE = "the state is restored only in part"
@@ -865,3 +866,6 @@ def _parse_placements(names: Sequence[str]) -> list[object] | None:
 # Deprecated names that earlier releases exported.
 Loaded = LoadedSnapshot
 read = layout.read
+
+
+deprecate(__name__, "Loaded", "Misfit", "apply", "read")

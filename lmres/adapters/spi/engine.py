@@ -12,6 +12,8 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 
+from lmres.system.deprecation import deprecate
+
 _R = TypeVar("_R")
 
 Phase = Literal["setup", "seek", "live"]
@@ -153,3 +155,14 @@ class Forwards(Protocol):
 
     def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run program code as part of the current forward pass, so that nested forwards are not step boundaries."""
+
+
+deprecate(
+    __name__,
+    Hooks="types.SimpleNamespace",
+    KeptState="AddedStates",
+    Loop="Engine",
+    Objects="collections.abc.Collection",
+    Reads="Engine",
+    Steps="Engine",
+)

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 import torch
 
+from lmres.system.deprecation import deprecate
+
 SHARDED_REASON = "it is sharded"
 """The prefix of the reason that is reported when sharding prevents a module from being replayed."""
 
@@ -70,3 +72,6 @@ def is_flattened(module: torch.nn.Module) -> bool:
 
 Like = TensorSpec
 """Deprecated alias of ``TensorSpec``, for adapters that were written for an earlier release."""
+
+
+deprecate(__name__, Like="TensorSpec")

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import ClassVar, TypeVar
 
 from lmres.adapters.spi.engine import Phase
+from lmres.system.deprecation import deprecate
 
 _R = TypeVar("_R")
 
@@ -77,3 +78,6 @@ class ReleasedFramework:
 
     def order_problem(self, loader: object) -> str:
         return ""
+
+
+deprecate(__name__, "ReleasedCheckpointer", ReleasedEngine="lmres.adapters.spi.engine.Engine")

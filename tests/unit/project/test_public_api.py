@@ -1,6 +1,7 @@
 """The names in ``tests/public_api.py`` keep their import paths, members and parameters."""
 
 import importlib
+import json
 import re
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from datetime import timedelta
 import pytest
 import torch
 
+from lmres.quorum import manager
 from lmres.quorum.process_group import (
     ErrorSwallowingProcessGroupWrapper,
     ProcessGroupDummy,
@@ -18,7 +20,7 @@ from lmres.quorum.process_group import (
     own_timeout,
     uses_nccl,
 )
-from tests.public_api import PUBLIC_PATHS
+from tests.public_api import DEPRECATED_PATHS, PUBLIC_PATHS
 from tests.signatures import breaking_changes, current_signatures, pinned_signatures
 from tests.support.repository import ROOT
 
@@ -42,11 +44,33 @@ def test_each_exported_name_is_listed():
     assert exported - set(PUBLIC_PATHS) == set()
 
 
+IMPORTER = """
+import json, sys, warnings
+warned = {}
+for path in sys.argv[1:]:
+    for name in [name for name in sys.modules if name.startswith("lmres.observer.edge")]:
+        del sys.modules[name]  # this module warns once, at its import
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        exec(compile("from {} import {}".format(*path.split(":")), "program.py", "exec"))
+    ours = [w for w in caught if str(w.message).startswith("lmres.")]
+    if ours:
+        warned[path] = [[w.category.__name__, w.filename] for w in ours]
+print(json.dumps(warned))
+"""
+
+
 def test_public_names_import_in_a_new_process():
-    # In reverse order, the alias lmres.observer.edge.requests is imported before its parent module.
-    program = "\n".join("from {} import {}".format(*path.split(":")) for path in reversed(PUBLIC_PATHS))
-    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    """Exactly the deprecated names warn, and the warning points at the program's line."""
+    command = [sys.executable, "-c", IMPORTER, *reversed(PUBLIC_PATHS)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == {path: [["DeprecationWarning", "program.py"]] for path in DEPRECATED_PATHS}
+
+
+def test_assigning_to_a_deprecated_constant_still_takes_effect(monkeypatch):
+    monkeypatch.setattr(manager, "JOIN_S", 7.0)
+    assert manager.Manager.__init__.__globals__["JOIN_S"] == 7.0
 
 
 def test_additions_are_compatible():

@@ -84,6 +84,7 @@ from lmres.rendezvous.protocol.records import (
     UserCheckpointUse,
 )
 from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.deprecation import deprecate
 from lmres.system.formatting import pluralize
 
 _NO_CHECKPOINTING = Checkpointing()
@@ -1247,3 +1248,6 @@ def handle_no_standby(
 # Deprecated names that earlier releases exported.
 Observed = ClockObservations
 Rules = RecoveryRules
+
+
+deprecate(__name__, "Commit", "Decision", "Observed", "Rules", "Wait", "decide")
