@@ -33,22 +33,6 @@ markdown_extensions:
 plugins:
   - search:
       separator: '[\s\-.,:;=()]+'  # a part of a dotted name is found, too
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            allow_inspection: false  # read the source, and import nothing
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            filters: ["!^_"]
-            docstring_section_style: list
 
 nav:
   - Overview:
@@ -57,12 +41,12 @@ nav:
       - comparison.md
       - troubleshooting.md
       - security.md
-      - glossary.md
   - Guides:
       - guides/loop.md
       - guides/transformers.md
       - guides/lightning.md
       - guides/torchtitan.md
+      - guides/large-job.md
       - guides/slurm.md
       - guides/kubernetes.md
       - guides/ssh.md
@@ -103,6 +87,7 @@ nav:
       - reference/api.md
       - reference/torchft.md
       - reference/programs.md
+      - reference/glossary.md
   - Detailed rules:
       - reference/snapshots.md
       - reference/resume-rules.md
@@ -112,6 +97,8 @@ nav:
       - reference/numerical-faults.md
       - reference/shutdown.md
       - reference/quorum-rules.md
+      - reference/drills.md
+      - reference/simulation.md
   - Limits:
       - limits.md
       - numbers.md

@@ -21,24 +21,11 @@ from lmres.observer.metrics import METRICS
 from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import Section
 from lmres.rendezvous import event_table, options, phases
-from tests import public_api
+from tests import docstrings, public_api
 
 PAGES = sorted((Path(__file__).parents[1] / "docs" / "reference").glob("*.md"))
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 OWN_TABLES = {"fault_detected": "a-fault", "plan_committed": "a-plan", "recovery_completed": "phases"}
-API_DIRECTIVES = {
-    # Programs do not construct a session.
-    "lmres.adapters.session:Session": (
-        "::: lmres.adapters.session.Session\n"
-        '    options: {merge_init_into_class: false, filters: ["!^_", "!^enabled$"]}'
-    ),
-    # The docstring of the module is the guide to writing an adapter.
-    "lmres.adapters.spi.framework:Framework": (
-        "::: lmres.adapters.spi.framework\n"
-        "    options: {members: [Framework], show_root_heading: false, show_root_toc_entry: false}"
-    ),
-}
-"""The mkdocstrings directives of the public names that need special options."""
 
 
 def patches_table() -> str:
@@ -164,7 +151,7 @@ def api() -> str:
         if section.intro:
             blocks.append(section.intro)
         for path in public_api.import_paths(section.documented):
-            blocks.append(API_DIRECTIVES.get(path, f"::: {path.replace(':', '.')}"))
+            blocks.append(docstrings.describe(path))
         if section.documented and section.listed:
             blocks.append("### Related names")
         if section.listed:

@@ -5,7 +5,7 @@ body:
   - type: markdown
     attributes:
       value: >-
-        `docs/troubleshooting.md` explains the exit codes and common messages. To report a vulnerability, follow
+        `docs/troubleshooting.md` explains common messages. To report a vulnerability, follow
         `SECURITY.md` instead. Remove secrets, webhook URLs and private host names from everything that you paste.
   - type: textarea
     id: problem

@@ -24,6 +24,11 @@ from tests.support.pages import blocks
 from tests.support.repository import ROOT
 
 WAIT_S = 180
+GUIDES = ROOT / "docs" / "guides"
+
+
+def bash_blocks(guide: str) -> list[str]:
+    return [text for language, text in blocks(GUIDES / f"{guide}.md") if language == "bash"]
 
 
 class Reader:
@@ -31,9 +36,9 @@ class Reader:
 
     def __init__(self, guide: str, home: Path, shell: subprocess.Popen[str], changes: Mapping[str, str]) -> None:
         self.home, self.folder, self.shell = home, home / f"lmres-{guide}", shell
-        self.blocks = [
-            text for language, text in blocks(ROOT / "docs" / "guides" / f"{guide}.md") if language == "bash"
-        ]
+        self.blocks = bash_blocks(guide)
+        if "](loop.md#kill-a-worker)" in (GUIDES / f"{guide}.md").read_text(encoding="utf-8"):
+            self.blocks[1:1] = bash_blocks("loop")[1:-1]
         for old, new in changes.items():
             assert any(old in text for text in self.blocks), old
             self.blocks = [text.replace(old, new) for text in self.blocks]
