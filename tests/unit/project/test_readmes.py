@@ -43,6 +43,9 @@ NOT_OURS = {
     "p.grad",
     "module.set_all_reduce_hook",
     "optimizer.step",
+    # in the docstrings of the API page
+    *("engine.is_lost", "engine.outside", "engine.phase", "engine.refuse", "opts.handles", "spi.compatibility"),
+    *("self.after_import", "self.keep", "self.versions"),
     # names of the kernel and of packages that need not be installed
     "http/protobuf",
     "memory.oom.group",

@@ -27,7 +27,8 @@ from lmres.adapters.variables.scopes import module_of, program_stack
 
 MAX_LINES_TO_REFUSAL = 8
 _EXIT_FUNCTIONS = ("exit", "_exit", "quit", "error")
-_WRAPPER_MODULES = ("lmres.adapters.program.outputs.clearing", "lmres.adapters.resume.untraced", "lmres.adapters.code.")
+_WRAPPER_MODULES = ("program.outputs.clearing", "resume.untraced_setup", "code.")
+"""The modules of ``lmres.adapters`` whose frames can lie between the program and its own lookup."""
 _HANDLED_ERRORS = ("FileExistsError", "OSError", "IOError")
 
 
@@ -85,7 +86,7 @@ def _program_call(patched_name: str) -> tuple[FrameType | None, str]:
             called = frame.f_code.co_name
         elif not module.startswith("lmres."):
             return frame, called
-        elif not module.startswith(_WRAPPER_MODULES):
+        elif not module.removeprefix("lmres.adapters.").startswith(_WRAPPER_MODULES):
             break  # lmres itself looks the path up
         frame = frame.f_back
     return None, ""
