@@ -326,7 +326,7 @@ MUTANTS: dict[str, Patch] = {
     "reports_are_witnesses": _replaced(blame, "observed_faults", _reports_are_witnesses),
     "unclear_finding_evicts": _replaced(vacancies, "nodes_to_replace", _anybody_is_replaced),
     "slow_ones_have_failed": _replaced(blame, "observed_faults", _slow_ones_have_failed),
-    "unfit_standby_chosen": _replaced(StoreView, "unhealthy_reason", lambda self, node_id: None),
+    "unfit_standby_chosen": _replaced(StoreView, "unhealthy_reason", lambda self, node_id, **_: None),
     "trust_is_not_asked": _replaced(decisions, "newest_trusted", lambda view, head: None),
     "doubts_are_forgotten": _replaced(resuming, "next_suspect_ranges", lambda head, trusted: ()),
     "workers_not_paused": _replaced(pausing, "unpaused_nodes", lambda view, head: ()),

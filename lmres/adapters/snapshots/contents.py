@@ -62,6 +62,7 @@ from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import WalkResult, walk
 from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.errors import CaptureError
+from lmres.link.modules import InstallLocations
 
 ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
 REPLIES_ROOT = f"{SYNTHETIC_PREFIX}replies in queues"
@@ -147,10 +148,13 @@ class ProgramContents:
         self._expected_folders = places.find_pending_dirs(walked.graph)
 
         process_variables = {name: os.environ.get(name, "") for name in PER_PROCESS_ENV_VARS}
-        modules = self.inputs.user_modules()
-        modules += [scope.names for scope in scopes(frame).values() if scope.names is not None]
-        source_hashes = _source_hashes(modules)
-        self.text = ProgramText(modules)
+        imported = self.inputs.user_modules()
+        running = [scope.names for scope in scopes(frame).values() if scope.names is not None]
+        # Another version of a package on PYTHONPATH is a difference of the host, and not an edit of the program.
+        installed = InstallLocations().installed_prefixes
+        own = [names for names in imported if not str(names.get("__file__")).startswith(installed)]
+        source_hashes = _source_hashes(own + running)
+        self.text = ProgramText(imported + running)
         self.setup_metadata = SetupMetadata(
             built=hyperparameters.initial_settings(self._engine.objects),
             numbers=numeric_cli_options(),

@@ -294,6 +294,11 @@ class PeerMonitor:
         while True:
             peer.retry_now.clear()
             result = await self._connect(peer)
+            # Before Python 3.12, ``wait_for`` swallows a cancellation that races with its result.
+            if self._peers.get(peer.incarnation) is not peer:
+                if not isinstance(result, ReconnectResult):
+                    _close_gracefully(result)
+                return
             if isinstance(result, ReconnectResult):
                 self._report_if_dead(peer, result)
             else:

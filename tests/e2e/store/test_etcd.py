@@ -59,6 +59,8 @@ def test_any_host_may_be_lost_and_then_another(tmp_path: Path) -> None:
                 _wait_for_two(c, generation + 1)
                 # Else the second loss would end the store.
                 wait_until("its member is replaced", lambda: any(replaced in node.log for node in c.living()))
+                member_log = c.nodes["h4"].state_dir / "etcd.log"
+                wait_until("the new member's records", lambda log=member_log: "holds the run's" in log.read_text())
             stranger = [*net.prefix("h4"), sys.executable, "-c", DELETE_ALL, net.address("h3")]
             answer = subprocess.run(stranger, capture_output=True, text=True, timeout=60, check=True).stdout
             assert "user name is empty" in answer

@@ -13,7 +13,7 @@ from lmres.cli.main import main
 from lmres.policy.schema import Intervention
 from tests.support.repository import ROOT
 
-OF_FORK_SERVER = ("bootstrap/preimport.py", "onpath/sitecustomize.py")
+OF_FORK_SERVER = ("bootstrap/preimport.py", "bootstrap/import_graph.py", "onpath/sitecustomize.py")
 OWNERS = {"kind", "base", "owner", "module", "saver", "loader"}
 """What we call a class or a module of somebody else."""
 
