@@ -54,7 +54,8 @@ def test_a_cut_off_host_is_replaced_and_ends_with_75(tmp_path: Path) -> None:
         nodes[2].wait_event("agent_parked")
         a, b, s = nodes
         assert b.events("agent_joined")[0]["address"] == net.address("h2")
-        a.wait_step(3)
+        # Before the first snapshot, the run would wait for the silent host.
+        wait_until("a safe snapshot", lambda: "the run is protected" in a.log)
         net.cut("h2")
         plan = a.wait_event("plan_committed", generation=2)
         assert (plan["failure_class"], plan["active"]) == ("node_lost", {"0": "h1", "1": "h3"})
