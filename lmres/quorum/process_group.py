@@ -726,11 +726,4 @@ reject_unsupported_collectives(
 )
 
 
-deprecate(
-    __name__,
-    "TIMEOUT",
-    "BackgroundCollectives",
-    "unwrapped",
-    own_timeout="ProcessGroupGloo.timeout",
-    uses_nccl="isinstance(group, ProcessGroupNCCL)",
-)
+deprecate(__name__, "TIMEOUT", "BackgroundCollectives", "unwrapped")

@@ -665,7 +665,7 @@ class _RestorePlan:
     def _plan_gradients(self) -> None:
         for item, parameters in self._parameters.items():
             for parameter in parameters.values():
-                if not subclasses.has_sharded_tensors([parameter]) and parameter.is_leaf:
+                if not subclasses.is_sharded_class(type(parameter)) and parameter.is_leaf:
                     self._plan_gradient(item, parameter)
 
     def _plan_gradient(self, item: str, parameter: torch.Tensor) -> None:

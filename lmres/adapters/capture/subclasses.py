@@ -12,7 +12,7 @@ The first inner tensor represents the subclass among a snapshot's items. That it
 | ``is_packed`` | true if the first inner tensor alone may not hold the outer tensor's values, as with quantization |
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -29,27 +29,26 @@ def wrapper_subclass_of(tensor: torch.Tensor) -> Any:
     """Return the tensor, or a DTensor's local shard, if it is a wrapper subclass. Otherwise return None."""
     cls = type(tensor)
     if not hasattr(cls, "__tensor_flatten__") or cls.__name__ == "AsyncCollectiveTensor":
-        return tensor if hasattr(cls, "local_shards") else None
+        return tensor if is_sharded_class(cls) else None
     if issubclass(cls, dtensor_class() or ()):
         return wrapper_subclass_of(tensor._local_tensor)
     return tensor
 
 
-def has_sharded_tensors(tensors: Iterable[torch.Tensor]) -> bool:
-    return any(
-        hasattr(cls, "local_shards") and not hasattr(cls, "__tensor_flatten__") for cls in set(map(type, tensors))
-    )
+def is_sharded_class(cls: type) -> bool:
+    """Return whether a tensor class is a ``ShardedTensor``."""
+    return hasattr(cls, "local_shards") and not hasattr(cls, "__tensor_flatten__")
 
 
 def local_shards(tensor: Any) -> list[torch.Tensor]:
     """Return the local shards of a ``ShardedTensor``, or any other tensor by itself."""
-    if has_sharded_tensors([tensor]):
+    if is_sharded_class(type(tensor)):
         return [shard.tensor for shard in tensor.local_shards()]
     return [tensor]
 
 
 def inner_tensors(wrapper: Any) -> dict[str, Any]:
-    if not hasattr(type(wrapper), "__tensor_flatten__"):
+    if is_sharded_class(type(wrapper)):
         shards = {f"shard{number}": shard for number, shard in enumerate(local_shards(wrapper))}
         return shards or {"none": _NO_SHARD}
     names, _ = wrapper.__tensor_flatten__()
@@ -95,7 +94,7 @@ def describe(wrapper: torch.Tensor, add_tensor: Callable[[str, torch.Tensor], st
 
 
 def _encode_context(wrapper: Any) -> list[Json]:
-    if not hasattr(type(wrapper), "__tensor_flatten__"):
+    if is_sharded_class(type(wrapper)):
         return [[list(shard.metadata.shard_offsets) for shard in wrapper.local_shards()]]
     try:
         _, context = wrapper.__tensor_flatten__()

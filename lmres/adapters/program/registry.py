@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.program import walk_modules
-from lmres.adapters.capture.subclasses import has_sharded_tensors, local_shards
+from lmres.adapters.capture.subclasses import is_sharded_class, local_shards
 
 REGISTRY_NAMES = ("roots", "optimizers", "schedulers", "scalers")
 
@@ -166,7 +166,8 @@ class ProgramObjects:
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
                 parameters.extend(group["params"])
-        if "torch.distributed._shard.sharded_tensor" in sys.modules and has_sharded_tensors(parameters):
+        may_be_sharded = "torch.distributed._shard.sharded_tensor" in sys.modules
+        if may_be_sharded and any(map(is_sharded_class, set(map(type, parameters)))):
             return [shard for tensor in parameters for shard in local_shards(tensor)]
         return parameters
 

@@ -19,6 +19,7 @@ from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume import loop_position, resizing, restore
 from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
+from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.resume.update import ProgramUpdate
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.snapshots import stop_cause
@@ -38,6 +39,7 @@ class RestorePoint:
     Args:
         attempt: The current resume attempt.
         writer: Writes the program's variables. None if no writer could be created.
+        changes: Classifies the differences from the captured setup.
         schedules: Applies changed settings to the optimizers and schedulers that the setup has built.
         user_checkpoint_step: The step of the user checkpoint that the program has loaded, or 0.
         update: Applies the changed settings instead, if this is the first resume after ``lmres update``.
@@ -47,6 +49,7 @@ class RestorePoint:
         self,
         attempt: ResumeAttempt,
         writer: VariableWriter | None,
+        changes: SetupChanges,
         schedules: hyperparameters.HyperparameterUpdater,
         user_checkpoint_step: int,
         update: ProgramUpdate | None = None,
@@ -54,6 +57,7 @@ class RestorePoint:
         self.writer = writer or VariableWriter(attempt.captured, LoaderRestorer(attempt.contents.passes, []))
         self.user_checkpoint_step = user_checkpoint_step
         self._attempt = attempt
+        self._changes = changes
         self._schedules = schedules
         self._update = update
         self._has_variables = writer is not None
@@ -226,10 +230,7 @@ class RestorePoint:
     def _apply_new_settings(self) -> None:
         """Apply changed optimizer and scheduler settings, and a changed epoch length, to the restored state."""
         attempt = self._attempt
-        # After the program has loaded a user checkpoint, its settings may depend on the step at which it starts.
-        has_loaded = attempt.user_checkpoints.variables_before_load is not None
-        has_lost_checkpoint = attempt.captured.metadata.set_up.has_loaded and not attempt.settings.is_update
-        if attempt.settings.is_new_job or not (has_loaded or has_lost_checkpoint):
+        if self._changes.has_comparable_settings:
             changed_settings = hyperparameters.diff_settings(
                 attempt.captured.metadata.set_up.built, attempt.contents.setup_metadata.built
             )

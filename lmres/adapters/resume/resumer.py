@@ -565,7 +565,7 @@ class Resumer:
         update = None
         if self._settings.is_update and writer is not None:
             update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint_step)
-        restore_point = RestorePoint(attempt, writer, schedules, user_checkpoint_step, update)
+        restore_point = RestorePoint(attempt, writer, changes, schedules, user_checkpoint_step, update)
         state = _Seeking(attempt, restore_point)
         self._state = state
         if writer is not None:

@@ -84,9 +84,17 @@ class SetupChanges:
         return self.before_load is not None or (self.old_setup.has_loaded and not self.expects_new_settings)
 
     @property
+    def has_comparable_settings(self) -> bool:
+        """Whether a different setting counts as the user's choice.
+
+        Within one job, a setup that loads a user checkpoint may derive its settings from the step at which it starts.
+        """
+        return self.is_new_job or not self.may_stem_from_checkpoint
+
+    @property
     def may_change_loop_length(self) -> bool:
         """Whether a new end of the outermost loop is a setting, rather than an effect of a user checkpoint."""
-        if self.is_new_job or not self.may_stem_from_checkpoint:
+        if self.has_comparable_settings:
             return True
         return self.edit is not None and (self.edit.replaces_numbers or bool(self.changed_arguments))
 

@@ -41,12 +41,13 @@ class Handovers:
                 self._idle_waiters.setdefault(obj.not_empty, 0)
             elif type(obj) is threading.Condition:
                 self._idle_waiters.setdefault(obj, 0)
-        self._count_waiters()
+        self._update_idle_waiters()
 
-    def _count_waiters(self) -> None:
+    def _update_idle_waiters(self) -> None:
         for condition, most in list(self._idle_waiters.items()):
-            if _waiters(condition) > most:
-                self._idle_waiters[condition] = _waiters(condition)
+            waiters = views.count_waiters(condition)
+            if waiters > most:
+                self._idle_waiters[condition] = waiters
                 views.CHANNELS.add(condition)
 
     @property
@@ -57,8 +58,9 @@ class Handovers:
     @property
     def is_busy(self) -> bool:
         """Whether a job is in flight for which the loop might wait."""
-        self._count_waiters()
-        return self._can_block and any(_waiters(channel) < most for channel, most in self._idle_waiters.items())
+        self._update_idle_waiters()
+        idle_waiters = self._idle_waiters.items()
+        return self._can_block and any(views.count_waiters(channel) < most for channel, most in idle_waiters)
 
     def wait(self, timeout_s: float) -> bool:
         """Wait until no job is in flight, and return whether that is the case."""
@@ -81,10 +83,6 @@ def restore_replies(target: object, items: list[object]) -> None:
     if isinstance(target, queue.Queue) and target.empty():
         for item in items:
             type(target).put(target, item, block=False)
-
-
-def _waiters(condition: threading.Condition) -> int:
-    return len(vars(condition)["_waiters"])
 
 
 def _are_small(items: list[object]) -> bool:

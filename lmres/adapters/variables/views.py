@@ -668,6 +668,11 @@ def _archive_node(archive: object) -> GraphNode:
     return GraphNode(Kind.INERT, label_of(type(archive)), data=len(members))
 
 
+def count_waiters(condition: object) -> int:
+    """Return how many threads are waiting on a ``threading.Condition``."""
+    return len(vars(condition)["_waiters"])
+
+
 def _queue_node(value: queue.Queue[object]) -> GraphNode:
     """Build the node of a queue, which is opaque if it appears to hold batches and inert otherwise."""
     head = list(value.queue)[:1]

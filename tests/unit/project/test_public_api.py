@@ -61,11 +61,13 @@ print(json.dumps(warned))
 
 
 def test_public_names_import_in_a_new_process():
-    """Exactly the deprecated names warn, and the warning points at the program's line."""
+    """Exactly the deprecated names warn, at the program's line, except for functions that warn when they are called."""
+    warn_at_call = {f"{function.__module__}:{function.__name__}" for function in (own_timeout, uses_nccl)}
+    expected = {path: [["DeprecationWarning", "program.py"]] for path in set(DEPRECATED_PATHS) - warn_at_call}
     command = [sys.executable, "-c", IMPORTER, *reversed(PUBLIC_PATHS)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 0, result.stderr
-    assert json.loads(result.stdout) == {path: [["DeprecationWarning", "program.py"]] for path in DEPRECATED_PATHS}
+    assert json.loads(result.stdout) == expected
 
 
 def test_assigning_to_a_deprecated_constant_still_takes_effect(monkeypatch):

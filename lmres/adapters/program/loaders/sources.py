@@ -271,7 +271,7 @@ class SourceTracker:
 def are_threads_idle() -> bool:
     """Return whether the program has other threads, and all of them wait for a job, so that none will fill a queue."""
     threads = [thread for thread in threading.enumerate() if not thread.name.startswith("lmres")]
-    return sum(len(vars(channel)["_waiters"]) for channel in views.CHANNELS) == len(threads) - 1 > 0
+    return sum(map(views.count_waiters, views.CHANNELS)) == len(threads) - 1 > 0
 
 
 def _get_from_queue(source: queue.Queue[object], report_progress: Callable[[], None]) -> object:
