@@ -445,6 +445,7 @@ class SaveSnapshots(VaultMessage):
         sharing: The ranks whose shared part another rank writes.
         shared_by: The ``inventory.writer_hints`` for these ranks.
         is_finished: Whether to mark the checkpoint as the last step of the training.
+        fallback_directories: Where to set the snapshots aside, in order, if writing the checkpoint fails.
     """
 
     key: SnapshotKey
@@ -452,6 +453,7 @@ class SaveSnapshots(VaultMessage):
     sharing: tuple[Count, ...] = ()
     shared_by: tuple[Count, ...] = ()
     is_finished: bool = False
+    fallback_directories: tuple[str, ...] = ()
 
 
 class GetSnapshots(VaultMessage):

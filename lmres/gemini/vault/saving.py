@@ -4,7 +4,8 @@ The agent *saves* snapshots before its host exits, and *sets aside* a state that
 ``files.job`` defines what each write mode does in the directory.
 
 1. Any snapshot whose parts are in this vault can be written, including a peer copy.
-2. Without a checkpoint directory, a save waits until other hosts hold peer copies.
+2. Without a checkpoint directory, a save waits until other hosts hold peer copies. If the directory rejects the run's
+   final save, the snapshots are set aside, and the save still reports its error.
 3. While a state is being set aside, no buffer is overwritten. This delays the next capture, but not training.
 4. A set-aside command lists several directories, which are tried in order until one accepts all snapshots. Each attempt
    has a separate thread and timeout, because a directory may hang forever.
@@ -98,7 +99,7 @@ class Saver:
             if missing_ranks():
                 report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, missing_ranks()))}")
             elif directory is not None:
-                self._write(command, [directory], lambda _, problem: report(problem))
+                self._write_checkpoint(command, directory, report)
             elif is_ready():
                 report("")
             else:
@@ -106,23 +107,32 @@ class Saver:
 
         self.services.loop.call_when(is_ready, start, timeout_s)
 
+    def _write_checkpoint(self, command: SaveSnapshots, run_directory: str, report: Callable[[str], None]) -> None:
+        def on_end(directory: str, problem: str) -> None:
+            if directory != run_directory:
+                self._report_set_aside(command, directory, problem)
+                problem = problem or f"{write.problems[0]}; this node's files are set aside in {directory}"
+            report(problem)
+
+        write = self._write(command, [run_directory, *command.fallback_directories], on_end)
+
     def set_aside(self, command: SetAside) -> None:
         """Start writing a checkpoint of a state that the run discards. ``SetAsideFinished`` reports the outcome."""
 
         def report(directory: str, problem: str) -> None:
-            finished = vault_events.SetAsideFinished(
-                step=command.key.step,
-                origin=command.key.origin,
-                ranks=list(command.ranks),
-                directory=directory,
-                problem=problem,
-            )
-            self.services.emit(finished)
+            self._report_set_aside(command, directory, problem)
             if self._rescue_queue and self._rescue_queue[0] is command:
                 self._rescue_next(self._rescue_queue[1:])
             self.services.notify_changed()
 
         self._write(command, command.directories, report)
+
+    def _report_set_aside(self, command: SaveSnapshots | SetAside, directory: str, problem: str) -> None:
+        key = command.key
+        finished = vault_events.SetAsideFinished(
+            step=key.step, origin=key.origin, ranks=list(command.ranks), directory=directory, problem=problem
+        )
+        self.services.emit(finished)
 
     def rescue(self, command: Rescue, verdict: GroupVerdict, local_ranks: Collection[int]) -> None:
         """Start persisting the safe key, and each newer key that other vaults may already consider safe.
@@ -191,7 +201,7 @@ class Saver:
 
     def _write(
         self, command: SaveSnapshots | SetAside, directories: Sequence[str], report: Callable[[str, str], None]
-    ) -> None:
+    ) -> _WriteTask:
         def on_end(directory: str, problem: str) -> None:
             self._writes.remove(write)
             report(directory, problem)
@@ -199,6 +209,7 @@ class Saver:
         copies = [copy for copy in self.list_snapshots() if copy.key == command.key]
         write = _WriteTask(self.services, self.catalog, command, directories, copies, on_end)
         self._writes.append(write)
+        return write
 
 
 @dataclass(eq=False)
@@ -226,7 +237,7 @@ class _WriteTask:
         self._memory = ExitStack()
         self._snapshots: dict[int, SnapshotToWrite] = {}
         self._missing_ranks = dict.fromkeys(self.command.ranks, "this vault does not have its snapshot")
-        self._problems: list[str] = []  # one entry per failed directory
+        self.problems: list[str] = []  # one entry per failed directory
         self._running_jobs: dict[WriteJob, LoopExecutor] = {}
         self._current_job: WriteJob | None = None  # None once the task has finished or was cancelled
 
@@ -261,7 +272,7 @@ class _WriteTask:
         command = self.command
         options = self.services.options
         loop = self.services.loop
-        directory = self.directories[len(self._problems)]
+        directory = self.directories[len(self.problems)]
         is_run_directory = directory == options.durable_directory
         written_ranks = self._persisted_ranks if is_run_directory else frozenset[int]()
 
@@ -315,7 +326,7 @@ class _WriteTask:
         """Return the snapshots to write to the next directory, omitting shared parts that another rank writes."""
         sharing: Collection[int] = self.command.sharing
         writers = writers_by_rank(self.command.sharing, self.command.shared_by)
-        if self._problems:
+        if self.problems:
             shared_parts = {
                 rank: snapshot.copy.shared for rank, snapshot in self._snapshots.items() if "shared" in snapshot.fds
             }
@@ -357,9 +368,9 @@ class _WriteTask:
             return
 
         job.cancel()
-        self._problems.append(problem)
-        if len(self._problems) < len(self.directories):
+        self.problems.append(problem)
+        if len(self.problems) < len(self.directories):
             self._try_next_directory()
         else:
             self._current_job = None
-            self.on_end(self.directories[0], "; ".join(dict.fromkeys(self._problems)))
+            self.on_end(self.directories[0], "; ".join(dict.fromkeys(self.problems)))

@@ -495,7 +495,12 @@ class VaultController:
             if vault is None:
                 raise VaultError("the vault is gone and its snapshots are lost")
             key = SnapshotKey(command.step, command.origin)
-            vault.save(SaveSnapshots(key, command.ranks, command.sharing, command.shared_by, command.is_finished))
+            fallbacks: tuple[str, ...] = ()
+            if command.is_final:
+                fallbacks = set_aside_directories(self._context.policy, f"{self._token[:8]}-final")[1:]
+            vault.save(
+                SaveSnapshots(key, command.ranks, command.sharing, command.shared_by, command.is_finished, fallbacks)
+            )
         except LmresError as error:
             self._report_saved(str(error))
 

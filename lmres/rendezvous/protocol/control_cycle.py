@@ -199,7 +199,8 @@ class PauseWorkers:
 class SaveStep:
     """Have the vault save a snapshot of ``ranks`` outside this host before the agent exits.
 
-    ``sharing``, ``shared_by`` and ``is_finished`` have the same meaning as in ``Plan``.
+    ``sharing``, ``shared_by`` and ``is_finished`` have the same meaning as in ``Plan``. ``is_final`` means that the run
+    is over, so no other node keeps the state.
     """
 
     step: int
@@ -208,6 +209,7 @@ class SaveStep:
     sharing: tuple[int, ...] = ()
     shared_by: tuple[int, ...] = ()
     is_finished: bool = False
+    is_final: bool = False
 
 
 NodeCommand: TypeAlias = (

@@ -179,6 +179,7 @@ class PreemptionState:
                 sharing=sharing,
                 shared_by=tuple(writer_by_rank[rank] for rank in sharing if rank in writer_by_rank),
                 is_finished=bool(group_plan.is_finished),
+                is_final=True,
             )
 
         stop_reason = (view.finished or plan).reason

@@ -86,6 +86,19 @@ def test_a_disk_that_is_too_small_is_reported_and_nothing_is_lost(stack: ExitSta
         stack.close()
 
 
+def test_a_final_save_falls_back_to_the_next_directory_that_works(stack: ExitStack, tmp_path: Path) -> None:
+    files, blocked, spare = (tmp_path / name for name in ("files", "blocked", "spare"))
+    files.touch()
+    blocked.touch()
+    group = training(stack, tmp_path, 2, alike=True, durable_directory=str(files))
+    group.until_safe(1)
+    second = group.nodes[1]
+    fallbacks = (str(blocked), str(spare))
+    second.vault.save(SaveSnapshots(SnapshotKey(1, 1), (1,), sharing=(1,), fallback_directories=fallbacks))
+    assert mentions(saved(second), str(files), "set aside", str(spare))
+    assert on_disk(spare) == [(1, 1)], "the shared part is included, because its writer may not fall back"
+
+
 def test_files_of_rejected_steps_are_removed(stack: ExitStack, tmp_path: Path) -> None:
     node, _ = writing(stack, tmp_path, tmp_path / "files", steps=2)
     node.vault.freeze(1)

@@ -69,6 +69,31 @@ def test_no_step_is_lost_however_the_job_is_preempted_or_stopped(tmp_path: Path)
         assert min(run.printed()) == last + 1
 
 
+@pytest.mark.parametrize("how", [to_process_groups, by_the_operator])
+def test_a_state_that_the_checkpoint_directory_rejects_is_set_aside(tmp_path: Path, how: Callable[[Run], None]) -> None:
+    def settings(directory: Path) -> dict[str, str]:
+        policy = f"checkpoint: {{interval_steps: 50, durable: {{directory: {directory}, interval_steps: 50}}}}\n"
+        return {"nnodes": "2:2", "policy": policy, "run_id": "again"}
+
+    files = tmp_path / "files"
+    with running(tmp_path / "one", *LONG, env={"CRAWL_AT": "4"}, **settings(files)) as run:
+        nodes = run.cluster.form("a", "b")
+        run.wait_steps(3)
+        shutil.rmtree(files, ignore_errors=True)
+        files.touch()  # no folder can be created below a file, not even by root
+        how(run)
+        assert [node.wait_exit(40) for node in nodes] == [1, 1], run.logs()
+        last = max(run.printed())
+        events = run.cluster.all_events("checkpoint_set_aside", step=last, problem="")
+        assert sorted(rank for event in events for rank in event["ranks"]) == [0, 1], run.logs()
+        (directory,) = {event["directory"] for event in events}
+        assert all(mentions(node.log, "checkpoint files are missing", directory) for node in nodes), run.logs()
+    with running(tmp_path / "two", *LONG, **settings(Path(directory))) as run:
+        run.cluster.form("a", "b")
+        run.assert_bitwise()
+        assert min(run.printed()) == last + 1
+
+
 def test_one_of_three_is_preempted_and_comes_back(tmp_path: Path) -> None:
     with running(
         tmp_path, *LONG, nnodes="3:3", policy="checkpoint: {interval_steps: 50}\n", env={"CRAWL_AT": "3"}

@@ -110,8 +110,8 @@ def test_a_job_that_is_preempted_writes_the_step_at_which_all_ranks_pause(engine
     holds(a, b)
     let(a, b, ms=500)
     assert (head(a).action, head(a).recovery_step, head(a).writers) == ("stop", 9, {"0": "a", "1": "b"})
-    assert cycle_commands.save(outcome(a)) == SaveStep(step=9, origin=1, ranks=(0,))
-    assert cycle_commands.save(outcome(b)) == SaveStep(step=9, origin=1, ranks=(1,), sharing=(1,)), (
+    assert cycle_commands.save(outcome(a)) == SaveStep(step=9, origin=1, ranks=(0,), is_final=True)
+    assert cycle_commands.save(outcome(b)) == SaveStep(step=9, origin=1, ranks=(1,), sharing=(1,), is_final=True), (
         "replicas have one shared part"
     )
     assert cycle_commands.stops(outcome(a)) and ends(a, b) == [None, None]
