@@ -60,8 +60,8 @@ POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
 RDZV_CONF_KEYS: Final = {
     "lm_resiliency_worker_config": "path of the policy file, or `default` for all defaults",
     "policy": "the same as `lm_resiliency_worker_config`",
-    "checkpoints": "overrides the policy's `checkpoint.durable.directory`",
-    "report_only": "`true`: overrides the policy's `detection.action` with `report`",
+    "checkpoints": "overrides the policy's `checkpoint.durable.directory`; makes `policy` optional",
+    "report_only": "`true`: overrides the policy's `detection.action` with `report`; makes `policy` optional",
     "slot_variables": "`true`: set the Slurm, MPI and DeepSpeed environment variables for each worker's rank",
     "node_id": "name of this node; give each agent a unique one if several run on one host",
     "failure_domain": "the unit that fails together, such as a rack (default: the node); snapshot copies are placed in"
