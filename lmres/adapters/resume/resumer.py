@@ -21,6 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from pathlib import Path
 from types import FrameType
 
 import torch
@@ -265,16 +266,15 @@ class Resumer:
         def is_in_setup() -> bool:
             return self._sandbox.is_in_setup
 
+        def is_refused(path: Path) -> bool:
+            return refusals.folder_digest(path) == strategy.refused_folder or places.is_lost_folder(self._engine, path)
+
         digest, began_s = learned.get(places.RUN_START_KEY, (None, 0.0))
         if not settings.is_new_job or (digest == places.command_digest() and not settings.is_finished):
             began_s = began_s or settings.job_began_s
             refusals.pass_checks(began_s, is_in_setup, lambda folder: hints.record(refused=folder))
         if strategy.hides_checkpoints and self._move_iterators:
-            clearing.hide_checkpoints(
-                functools.partial(places.is_loop_output, self._engine),
-                is_in_setup,
-                lambda path: refusals.folder_digest(path) == strategy.refused_folder,
-            )
+            clearing.hide_checkpoints(functools.partial(places.is_loop_output, self._engine), is_in_setup, is_refused)
             if settings.has_set_up_failed and os.environ.get("RANK", "0") == "0":
                 write_log_line(
                     "lmres: the program's setup failed; retrying it without the checkpoints that the program saved"

@@ -101,6 +101,19 @@ def test_a_torn_checkpoint_of_the_program_is_moved_aside(tmp_path: Path, own: st
         assert run.generation() == (3 if lost == "node" else 2) and run.printed().count(1) == 1
 
 
+@pytest.mark.parametrize("lost", ["worker", "node"])
+def test_a_save_that_died_before_its_weights_does_not_block_the_setup(tmp_path: Path, lost: str) -> None:
+    with job(tmp_path, "run", "--own", "checked", nnodes="2:3", env={"STEP_S": "0.05", "TORN_AT": "12"}) as run:
+        run.cluster.form("a", "b", "s")
+        first = run.cluster.active(1)[0]
+        wait_until("the torn save", lambda: "torn" in first.log_lines())
+        first.kill_node() if lost == "node" else os.kill(first.worker_pids(1)[0], signal.SIGKILL)
+        run.reference = ("endings.py",)
+        run.assert_bitwise()
+        assert run.generation() == 3 and run.printed().count(1) == 1
+        assert (tmp_path / "own" / "step_12" / "model.pt").exists()
+
+
 def test_no_success_without_rank_0(tmp_path: Path) -> None:
     with job(tmp_path, "first", "--after", "saves", mode="quorum", env={"STEP_S": "0.1"}) as run:
         run.cluster.form("a", "b")

@@ -134,6 +134,11 @@ def is_loop_output(engine: Memory, path: str | Path) -> bool:
     return not any(start_s <= modified_s < end_s for start_s, end_s in setup_intervals)
 
 
+def is_lost_folder(engine: Memory, path: Path) -> bool:
+    """Return whether rolled-back steps wrote a directory and all that it holds, as for a save that a failure ended."""
+    return engine.is_lost(str(path)) and path.is_dir() and all(engine.is_lost(str(each)) for each in path.rglob("*"))
+
+
 def written_files() -> list[str]:
     """Return the files that this process has open for writing, except stdout, stderr and the files of lmres."""
     paths = []

@@ -24,7 +24,7 @@ options.add_argument("--handler", choices=["none", "flag", "exits", "counts"], d
 options.add_argument("--workers", type=int, default=0)
 options.add_argument("--data", type=int, default=0)
 options.add_argument("--after", choices=["nothing", "raises", "raises once", "saves"], default="nothing")
-options.add_argument("--own", choices=["none", "dcp", "file", "folder"], default="none")
+options.add_argument("--own", choices=["none", "dcp", "file", "folder", "checked"], default="none")
 options.add_argument("--folder", type=Path)
 args = options.parse_args()
 should_stop, received = False, []
@@ -68,8 +68,13 @@ def save(model, step):
             writer.finish = lambda *_, **__: (os.write(1, b"torn\n"), time.sleep(3600))
         dcp.save(model.state_dict(), storage_writer=writer)
     elif dist.get_rank() == 0:
-        file = path / "model.pt" if args.own == "folder" else path.with_suffix(".pt")
+        file = path.with_suffix(".pt") if args.own == "file" else path / "model.pt"
         file.parent.mkdir(parents=True, exist_ok=True)
+        if args.own == "checked":  # like Transformers, which writes its configuration before it gathers the weights
+            (path / "config.json").write_text("{}")
+            if is_torn:
+                os.write(1, b"torn\n")
+                time.sleep(3600)
         torch.save(model.state_dict(), file)
         if is_torn:
             os.truncate(file, file.stat().st_size // 2)
@@ -77,12 +82,23 @@ def save(model, step):
             time.sleep(3600)
 
 
+def check(file):
+    if not file.is_file():
+        raise ValueError(f"there is no valid checkpoint at {file.parent}")
+
+
 def load(model):
-    found = sorted((args.folder / "own").glob("*"), key=lambda path: int(path.stem.partition("_")[2]))
+    if args.own == "checked":
+        (args.folder / "own").mkdir(exist_ok=True)
+        (args.folder / "own" / "arguments.txt").write_text(repr(args))
+    found = sorted((args.folder / "own").glob("step_*"), key=lambda path: int(path.stem.partition("_")[2]))
     if found and args.own == "dcp":
         dcp.load(model.state_dict(), checkpoint_id=found[-1])
     elif found:
-        model.load_state_dict(torch.load(found[-1] / "model.pt" if args.own == "folder" else found[-1]))
+        file = found[-1] if args.own == "file" else found[-1] / "model.pt"
+        if args.own == "checked":
+            check(file)
+        model.load_state_dict(torch.load(file))
 
 
 def main():
