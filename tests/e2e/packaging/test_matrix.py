@@ -59,6 +59,6 @@ def assert_pass_in(name: str, folder: Path, tests: Sequence[str]) -> None:
     except environments.Missing as error:
         pytest.skip(str(error))
     options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={folder}/t")
-    command = [python, "-m", "pytest", *options, *(f"tests/{test}" for test in TESTS)]
+    command = [python, "-m", "pytest", *options, *(f"tests/{test}" for test in tests)]
     done = subprocess.run(command, cwd=environments.ROOT, capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
