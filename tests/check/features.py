@@ -75,7 +75,7 @@ FEATURES = {
         */adapters/ddp_buckets */adapters/deferred_reads */adapters/clocks */adapters/process_clock
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables
-        */adapters/verification */adapters/compatibility */adapters/untraced_setup
+        */adapters/verification */adapters/compatibility */adapters/untraced_setup */adapters/unfinished_saves
         */adapters/scheduler_settings */fallback""",
     ),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),

@@ -267,7 +267,8 @@ class Resumer:
             return self._sandbox.is_in_setup
 
         def is_refused(path: Path) -> bool:
-            return refusals.folder_digest(path) == strategy.refused_folder or places.is_lost_folder(self._engine, path)
+            is_suspect = refusals.folder_digest(path) == strategy.refused_folder
+            return is_suspect or places.is_unfinished_save(self._engine, self._step, path)
 
         digest, began_s = learned.get(places.RUN_START_KEY, (None, 0.0))
         if not settings.is_new_job or (digest == places.command_digest() and not settings.is_finished):

@@ -51,6 +51,8 @@ CREATED_DIRS_KEY = "folders that the loop has made"
 _LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl")
 MAX_SETUP_INTERVALS = 16
 MAX_FILES = 32
+MAX_LOST_STEP_FACTOR = 16
+"""A run has not reached this multiple of its newest snapshot's step, because the interval grows gradually."""
 MAX_LISTED_NAMES = 4096
 _NUMBER = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
 MIN_NAME_LENGTH = 4
@@ -134,9 +136,15 @@ def is_loop_output(engine: Memory, path: str | Path) -> bool:
     return not any(start_s <= modified_s < end_s for start_s, end_s in setup_intervals)
 
 
-def is_lost_folder(engine: Memory, path: Path) -> bool:
-    """Return whether rolled-back steps wrote a directory and all that it holds, as for a save that a failure ended."""
-    return engine.is_lost(str(path)) and path.is_dir() and all(engine.is_lost(str(each)) for each in path.rglob("*"))
+def is_unfinished_save(engine: Memory, step: int, path: Path) -> bool:
+    """Return whether a directory was written entirely after the snapshot of ``step``, and is named after a lost step.
+
+    The time alone is not enough, because a new job or a new host may have copied its data since then.
+    """
+    number = re.search(r"\d+$", path.name)
+    if number is None or not step <= int(number[0]) <= MAX_LOST_STEP_FACTOR * step or not path.is_dir():
+        return False
+    return all(engine.is_lost(str(each)) for each in (path, *path.rglob("*")))
 
 
 def written_files() -> list[str]:
