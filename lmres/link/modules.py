@@ -209,9 +209,11 @@ class ImportOrderRecorder:
         The check only runs if the current import comes directly from the program's code.
         """
         caller = sys._getframe(2)
-        installed = (*InstallLocations().installed_prefixes, "<")
         while caller.f_back and str(caller.f_globals.get("__name__")).startswith(("importlib", "lmres.")):
             caller = caller.f_back
+        if not caller.f_code.co_filename.startswith((*self._installed_prefixes, "<")):
+            self._installed_prefixes = InstallLocations().installed_prefixes  # ``sys.path`` may have grown
+        installed = (*self._installed_prefixes, "<")
         if caller.f_code.co_filename.startswith(installed):
             return
 
