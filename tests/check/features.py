@@ -32,7 +32,7 @@ FEATURES = {
     "warm_start": Feature(
         "fork servers, warm workers and compiler caches",
         """*/rendezvous/warm_start */rendezvous/fork_safety */rendezvous/compiler_caches */adapters/warm_environ
-        */system/python_support""",
+        */system/python_support */link/import_order""",
     ),
     "recovery": Feature(
         "crashed workers, lost hosts and standbys: the agent, the planner and the simulator",
@@ -76,7 +76,7 @@ FEATURES = {
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables
         */adapters/verification */adapters/compatibility */adapters/untraced_setup */adapters/unfinished_saves
-        */adapters/scheduler_settings */fallback""",
+        */adapters/scheduler_settings */adapters/refusals */fallback""",
     ),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),
     "resizing": Feature(

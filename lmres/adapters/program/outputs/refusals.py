@@ -11,6 +11,7 @@ lookups are such checks, so all other code still sees the folder.
 import ast
 import errno
 import functools
+import opcode
 import os
 import stat
 import sys
@@ -26,9 +27,11 @@ from lmres.adapters.program.source import Statement, function_for_frame
 from lmres.adapters.variables.scopes import module_of, program_stack
 
 MAX_LINES_TO_REFUSAL = 8
-_EXIT_FUNCTIONS = ("exit", "_exit", "quit", "error")
+_EXIT_FUNCTIONS = frozenset({"exit", "_exit", "quit", "error"})
 _WRAPPER_MODULES = ("program.outputs.clearing", "resume.untraced_setup", "code.")
 """The modules of ``lmres.adapters`` whose frames can lie between the program and its own lookup."""
+_SOURCE_FINDERS = ("importlib", "_frozen_importlib", "_frozen_importlib_external", "pkgutil", "inspect", "linecache")
+"""The modules of the standard library that look for source files. Their lookups are never checks of an output."""
 _HANDLED_ERRORS = ("FileExistsError", "OSError", "IOError")
 
 
@@ -46,15 +49,20 @@ def pass_checks(run_began_s: float, is_in_setup: Callable[[], bool], on_suspect:
     """
     original_stat = os.stat
 
+    def status_if_changed(path: Any) -> os.stat_result | None:
+        try:
+            status = original_stat(path)
+        except (OSError, ValueError):
+            return None
+        return status if status.st_mtime >= run_began_s else None
+
     def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
-        status = None
-        if isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None and is_in_setup():
-            try:  # noqa: SIM105 (this is hot)
-                status = original_stat(path)
-            except (OSError, ValueError):
-                pass
-        caller, called = _program_call(name) if status and status.st_mtime >= run_began_s else (None, "")
-        statement = _statement_of(caller) if caller is not None else None
+        is_plain_path = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
+        caller, called = _program_call(name) if is_plain_path and is_in_setup() else (None, "")
+        # A setup may look up millions of files on a network file system, so most calls must need no second lookup.
+        is_relevant = caller is not None and (name == "mkdir" or _can_refuse(caller) or _can_refuse(caller.f_back))
+        status = status_if_changed(path) if is_relevant else None
+        statement = _statement_of(caller) if caller is not None and status is not None else None
         if status is None or caller is None or statement is None:
             return original(path, *args, **kwargs)
 
@@ -80,9 +88,10 @@ def _program_call(patched_name: str) -> tuple[FrameType | None, str]:
     frame = sys._getframe(1).f_back
     while frame is not None:
         module = module_of(frame)
-        if module.startswith(("importlib", "_frozen_importlib")):
+        package = module.partition(".")[0]
+        if package in _SOURCE_FINDERS:
             break
-        if module.partition(".")[0] in sys.stdlib_module_names:
+        if package in sys.stdlib_module_names:
             called = frame.f_code.co_name
         elif not module.startswith("lmres."):
             return frame, called
@@ -90,6 +99,16 @@ def _program_call(patched_name: str) -> tuple[FrameType | None, str]:
             break  # lmres itself looks the path up
         frame = frame.f_back
     return None, ""
+
+
+def _can_refuse(frame: FrameType | None) -> bool:
+    """Return whether a function can raise, assert or exit at all. The bytecode shows that without parsing the file."""
+    if frame is None:
+        return False
+    code = frame.f_code
+    if opcode.opmap["RAISE_VARARGS"] in code.co_code[::2]:
+        return True
+    return not _EXIT_FUNCTIONS.isdisjoint(code.co_names + code.co_varnames + code.co_cellvars + code.co_freevars)
 
 
 def _statement_of(frame: FrameType) -> Statement | None:
@@ -160,6 +179,8 @@ def _refusal_follows(caller: FrameType, statement: Statement) -> bool:
 def _handles_existing(caller: FrameType) -> bool:
     """Return whether the program would handle a ``FileExistsError`` that its current call raises."""
     for frame in program_stack(caller):
+        if frame is not caller and not any(name in used for used in frame.f_code.co_names for name in _HANDLED_ERRORS):
+            continue  # so that its file need not be parsed
         for statement in function_for_frame(frame).statements:
             node = statement.node
             is_block = isinstance(node, (ast.Try, ast.With))
