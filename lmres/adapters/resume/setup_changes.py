@@ -281,6 +281,8 @@ class SetupChanges:
         if (old, new) in self.process_id_pairs:
             if min(len(str(old)), len(str(new))) >= MIN_DISTINCTIVE_LENGTH or self.new_inputs is None:
                 return True
+            if (str(old), str(new)) == (self.old_setup.life.get("pid"), self.new_setup.life.get("pid")):
+                return not self._is_written(new)  # pids are small in a container
             # A small number may match by chance, so the program must name the environment variable that has it.
             names = (name for name, value in self.new_setup.life.items() if value == str(new) and name.isupper())
             return any(self._is_written(name) for name in names if self.old_setup.life.get(name) == str(old))

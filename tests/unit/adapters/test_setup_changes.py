@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.program import process
+from lmres.adapters.program.program_text import ProgramText
 from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.snapshots.captured import SetupMetadata
 from lmres.adapters.snapshots.contents import numeric_cli_options
@@ -57,6 +58,19 @@ def test_each_difference_has_its_sort(path: str, then: Any, now: Any, sort: str)
 def test_readings_of_a_clock_and_addresses_belong_to_the_process() -> None:
     for value in (time.time(), time.time_ns(), int(time.time()), time.monotonic(), id(THEN)):
         assert changes().classify(VariableDifference("x", type(value)(7), value)) == "process"
+
+
+@pytest.mark.parametrize(("arguments", "category"), [([], "process"), (["--width=355"], "setting")])
+def test_a_small_pid_is_no_setting_unless_the_inputs_have_that_number(monkeypatch, arguments, category) -> None:
+    monkeypatch.setattr("sys.argv", ["train.py", *arguments])
+    edited_job = SetupChanges(
+        old_setup=SetupMetadata(life={"pid": "345"}),
+        new_setup=SetupMetadata(life={"pid": "355"}),
+        before_load=None,
+        is_new_job=True,
+        new_inputs=ProgramText(),
+    )
+    assert edited_job.classify(VariableDifference("x", 345, 355)) == category
 
 
 def test_a_value_of_a_library_is_a_setting_only_if_it_was_typed() -> None:
