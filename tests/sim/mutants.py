@@ -420,7 +420,7 @@ FIRST_SEEDS = {
     "silence_means_no_state": 157,
     "slots_by_arrival": 1000,
     "slots_by_name": 1,
-    "slow_ones_have_failed": 79,
+    "slow_ones_have_failed": 20,
     "state_given_up_at_once": 48,
     "state_not_set_aside": 147,
     "state_of_some_ranks": 1,
