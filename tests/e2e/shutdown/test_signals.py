@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.kit.cluster import signal_all
+from tests.e2e.kit.cluster import signal_all, wait_until
 from tests.e2e.kit.running import Run, clean_end, ends, running
 
 PROGRAM = ("endings.py", "--workers", "1")
@@ -48,6 +48,11 @@ def send(run: Run, number: signal.Signals, target: str, step: int) -> None:
         signal_all(run.cluster.living(), number)
     else:
         os.kill(node.worker_pids(1)[0] if target == "worker" else node.process.pid, number)
+
+
+def wait_for_interception(run: Run) -> None:
+    """Wait until both ranks have made a step. Before that, a rank's own handler would run at once."""
+    wait_until("the first step of both ranks", lambda: run.printed(0) and run.printed(1))
 
 
 def is_told_to_end(number: signal.Signals, target: str) -> bool:
@@ -118,7 +123,7 @@ def test_a_signal_that_is_only_for_the_program_changes_nothing(tmp_path: Path) -
 def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: str) -> None:
     with running(tmp_path, "late_stop.py", way, env={"STEP_S": "0.25"}) as run:
         run.cluster.form("a", "b")
-        run.wait_step(1)
+        wait_for_interception(run)
         has_stopped = way != "unheeded"
         for slot in (1,) if has_stopped else (0, 1):
             os.kill(run.cluster.active(1)[slot].worker_pids(1)[0], signal.SIGTERM)
@@ -132,7 +137,7 @@ def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: 
 def test_a_handler_may_run_while_lmres_reads_the_flags(tmp_path: Path) -> None:
     with running(tmp_path, "late_stop.py", "tensor", env={"STEP_S": "0.25", "SLOW_WALK": "1"}) as run:
         run.cluster.form("a", "b")
-        run.wait_step(1)
+        wait_for_interception(run)
         os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
         run.assert_bitwise()
         assert "'on_device' changed after a signal" in run.logs()
@@ -160,7 +165,7 @@ def test_variables_that_change_by_chance_after_a_signal_do_not_end_the_captures(
 def test_a_replica_that_stops_for_the_signal_of_another_has_not_finished(tmp_path: Path, way: str) -> None:
     with running(tmp_path, "late_stop.py", way, policy="mode: quorum\n", env={"STEP_S": "0.25"}) as run:
         nodes = run.cluster.form("a", "b")
-        run.wait_step(1)
+        wait_for_interception(run)
         os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
         assert [node.wait_exit() for node in nodes] == [0, 0] and "handles SIGTERM" in run.logs()
         assert set(run.printed()) == set(range(1, STEPS + 1)), run.logs()
