@@ -146,6 +146,25 @@ def test_the_stores_host_is_drained_and_then_evicted(tmp_path: Path) -> None:
         assert min(run.printed()) == last + 1
 
 
+@pytest.mark.parametrize("mode", ["restart", "quorum"])
+def test_without_a_directory_the_state_outlives_the_eviction_of_the_stores_host(tmp_path: Path, mode: str) -> None:
+    settings = {"nnodes": "2:2", "run_id": "again"}
+    policy = f"mode: {mode}\ncheckpoint:\n  interval_steps: 50\n"
+    with running(tmp_path / "one", *LONG, policy=policy, env={**IN_CONTAINERS, "STEP_S": "0.5"}, **settings) as run:
+        run.cluster.form("a", "b")
+        run.wait_step(2)
+        run.cluster.nodes["a"].signal(signal.SIGTERM)
+        assert codes_in_containers(run.cluster) == [75, 75], run.logs()
+        written = run.cluster.all_events("checkpoint_set_aside")
+        assert {event["problem"] for event in written} == {""}, run.logs()
+        last = max(run.printed())
+    policy += f"  durable.directory: {written[0]['directory']}\n"
+    with running(tmp_path / "two", *LONG, policy=policy, env={"STEP_S": "0"}, **settings) as run:
+        nodes = run.cluster.form("a", "b")
+        assert [node.wait_exit() for node in nodes] == [0, 0], run.logs()
+        assert min(run.printed()) == last + 1
+
+
 @pytest.mark.parametrize("host", ["trains", "is drained"])
 def test_all_replicas_are_saved_when_the_stores_host_is_evicted(tmp_path: Path, host: str) -> None:
     policy = f"checkpoint: {{interval_steps: 50, durable: {{directory: {tmp_path / 'files'}}}}}\n"

@@ -338,12 +338,16 @@ def test_the_operators_stop_is_not_turned_into_a_new_start(engine: StoreEngine) 
     assert not any(n.outcome and n.outcome.end and n.outcome.end.by_signal for n in nodes)
 
 
-def test_without_a_directory_the_stores_end_names_the_lost_steps(engine: StoreEngine) -> None:
-    a, b, c = running(engine, "abc", checkpointing=Checkpointing(enabled=True), store_host="a")
+def test_without_a_directory_the_stores_end_sets_the_state_aside(engine: StoreEngine) -> None:
+    a, b, c = nodes = running(engine, "abc", checkpointing=Checkpointing(enabled=True), store_host="a")
     told(a)
-    let(a, b, c, ms=GATHER_MS + 1_000)
-    assert ends(a, b, c) == [75, 75, 75]
-    assert mentions(head(a).reason, "8 completed steps", "lost", "checkpoint.durable.directory")
+    let(*nodes, ms=GATHER_MS + 1_000)
+    stands(a, b)
+    let(*nodes, ms=500)
+    holds(a, b)
+    let_tell([c], ms=250)
+    let(*nodes, ms=500)
+    assert (head(a).exit_code, head(a).set_aside) == (75, (9, 1))
 
 
 def test_the_stores_host_is_preempted_before_the_first_plan(engine: StoreEngine) -> None:

@@ -244,7 +244,7 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
         if phase == "gather" and view.preemption_notice(stop.store_host) is not None:
             return Shutdown(f"{stop.reason}; waiting to see whether the whole job is terminating", is_undecided=True)
         reason = f"{stop.reason}, so the job must be restarted"
-        return Shutdown(reason, stops_run=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
+        return Shutdown(reason, stops_run=True, exit_code=ExitCode.INFRASTRUCTURE_LOST, sets_aside=True)
     if stop is not None:
         return Shutdown(f"stopped by the operator: {stop.reason}", stops_run=True, sets_aside=not stop.discard)
 
