@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lmres.cli.main import main
+from lmres.observer.client import Observer, RunAddress
 from lmres.system.container import LEAVE_VARIABLE, STORE_VARIABLE
 from tests.e2e.kit.cluster import Cluster, signal_all, wait_until
 from tests.e2e.kit.replicas import training
@@ -125,6 +126,8 @@ def codes_in_containers(agents: Cluster) -> list[int]:
 
 
 def drain_first(agents: Cluster) -> None:
+    with Observer(RunAddress(agents.endpoint, agents.run_id)) as observer:  # an earlier drain would be refused
+        wait_until("a heartbeat after the first snapshot", lambda: not observer.read_leases()["a"].lease.timeout_ms)
     assert main(["drain", "a", "--rdzv-endpoint", agents.endpoint, "--rdzv-id", agents.run_id]) == 0
     agents.nodes["a"].wait_event("agent_parked")
 
