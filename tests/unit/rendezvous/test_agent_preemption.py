@@ -260,8 +260,8 @@ def test_a_second_signal_ends_the_agent_at_once(engine: StoreEngine) -> None:
 # -- the store ends with its host -------------------------------------------------------------------------------------
 
 
-def write_step_9(nodes: list[Node]) -> None:
-    """Let the first two nodes pause and write. No agent may end before both have."""
+def pause_at_step_9(nodes: list[Node]) -> None:
+    """Let the first two nodes pause and take a snapshot."""
     a, b, *standbys = nodes
     assert cycle_commands.pause(outcome(a)) == cycle_commands.pause(outcome(b)) == 1
     stands(a, b)
@@ -269,6 +269,12 @@ def write_step_9(nodes: list[Node]) -> None:
     holds(a, b)
     let_tell(standbys, ms=250)
     let(*nodes, ms=500)
+
+
+def write_step_9(nodes: list[Node]) -> None:
+    """Let the first two nodes pause and write. No agent may end before both have."""
+    a, b = nodes[:2]
+    pause_at_step_9(nodes)
     assert (head(a).action, head(a).recovery_step, head(a).writers) == ("stop", 9, {"0": "a", "1": "b"})
     saves(a)
     let(*nodes, ms=500)
@@ -342,12 +348,9 @@ def test_without_a_directory_the_stores_end_sets_the_state_aside(engine: StoreEn
     a, b, c = nodes = running(engine, "abc", checkpointing=Checkpointing(enabled=True), store_host="a")
     told(a)
     let(*nodes, ms=GATHER_MS + 1_000)
-    stands(a, b)
-    let(*nodes, ms=500)
-    holds(a, b)
-    let_tell([c], ms=250)
-    let(*nodes, ms=500)
+    pause_at_step_9(nodes)
     assert (head(a).exit_code, head(a).set_aside) == (75, (9, 1))
+    assert ends(a, b, c) == [75, 75, 75]
 
 
 def test_the_stores_host_is_preempted_before_the_first_plan(engine: StoreEngine) -> None:
