@@ -3,12 +3,15 @@
 The ``torch.distributed.checkpoint`` reader loads only small tensors and non-tensor objects immediately. For every other
 item, only the destination tensor is recorded. The program must not notice this, so a deferred tensor is read:
 
-- before a torch operator, or a method such as ``numpy``, reads or modifies it;
+- before a torch operator, or a method such as ``numpy``, reads or modifies it. ``copy_`` and ``cat`` only pass the read
+  on to their result (see ``pending_reads``);
 - together with all others, before the program saves a checkpoint or runs code whose operators cannot be intercepted: a
   module or compiled function (whose kernels bypass the dispatcher), a user thread, or a C++ extension;
 - at the end of the setup, unless it belongs to a model or an optimizer of the snapshot;
 - before the restore copies the snapshot, unless the restore overwrites the tensor completely;
 - when the program continues without a restore.
+
+The planner commits a deferred tensor at once, under the same guards as the program. Any planner therefore works.
 
 ``torch.load`` and safetensors are not deferred. They return new tensors, which the program copies immediately.
 """
@@ -18,19 +21,19 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import gc
 import importlib.machinery
-import itertools
+import math
 import mmap
 import os
 import sys
 import threading
 import traceback
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from types import FrameType, ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import FrameType, ModuleType
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils import _pytree as pytree
@@ -40,10 +43,9 @@ from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.interpose import patches, profile_hook, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.resume.pending_reads import Load, PendingReads, Region, metadata_version, save_id_of, storage_id
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import is_user_file, module_of
-from lmres.errors import ResumeError
 from lmres.system.thread_frames import current_frames
 
 if TYPE_CHECKING:
@@ -58,39 +60,16 @@ _RAW_MEMORY_METHODS = ("data_ptr", "untyped_storage", "numpy", "tolist", "__dlpa
 _ADDRESS_ONLY_MODULES = ("lmres.", "torch.distributed.fsdp._fully_shard._fsdp_param")
 _METADATA_OPS = ("aten::detach", "aten::alias", "aten::empty_like", "aten::zeros_like")
 """Operators that do not need a tensor's values."""
-_VIEW_OPS = ("aten::view", "aten::slice", "aten::select", "aten::new_zeros")
+_VIEW_OPS = (
+    *("aten::view", "aten::slice", "aten::select", "aten::split", "aten::split_with_sizes", "aten::unbind"),
+    *("aten::squeeze", "aten::unsqueeze", "aten::t", "aten::transpose", "aten::permute", "aten::new_zeros"),
+)
 """Operators that do not need a plain tensor's values, but for which a DTensor may send its shard."""
 _THREAD_DISPATCH_NAMES = frozenset({"start", "submit", "_check_running"})
 """The functions that start a thread, or submit work to an executor or a pool."""
 _LIBRARY_SCAN_BYTES = 16 << 20
 """How much of a shared object is searched for ``libtorch``. Its dependencies are listed near the beginning."""
 _THREADING_MODULES = ("threading", "concurrent.futures", "multiprocessing.pool")
-
-
-class _Load(NamedTuple):
-    """One call of ``FileSystemReader.read_data`` with deferred items.
-
-    Attributes:
-        number: The sequence number of the call.
-        reader: A copy of the reader.
-        plan: The complete load plan.
-        save_id: The checkpoint's save id, used to detect that the checkpoint was replaced.
-        metadata_version: The result of ``_metadata_version`` at the time of the call.
-    """
-
-    number: int
-    reader: FileSystemReader
-    plan: LoadPlan
-    save_id: object
-    metadata_version: object
-
-
-class _PendingRead(NamedTuple):
-    """A checkpoint item that has yet to be read into the tensor ``target``."""
-
-    load: _Load
-    item: ReadItem
-    target: torch.Tensor
 
 
 class DeferredReads:
@@ -112,12 +91,9 @@ class DeferredReads:
     ) -> None:
         self._watch_all_calls = watch_all_calls
         self._fail_on_error = fail_on_error
-        self._pending: dict[int, list[_PendingRead]] = {}
-        """The pending reads, by the storage id of their target."""
-        self._load_numbers = itertools.count()
+        self._pending = PendingReads(self._perform)
         self._lock = threading.RLock()
         self._mode: _ReadBeforeUseMode | None = None
-        self._original_read_data: Any = None
         self._is_reading = False
         self._has_ended = False
         skip_compilation(DeferredReads._on_profile.__code__, recursive=True)
@@ -130,64 +106,62 @@ class DeferredReads:
 
         def patch(module: ModuleType) -> None:
             if not self._has_ended:
-                self._original_read_data = module.FileSystemReader.read_data
                 patches.wrap(table.DEFERRED_READS, module.FileSystemReader, "read_data", self._wrap_read_data)
 
         when_imported("torch.distributed.checkpoint.filesystem", patch, "the program's own checkpoint is read in full")
 
     def _wrap_read_data(self, original: Callable[..., object]) -> Callable[..., object]:
         def read_data(reader: FileSystemReader, plan: LoadPlan, planner: LoadPlanner) -> object:
-            if getattr(reader, "use_collectives", True):
-                save_id = _save_id(getattr(planner, "metadata", None))
-            else:
-                save_id = None
-            if save_id is None or not self._can_defer(planner):
+            metadata = getattr(planner, "metadata", None)
+            save_id = save_id_of(metadata) if getattr(reader, "use_collectives", True) else None
+            if save_id is None or not self._can_defer():
                 return original(reader, plan, planner)
 
-            load = _Load(next(self._load_numbers), copy.copy(reader), plan, save_id, _metadata_version(reader))
-            immediate = []
-            deferred = []
-            for item in plan.items:
-                target = planner.resolve_tensor(item) if item.type.name == "TENSOR" else None
-                if target is not None and _should_defer(target, item):
-                    # Use ``.data``, because a deferred read must not increment the tensor's version counter.
-                    deferred.append(_PendingRead(load, item, target.data))
-                else:
-                    immediate.append(item)
-
-            tensor_items = [item for item in plan.items if item.type.name == "TENSOR"]
-            if sum(read.target.nbytes for read in deferred) < MIN_MEAN_BYTES * len(tensor_items):
+            sizes = [_tensor_bytes(item, metadata) for item in plan.items]
+            large_bytes = sum(size for size in sizes if size > MAX_EAGER_BYTES)
+            tensor_count = sum(item.type.name == "TENSOR" for item in plan.items)
+            if not large_bytes or large_bytes < MIN_MEAN_BYTES * tensor_count:
                 return original(reader, plan, planner)
-            if not deferred or not self._watch_all_calls():  # asked last, because it slows the rest of the setup
+            if not self._watch_all_calls():  # asked last, because it slows the rest of the setup
                 return original(reader, plan, planner)
 
-            future = original(reader, dataclasses.replace(plan, items=immediate), planner)
-            with self._lock:
-                for read in deferred:
-                    self._pending.setdefault(_storage_id(read.target), []).append(read)
-            self._install_guards()
+            small = [item for item, size in zip(plan.items, sizes, strict=True) if size <= MAX_EAGER_BYTES]
+            future = original(reader, dataclasses.replace(plan, items=small), planner)
+            load = Load(original, copy.copy(reader), plan, save_id, metadata_version(reader))
+            for item, size in zip(plan.items, sizes, strict=True):
+                if size > MAX_EAGER_BYTES:
+                    self._defer(load, item, planner)
             return future
 
         return read_data
 
-    def _can_defer(self, planner: LoadPlanner) -> bool:
-        """Return whether the planner loads in place, and every later use of a tensor can be detected."""
-        from torch.distributed.checkpoint import DefaultLoadPlanner
+    def _defer(self, load: Load, item: ReadItem, planner: LoadPlanner) -> None:
+        """Defer the read of one item if possible. A planner may rely on one resolve and one commit for each item."""
+        target = planner.resolve_tensor(item)
+        # A shape mismatch is left to the reader, which reports it.
+        if _can_stay_unread(target) and target.shape == item.lengths:
+            with self._lock:
+                self._pending.add(load, item, target)
+            self._install_guards()
+            planner.commit_tensor(item, target.detach())
+        else:
+            load.read([item], lambda _: target, planner.commit_tensor)
 
-        has_default_commit = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
+    def _can_defer(self) -> bool:
+        """Return whether every later use of a tensor can be detected."""
         expected_modes = 0 if self._mode is None else 1
         has_other_modes = torch._C._len_torch_dispatch_stack() > expected_modes
 
         if not training_thread.is_current() or has_other_modes or profile_hook.has_native_profiler():
             return False
-        return has_default_commit and not self._has_ended and not _has_program_thread()
+        return not self._has_ended and not _has_program_thread()
 
     # -- detecting uses ------------------------------------------------------------------------------------------------
 
     def _install_guards(self) -> None:
-        """Start intercepting operators, C calls and raw memory accesses, if reads are pending."""
-        if self._pending and self._mode is None:
-            self._mode = _ReadBeforeUseMode(self._read_before_use)
+        """Start intercepting operators, C calls and raw memory accesses."""
+        if self._mode is None:
+            self._mode = _ReadBeforeUseMode(self._run_operator)
             os.register_at_fork(after_in_child=self._after_fork)
             # Push the mode directly, because ``with`` blocks would have to exit in nesting order.
             torch._C._push_on_torch_dispatch_stack(self._mode)
@@ -198,16 +172,42 @@ class DeferredReads:
     def _wrap_raw_access(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(tensor: torch.Tensor, *args: object, **kwargs: object) -> object:
             if not module_of(sys._getframe(1)).startswith(_ADDRESS_ONLY_MODULES):
-                self._read_before_use([tensor])
+                with self._lock:
+                    if not self._is_reading:
+                        self._pending.read_storages(map(storage_id, _plain_tensors(tensor)))
             return original(tensor, *args, **kwargs)
 
         return call
 
-    def _read_before_use(self, tensors: Iterable[torch.Tensor]) -> None:
+    def _run_operator(self, func: torch._ops.OpOverload, args: Any, kwargs: Any) -> object:
+        """Run an operator, after reading the tensors whose values it needs."""
         with self._lock:
-            if self._pending and not self._is_reading:
-                storages = {_storage_id(plain) for tensor in tensors for plain in _plain_tensors(tensor)}
-                self._read(storages & self._pending.keys())
+            if not self._is_reading and _needs_values(func, args):
+                if func is torch.ops.aten.copy_.default and _is_plain_copy(*args, **kwargs):
+                    return self._copy(*args[:2])
+                if func is torch.ops.aten.cat.default and _is_plain_cat(args[0]):
+                    return self._cat(*args, **kwargs)
+                tensors = (leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor))
+                self._pending.read_tensors(plain for tensor in tensors for plain in _plain_tensors(tensor))
+        return func(*args, **kwargs)
+
+    def _copy(self, destination: torch.Tensor, source: torch.Tensor) -> object:
+        self._pending.prepare_copy(source, is_destination_contiguous=destination.is_contiguous())
+        self._pending.overwrite([destination])
+        result = torch.ops.aten.copy_.default(destination, source)
+        self._pending.forward(source, destination)
+        return result
+
+    def _cat(self, tensors: Sequence[torch.Tensor], dim: int = 0) -> object:
+        is_flat = dim in (0, -tensors[0].dim()) and all(
+            tensor.is_contiguous() and tensor.dim() < 4 for tensor in tensors
+        )
+        for tensor in tensors:  # a result with more dimensions may be in a channels-last format
+            self._pending.prepare_copy(tensor, is_destination_contiguous=is_flat)
+        result = torch.ops.aten.cat.default(tensors, dim)
+        for source, part in zip(tensors, result.split([tensor.size(dim) for tensor in tensors], dim), strict=True):
+            self._pending.forward(source, part)
+        return result
 
     def on_call(self, frame: FrameType) -> None:
         """Perform all pending reads if a Python call runs code whose operators cannot be intercepted."""
@@ -225,48 +225,28 @@ class DeferredReads:
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
-    def _read(self, storages: Iterable[int]) -> None:
-        reads_by_load: dict[int, list[_PendingRead]] = defaultdict(list)
-        selected = list(storages)
-        for storage in selected:
-            for read in self._pending[storage]:
-                reads_by_load[read.load.number].append(read)
-
+    def _perform(self, read: Callable[[], None]) -> None:
         self._is_reading = True
         try:
-            for _, reads in sorted(reads_by_load.items()):
-                with self._fail_on_error(), plain_tensor_ops():
-                    self._read_from_checkpoint(reads)
+            with self._fail_on_error(), plain_tensor_ops():
+                read()
         finally:
             self._is_reading = False
-
-        for storage in selected:
-            del self._pending[storage]
-
-    def _read_from_checkpoint(self, reads: list[_PendingRead]) -> None:
-        """Perform reads that belong to one load. Raise ``ResumeError`` if the checkpoint has been replaced."""
-        load = reads[0].load
-        reader = load.reader
-        if _metadata_version(reader) != load.metadata_version:
-            save_id = _save_id(reader.read_metadata())
-            if save_id != load.save_id:
-                raise ResumeError(
-                    f"the checkpoint {reader.path} was replaced while the program was loading it: found save id"
-                    f" {save_id}, expected {load.save_id}"
-                )
-
-        targets = {id(read.item): read.target for read in reads}
-        planner = SimpleNamespace(resolve_tensor=lambda item: targets[id(item)], commit_tensor=lambda *_: None)
-        plan = dataclasses.replace(load.plan, items=[read.item for read in reads])
-        self._original_read_data(reader, plan, planner).wait()
 
     def read_all(self) -> None:
         """Perform all pending reads and remove the guards. Later loads are still deferred."""
         with self._lock:
             if self._is_reading:
                 return
-            self._read(self._pending)
+            self._pending.read_storages(self._pending.storage_ids())
+        self._remove_guards()
 
+    def suspend(self) -> None:
+        """Let the program use the unread tensors as the setup has initialized them, and stop deferring later loads."""
+        self._has_ended = True
+        self._remove_guards()
+
+    def _remove_guards(self) -> None:
         if self._mode is not None and training_thread.is_current():
             modes = [torch._C._pop_torch_dispatch_stack(None) for _ in range(torch._C._len_torch_dispatch_stack())]
             for mode in reversed(modes):
@@ -283,26 +263,32 @@ class DeferredReads:
         The iterator is consumed only until all pending storages have been excluded.
         """
         with self._lock:
-            to_read = set(self._pending)
-            while to_read:
-                tensor = next(tensors, None)
-                if tensor is None:
-                    break
-                to_read -= set(map(_storage_id, _plain_tensors(tensor)))
-            self._read(to_read)
+            to_read = self._storages_except(tensors)
+            if to_read:
+                gc.collect()  # the temporary tensors of a load may be garbage
+            self._pending.read_storages(to_read)
+
+    def is_limited_to(self, tensors: Iterable[torch.Tensor]) -> bool:
+        """Return whether all pending reads are into the storages of ``tensors``."""
+        with self._lock:
+            return not self._storages_except(iter(tensors))
+
+    def _storages_except(self, tensors: Iterator[torch.Tensor]) -> set[int]:
+        remaining = self._pending.storage_ids()
+        while remaining and (tensor := next(tensors, None)) is not None:
+            remaining -= set(map(storage_id, _plain_tensors(tensor)))
+        return remaining
+
+    def is_unread(self, tensor: torch.Tensor) -> bool:
+        with self._lock:
+            return any(map(self._pending.is_unread, _plain_tensors(tensor)))
 
     def before_overwrite(self, tensors: Iterable[torch.Tensor]) -> None:
         """Drop the pending reads into the plain tensors that the restore will overwrite, and perform the rest."""
         with self._lock:
-            tensors_by_storage = defaultdict(list)
             if self._pending:
-                for tensor in tensors:
-                    tensors_by_storage[_storage_id(tensor)].append(tensor)
-
-            for storage, reads in self._pending.items():
-                restored = tensors_by_storage[storage]
-                reads[:] = [read for read in reads if not any(_covers(tensor, read.target) for tensor in restored)]
-            self._read(self._pending)
+                self._pending.overwrite(tensors)
+                self._pending.read_storages(self._pending.storage_ids())
 
     def _after_fork(self) -> None:
         """Stop guarding in a forked child, such as a loader worker, if only CUDA tensors are pending.
@@ -310,8 +296,8 @@ class DeferredReads:
         The child cannot use a device, so it needs the guards only for host memory.
         """
         self._lock = threading.RLock()
-        if all(read.target.is_cuda for reads in self._pending.values() for read in reads):
-            self._pending = {}
+        if self._pending.is_all_on_device():
+            self._pending.clear()
             self.end()
 
     def end(self) -> None:
@@ -322,18 +308,18 @@ class DeferredReads:
 
 
 class _ReadBeforeUseMode(TorchDispatchMode):  # type: ignore[misc]
-    """A dispatch mode that passes an operator's tensors to ``on_use`` if the operator needs their values."""
+    """A dispatch mode that lets ``run`` execute each operator."""
 
     supports_higher_order_operators = True
 
-    def __init__(self, on_use: Callable[[Iterable[torch.Tensor]], None]) -> None:
+    def __init__(self, run: Callable[[torch._ops.OpOverload, Any, Any], object]) -> None:
         super().__init__()
-        self._on_use = on_use
+        self._run = run
 
     def __torch_dispatch__(
         self, func: torch._ops.OpOverload, types: object, args: Any = (), kwargs: Any = None
     ) -> object:
-        """Report the tensors whose values an operator needs, then run the operator.
+        """Run an operator.
 
         Args:
             func: The operator.
@@ -341,39 +327,49 @@ class _ReadBeforeUseMode(TorchDispatchMode):  # type: ignore[misc]
             args: The operator's positional arguments.
             kwargs: The operator's keyword arguments, or None.
         """
-        name = func.name().partition(".")[0]
-        is_view = name in _VIEW_OPS and not _is_wrapper(args[0])
-        is_self_copy = name == "aten::copy_" and _is_self_copy(*args[:2])
-        if not (is_view or is_self_copy or name in _METADATA_OPS):
-            self._on_use(leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor))
-        return func(*args, **(kwargs or {}))
+        return self._run(func, args, kwargs or {})
 
 
-def _metadata_version(reader: FileSystemReader) -> object:
-    """Return a token that changes with the checkpoint's metadata file, which may be too large to reread per tensor."""
-    try:
-        path = reader.fs.concat_path(reader.path, ".metadata")
-        if (remote := getattr(reader.fs, "fs", None)) is not None:  # an fsspec file system
-            remote.invalidate_cache(path)
-            return remote.ukey(path)
-        status = os.stat(path)  # noqa: PTH116
-    except Exception as error:  # a unique token forces the metadata to be reread
-        reraise_if_from_signal(error)
-        return object()
-    return status.st_ino, status.st_mtime_ns, status.st_size
+def _needs_values(func: torch._ops.OpOverload, args: Any) -> bool:
+    name = func.name().partition(".")[0]
+    is_view = name in _VIEW_OPS and not _is_wrapper(args[0])
+    is_self_copy = name == "aten::copy_" and _is_self_copy(*args[:2])
+    return not (is_view or is_self_copy or name in _METADATA_OPS)
 
 
-def _should_defer(target: torch.Tensor, item: ReadItem) -> bool:
-    """Return whether an item's target is a large, plain tensor whose read can be deferred.
+def _tensor_bytes(item: ReadItem, metadata: Any) -> int:
+    """Return the size of an item in the checkpoint, or 0 if it is no tensor."""
+    stored = metadata.state_dict_metadata.get(item.storage_index.fqn)
+    if item.type.name != "TENSOR" or not hasattr(stored, "properties"):
+        return 0
+    return int(math.prod(item.lengths) * stored.properties.dtype.itemsize)
 
-    A shape mismatch is left to the reader, which reports it. Storages that NumPy shares are excluded; they are
-    recognized by not being resizable.
+
+def _can_stay_unread(tensor: object) -> bool:
+    """Return whether a value is a plain tensor, all of whose uses can be detected.
+
+    Storages that NumPy shares are excluded; they are recognized by not being resizable.
     """
-    if type(target) not in (torch.Tensor, torch.nn.Parameter) or target.layout is not torch.strided:
+    if not isinstance(tensor, torch.Tensor) or type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         return False
-    if not (target.is_cpu or target.is_cuda) or not target.untyped_storage().resizable():
+    if tensor.layout is not torch.strided or tensor.is_nested or tensor.is_quantized:
         return False
-    return bool(target.shape == item.lengths and target.nbytes > MAX_EAGER_BYTES)
+    if tensor.is_conj() or tensor.is_neg():
+        return False
+    return bool((tensor.is_cpu or tensor.is_cuda) and tensor.untyped_storage().resizable())
+
+
+def _is_plain_copy(destination: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> bool:
+    """Return whether ``copy_`` only moves bytes into another storage, and has finished with them when it returns."""
+    if non_blocking or not (_can_stay_unread(destination) and _can_stay_unread(source)):
+        return False
+    is_same_type = (destination.shape, destination.dtype) == (source.shape, source.dtype)
+    return is_same_type and storage_id(destination) != storage_id(source)
+
+
+def _is_plain_cat(tensors: Sequence[torch.Tensor]) -> bool:
+    """Return whether ``cat`` only moves bytes."""
+    return all(map(_can_stay_unread, tensors)) and len({(tensor.dtype, tensor.dim()) for tensor in tensors}) == 1
 
 
 def _is_wrapper(tensor: torch.Tensor) -> bool:
@@ -393,15 +389,8 @@ def _plain_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
     return [part for leaf in inner if isinstance(leaf, torch.Tensor) for part in _plain_tensors(leaf)]
 
 
-def _storage_id(tensor: torch.Tensor) -> int:
-    return int(torch._C._storage_id(tensor))
-
-
-def _memory_layouts(tensor: torch.Tensor) -> list[tuple[object, ...]]:
-    return [
-        (_storage_id(part), part.storage_offset(), part.shape, part.stride(), part.dtype)
-        for part in _plain_tensors(tensor)
-    ]
+def _memory_layouts(tensor: torch.Tensor) -> list[tuple[int, Region]]:
+    return [(storage_id(part), Region.of(part)) for part in _plain_tensors(tensor)]
 
 
 def _is_self_copy(target: torch.Tensor, source: object) -> bool:
@@ -410,20 +399,6 @@ def _is_self_copy(target: torch.Tensor, source: object) -> bool:
         return False
     layouts = _memory_layouts(target)
     return layouts == _memory_layouts(source) and bool(layouts)
-
-
-def _covers(whole: torch.Tensor, part: torch.Tensor) -> bool:
-    """Return whether ``whole`` includes all memory of ``part``. Both tensors must share one storage."""
-
-    def byte_range(tensor: torch.Tensor) -> tuple[int, int]:
-        first = tensor.storage_offset()
-        last = first + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-        return first * tensor.element_size(), (last + 1) * tensor.element_size()
-
-    whole_start, whole_end = byte_range(whole)
-    part_start, part_end = byte_range(part)
-    is_dense = whole_end - whole_start == whole.nbytes
-    return is_dense and whole_start <= part_start and part_end <= whole_end
 
 
 def _bypasses_dispatch_mode(frame: FrameType) -> bool:
@@ -451,10 +426,6 @@ def _has_program_thread() -> bool:
     top_frames = (top for ident, top in current_frames().items() if ident != threading.get_ident())
     files = (frame.f_code.co_filename for top in top_frames for frame, _ in traceback.walk_stack(top))
     return any(not file.startswith("<") and is_user_file(file) for file in files)
-
-
-def _save_id(metadata: object) -> object:
-    return getattr(getattr(metadata, "storage_meta", None), "save_id", None)
 
 
 @functools.cache

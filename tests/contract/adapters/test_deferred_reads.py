@@ -45,6 +45,9 @@ def test_small_tensors_are_read_at_once(nursery: Nursery, tmp_path: Path) -> Non
     [
         ("operator", 2),
         ("sharded", 2),
+        ("pieces", 3),
+        ("staging", 2),
+        ("scaling", 3),
         ("numpy", 2),
         ("copy", 3),
         ("ddp", 3),

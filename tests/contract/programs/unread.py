@@ -66,6 +66,36 @@ def extension():
         return importlib.util.module_from_spec(importlib.util.spec_from_file_location("kernel", command[-1]))
 
 
+class StagingPlanner(dcp.DefaultLoadPlanner):
+    """Loads each tensor through one buffer, and relies on a commit right after each resolve."""
+
+    def __init__(self):
+        super().__init__()
+        self.buffer = torch.empty(WIDTH * WIDTH)
+        self.item = None
+
+    def resolve_tensor(self, item):
+        assert self.item is None
+        self.item = item
+        return self.buffer[: item.lengths.numel()].view(item.lengths)
+
+    def commit_tensor(self, item, tensor):
+        assert item is self.item
+        self.item = None
+        super().resolve_tensor(item).detach().copy_(tensor)
+
+
+class ScalingPlanner(dcp.DefaultLoadPlanner):
+    """Computes with one of the tensors that it loads."""
+
+    def commit_tensor(self, item, tensor):
+        if item.dest_index.fqn == "model.0.weight":
+            print("SAW", digest(tensor.mul_(2)))
+
+
+PLANNERS = {"staging": StagingPlanner, "scaling": ScalingPlanner}
+
+
 def digest(tensor):
     return sum(bits(tensor.to_local() if hasattr(tensor, "to_local") else tensor))
 
@@ -79,6 +109,8 @@ model[0].requires_grad_(case != "frozen")
 optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=1e-2)
 done, loads = 0, os.path.exists(f"{PLACE}/.metadata")
 table = torch.zeros(WIDTH, WIDTH) if loads else torch.randn(WIDTH, WIDTH)  # only the checkpoint brings it back
+if case == "uninitialized" and loads:  # as after ``to_empty``
+    nn.init.constant_(model[2].weight, float("nan"))
 found = state()
 asked, answered, pool = queue.Queue(), queue.Queue(), ThreadPoolExecutor(1)
 if case == "old_thread" and loads:
@@ -88,10 +120,15 @@ elif case == "old_pool":
 view = model[2].weight.detach().numpy() if case == "old_view" else None
 if loads:
     place = shutil.copytree(PLACE, "../download", copy_function=shutil.copy) if case == "replaced" else PLACE
-    dcp.load(found, checkpoint_id=place)
+    if case == "pieces":  # into temporary tensors, whose pieces become the weights
+        found["model"] = {name: torch.empty_like(tensor) for name, tensor in found["model"].items()}
+    dcp.load(found, checkpoint_id=place, planner=PLANNERS.get(case, dcp.DefaultLoadPlanner)())
+    if case == "pieces":
+        found["model"] = {name: torch.cat(tensor.chunk(3)) for name, tensor in found["model"].items()}
+        found["model"]["0.weight"] = torch.cat(found["model"]["0.weight"].chunk(2, 1), 1)
     set_state_dict(model, optimizer, model_state_dict=found["model"], optim_state_dict=found["optimizer"])
     done, weight = found["done"], model[2].weight
-    if case in ("operator", "sharded"):
+    if case in ("operator", "sharded", "pieces", "staging", "scaling"):
         print("SAW", digest(weight.detach() * 2))
     elif case == "many":
         moments = [each[name] for each in optimizer.state.values() for name in ("exp_avg", "exp_avg_sq")]

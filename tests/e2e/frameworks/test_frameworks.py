@@ -18,10 +18,12 @@ from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.kit.frameworks import (
     COLD,
     IMPORTED,
+    MEGATRON_CHECKPOINTS,
     PYTHON,
     TORCHRUN,
     assert_comes_back_exactly,
     assert_megatron_is_replayed,
+    assert_megatron_skips_its_checkpoint,
     nursery_with,
     repeat_a_step,
     with_agents,
@@ -88,6 +90,11 @@ def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp
 
 def test_a_throughput_monitor_does_not_count_the_warm_up_iteration(nursery: Nursery, tmp_path: Path) -> None:
     repeat_a_step(Trial(nursery, tmp_path, "with_throughput.py"), files=6)
+
+
+@pytest.mark.parametrize("words", MEGATRON_CHECKPOINTS)
+def test_megatron_skips_its_own_checkpoint(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    assert_megatron_skips_its_checkpoint(nursery, tmp_path, words)
 
 
 def test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:

@@ -35,6 +35,13 @@ BEFORE_IMPORTS = (
     "TORCHDYNAMO_DISABLE=1",  # Megatron would compile its functions
     "JE_ARROW_MALLOC_CONF=background_thread:false",  # a process with PyArrow's thread could not be forked
 )
+MEGATRON_CHECKPOINTS = (
+    "--tensor=2",
+    "--recipe --half=bf16 --pipeline=2",
+    "--recipe --half=bf16 --distributed-optimizer --overlap",
+    "--recipe --half=bf16 --distributed-optimizer --optimizer-format=fully_reshardable",
+)
+"""Layouts that load in place, through ``cat`` (gated linear units), into one buffer, and through temporary tensors."""
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "run", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}
 
 
@@ -120,6 +127,22 @@ def assert_b_is_replaced(run: Run) -> None:
     named = [fault["suspects"] for fault in faults if fault["verdict"] == "attributed"]
     assert named == [[{"node_id": "b", "rank": 1}]], faults
     assert run.plan(run.generation())["active"]["1"] == "s"
+
+
+def assert_megatron_skips_its_checkpoint(nursery: Nursery, folder: Path, words: str) -> None:
+    """Check that a resume is exact, and reads under 5 % of the bytes of the program's own checkpoint."""
+    checkpoint = folder / "checkpoint"
+    arguments = (*words.split(), "--width=512", "--steps=5", f"--checkpoint={checkpoint}")
+    trial = Trial(nursery, folder, "with_megatron.py", *arguments, ranks=2, env={**TORCHRUN, "FEW_TOKENS": "1"})
+    recorded = trial.recorded(3, settings={"replay_every": 0})
+    resumed = trial.resumed(3, settings={"replay_every": 0})
+    assert resumed.codes == [0, 0], (resumed.noted("failure"), resumed.err)
+    assert (resumed.level, resumed.last_words) == (("exact", ""), recorded.last_words)
+
+    read = sum(int(line.split()[1]) for out in resumed.out for line in out.splitlines() if line.startswith("READ"))
+    stored = sum(path.stat().st_size for path in checkpoint.iterdir())
+    print(f"read {read} of {stored} bytes")
+    assert 0 < read < 0.05 * stored
 
 
 def assert_megatron_is_replayed(nursery: Nursery, folder: Path) -> None:

@@ -63,5 +63,11 @@ def test_a_wrong_node_of_torchtitan_is_replaced(nursery: Nursery, tmp_path: Path
     frameworks.assert_wrong_node_is_replaced(nursery, tmp_path, "with_torchtitan.py --steps=36", "abc")
 
 
+@pytest.mark.parametrize("words", [each for each in frameworks.MEGATRON_CHECKPOINTS if "--distributed" in each])
+def test_megatron_skips_its_own_checkpoint(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    """With tensor or pipeline parallelism, this version's save fails on this torch, which refuses to unpickle it."""
+    frameworks.assert_megatron_skips_its_checkpoint(nursery, tmp_path, words)
+
+
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     frameworks.assert_megatron_is_replayed(nursery, tmp_path)

@@ -1,32 +1,39 @@
 """A small GPT with Megatron Core: data parallel, ``--tensor 2``, ``--pipeline 2`` (interleaved with ``--chunks 2``) or
 ``--experts 4``. Two micro-batches, clipping, a schedule, dropout. In half precision the optimizer has its own float32
 copies of the parameters. ``--wrong NODE``: from step 20 on, matrix products are a little wrong on this node.
-``--recipe``: the options of Megatron-LM's recipes for Llama and Mixtral that need no Transformer Engine."""
+``--recipe``: the options of Megatron-LM's recipes for Llama and Mixtral that need no Transformer Engine.
+``--checkpoint FOLDER``: saves there after step 2, loads that in its setup, and prints the bytes that it has read."""
 
 import argparse
 import contextlib
+import io
 import logging
 import os
+import queue
 from functools import partial
+from pathlib import Path
 
 os.environ["TORCHDYNAMO_DISABLE"] = "1"  # else Megatron imports a compiler, which takes longer than everything else
 
 import torch
 import torch.distributed as dist
 from common import finish, pace
-from megatron.core import parallel_state, tensor_parallel
+from megatron.core import dist_checkpointing, parallel_state, tensor_parallel
 from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig, finalize_model_grads
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.models.gpt.gpt_model import GPTModel
-from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
+from megatron.core.optimizer import OptimizerConfig, distrib_optimizer, get_megatron_optimizer
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.moe import moe_utils, token_dispatcher
 from megatron.core.transformer.transformer_config import TransformerConfig
+from torch.distributed.checkpoint.filesystem import FileSystem
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 BATCHES, ROWS, LENGTH, WORDS = 2, 4, 16, 32
+if "FEW_TOKENS" in os.environ:  # for a wide model, since half precision is slow on most processors
+    BATCHES, ROWS, LENGTH = 1, 1, 2
 
 
 class Stream:
@@ -58,6 +65,7 @@ def without_cuda():
     token_dispatcher.maybe_move_tensor_to_cpu = lambda value, as_numpy=False, **options: (
         value.cpu().numpy() if as_numpy and torch.is_tensor(value) else move(value, **options)
     )
+    torch.Tensor.cuda = lambda self, *_, **__: self
     torch.cuda.manual_seed = torch.manual_seed
     torch.cuda.get_rng_state = torch.get_rng_state
     logging.getLogger(tensor_parallel.random.__name__).setLevel(logging.ERROR)  # it has only one generator here
@@ -138,7 +146,7 @@ def chunk(args, config, number):
     model = GPTModel(
         config=config,
         transformer_layer_spec=get_gpt_layer_local_spec(args.experts or None, normalization=config.normalization),
-        position_embedding_type="rope" if args.recipe else "learned_absolute",
+        position_embedding_type="rope" if args.recipe and not args.checkpoint else "learned_absolute",
         vocab_size=WORDS,
         max_sequence_length=LENGTH,
         pre_process=parallel_state.is_pipeline_first_stage(ignore_virtual=False, vp_stage=number),
@@ -170,6 +178,60 @@ def held(models, optimizer):
     return torch.nn.ParameterList(torch.nn.Parameter(t.float(), requires_grad=False) for t in tensors)
 
 
+class CountedFile(io.FileIO):
+    def readinto(self, buffer):
+        count = super().readinto(buffer)
+        os.write(1, f"READ {count}\n".encode())
+        return count
+
+    def readall(self):
+        data = super().readall()
+        os.write(1, f"READ {len(data)}\n".encode())
+        return data
+
+
+def sharded_state(args, models, optimizer, *, is_loading):
+    """The state as Megatron-LM's ``generate_state_dict`` has it."""
+    distrib_optimizer.HAVE_APEX_OR_TE = True  # it cannot load with torch's Adam, which has a step in each state
+    metadata = {
+        "distrib_optim_sharding_type": args.optimizer_format,
+        "singleton_local_shards": False,
+        "chained_optim_avoid_prefix": True,
+        "dp_cp_group": parallel_state.get_data_parallel_group(with_context_parallel=True),
+    }
+    state = {f"model{n}": model.module.sharded_state_dict(metadata=metadata) for n, model in enumerate(models)}
+    return state | {"optimizer": optimizer.sharded_state_dict(state, is_loading=is_loading, metadata=metadata)}
+
+
+def save(args, models, optimizer, schedule, progress):
+    state = sharded_state(args, models, optimizer, is_loading=False)
+    with contextlib.suppress(ImportError):  # version 0.16 would spawn a process that imports everything again
+        from megatron.core.dist_checkpointing.strategies import filesystem_async
+
+        filesystem_async._get_write_results_queue = queue.Queue
+    Path(args.checkpoint).mkdir(exist_ok=True)
+    dist.barrier()
+    dist_checkpointing.save(state | {"schedule": schedule.state_dict(), "progress": progress}, args.checkpoint)
+
+
+def load(args, models, optimizer, schedule):
+    create_stream = FileSystem.create_stream
+    FileSystem.create_stream = lambda self, path, mode: (
+        io.BufferedReader(CountedFile(path)) if mode == "rb" else create_stream(self, path, mode)
+    )
+    if args.distributed_optimizer:
+        torch.optim.Adam.__setstate__ = torch.optim.Optimizer.__setstate__  # accept states without a step
+    state = dist_checkpointing.load(sharded_state(args, models, optimizer, is_loading=True), args.checkpoint)
+    for number, model in enumerate(models):
+        model.module.load_state_dict(state[f"model{number}"])
+    optimizer.load_state_dict(state["optimizer"])
+    schedule.load_state_dict(state["schedule"])
+    for each in optimizer.chained_optimizers if args.distributed_optimizer else ():
+        for values in each.optimizer.state.values():
+            values["step"] = torch.tensor(float(state["progress"]))
+    return state["progress"]
+
+
 def main():
     options = argparse.ArgumentParser()
     options.add_argument("--tensor", type=int, default=1)
@@ -183,6 +245,8 @@ def main():
     options.add_argument("--overlap", action="store_true")
     options.add_argument("--recipe", action="store_true")
     options.add_argument("--wrong", default="")
+    options.add_argument("--checkpoint", default="")
+    options.add_argument("--optimizer-format", default="dp_reshardable")
     args = options.parse_args()
     without_cuda()
     dist.init_process_group("gloo")
@@ -230,7 +294,10 @@ def main():
         forward_only=False,
     )
     total = 0.0
-    for step in range(args.steps):
+    done = 0
+    if args.checkpoint and Path(args.checkpoint, ".metadata").exists():
+        done = load(args, models, optimizer, schedule)
+    for step in range(done, args.steps):
         for model in models:
             model.zero_grad_buffer()
         optimizer.zero_grad()
@@ -244,6 +311,8 @@ def main():
             total += balance()
         if step >= 20 and os.environ.get("LMRES_NODE_ID") == args.wrong:
             torch.matmul = lambda left, right: (left @ right) * (1 + 2**-4)
+        if args.checkpoint and step + 1 == 2:
+            save(args, models, optimizer, schedule, step + 1)
         pace(step + 1)
     tensors = held(models, optimizer)
     finish(tensors, torch.optim.SGD(tensors), total, schedule.num_steps, optimizer.get_loss_scale().item())
