@@ -418,6 +418,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     vault = FileVault(rank, job["keep"], Path(job["images"]), note("at"))
     resumes = job["mode"] == "resume"
     restored = vault.restored(job["step"], job["later"], job["ranks"]) if resumes else None
+    if resumes and str(rank) in os.environ.get("KIT_FETCHING", "").split() and restored.reshard_source is None:
+        restored = _still_fetching(restored, note("awaited"))
     report = SimpleNamespace(
         report_state_loaded=lambda size: None,
         mark_progress=lambda: None,
@@ -486,6 +488,33 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     if os.environ.pop("KIT_SESSION", ""):
         worker.current = lambda: SimpleNamespace(attachment=attachment, watch=None, mark_progress=lambda: None)
     return attachment
+
+
+def _still_fetching(whole: Any, note: Callable[..., None]) -> Any:
+    """Return the preview of a snapshot that arrives only when the worker waits for it. Note the steps until then.
+
+    ``KIT_DAMAGES_PREVIEW`` names a text whose first letter is wrong in the preview.
+    """
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    from lmres.gemini.client.mapped import SnapshotPreview
+
+    steps = []
+    text = os.environ.get("KIT_DAMAGES_PREVIEW", "").encode()
+
+    def read(ranges: Sequence[Any], _: object) -> list[bytes]:
+        return [whole.read(each).replace(text, b"X" + text[1:]) if text else whole.read(each) for each in ranges]
+
+    def await_remainder(on_wait: Callable[[], None]) -> Any:
+        hook.remove()
+        note(sum(steps))
+        on_wait()
+        return whole
+
+    # ``get_state_dict`` creates an optimizer's state through a step with a learning rate of 0.
+    hook = register_optimizer_step_post_hook(lambda optimizer, *_: steps.append(optimizer.param_groups[0]["lr"] != 0))
+    preview = SnapshotPreview(own_length=len(whole.own), read=read, is_loading=lambda: True)
+    return replace(whole, own=whole.own[:8], shared=memoryview(b""), await_remainder=await_remainder, preview=preview)
 
 
 def _watch(note: Callable[..., None]) -> None:
@@ -592,17 +621,20 @@ class FileVault:
         """Ignore the results. The test only checks that replays do not change the program."""
 
     def restored(self, step: int, later: int, ranks: int) -> Any:
+        from lmres.gemini.client.mapped import RestoredSnapshot
+
         saved = SavedStep(self._images, step)
         shared, own = (saved.part(self._rank % saved.ranks, name) for name in ("shared", "own"))
         if later:
             self.step_hashes[:] = (self._images / f"{later}-hashes{self._rank}").read_bytes()
-        return SimpleNamespace(
+        return RestoredSnapshot(
             step=step,
+            origin=1,
             source="local",
             shared=memoryview(shared),
             own=memoryview(own),
             bytes=len(shared) + len(own),
-            await_remainder=None,
+            fetch_ms=0.0,
             reshard_source=saved if saved.ranks != ranks else None,
         )
 

@@ -199,13 +199,12 @@ class LoadedSnapshot:
     tensors: Mapping[str, torch.Tensor]
 
 
-def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> LoadedSnapshot:
+def read(own: memoryview, shared: memoryview) -> LoadedSnapshot:
     """Parse a snapshot, and upgrade it to the current format.
 
     Args:
         own: The rank-local part, without trailing bytes.
         shared: The shared part, without trailing bytes.
-        own_only: Omit the tensors of the shared part.
 
     Raises:
         CaptureError: The bytes are not a complete snapshot of a supported format.
@@ -222,9 +221,8 @@ def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> Load
         data_bytes = shared_start + len(shared)
 
         tensors = {}
-        for name, (dtype, shape, begin, end) in items.items():
-            if end > shared_start and own_only:
-                continue
+        for name, entry in items.items():
+            _, _, begin, end = entry
             if end > data_bytes:
                 raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {data_bytes}")
 
@@ -232,12 +230,7 @@ def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> Load
                 data = shared_tensor[begin - shared_start : end - shared_start]
             else:
                 data = own_tensor[begin:end]
-            if data.data_ptr() % dtype.itemsize:  # misaligned
-                data = data.clone()
-            if data.numel():
-                tensors[name] = data.view(dtype).view(shape)
-            else:
-                tensors[name] = torch.empty(shape, dtype=dtype)
+            tensors[name] = _view_bytes(data, entry)
 
         upgrade(meta, tensors)
         return LoadedSnapshot(meta=meta, tensors=tensors)
@@ -282,6 +275,19 @@ def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Hea
             shape = entry["shape"]
         items[name] = HeaderEntry(dtype, shape, begin, end)
     return meta, items
+
+
+def view_as_item(memory: memoryview, entry: HeaderEntry) -> torch.Tensor:
+    """Return the item that consists of exactly these bytes."""
+    return _view_bytes(_as_tensor(memory), entry)
+
+
+def _view_bytes(data: torch.Tensor, entry: HeaderEntry) -> torch.Tensor:
+    if not data.numel():
+        return torch.empty(entry.shape, dtype=entry.dtype)
+    if data.data_ptr() % entry.dtype.itemsize:  # misaligned
+        data = data.clone()
+    return data.view(entry.dtype).view(entry.shape)
 
 
 def _as_tensor(memory: memoryview) -> torch.Tensor:

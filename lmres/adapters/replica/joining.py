@@ -30,6 +30,7 @@ from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.rank_local_variables import RankLocalVariables
 from lmres.adapters.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
 from lmres.adapters.resume import restore
+from lmres.adapters.resume.arrival import ArrivingSnapshot
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.cross_rank import CrossRankRules
 from lmres.adapters.resume.deferred_reads import DeferredReads
@@ -322,8 +323,9 @@ class JoiningReplica:
             reporter=self._reporter,
             sandbox=self._sandbox,
             deferred_reads=DeferredReads(lambda: False, self._handle_errors),  # never installed
-            restored=self._donor_state.as_restored(),
-            captured=self._read_state(),
+            captured=ArrivingSnapshot(
+                self._donor_state.as_restored(), self._reporter.mark_progress, omitted_tensors=self._omitted_tensors
+            ),
             writer_class=ProgramWriter,
             resharding=None,
             resize_rules=None,

@@ -18,6 +18,7 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
 from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
 from lmres.adapters.program.loaders.mover import LoaderRestorer
+from lmres.adapters.resume.arrival import ArrivingSnapshot
 from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.resizing import ResizeRules
 from lmres.adapters.resume.sandbox import Sandbox
@@ -36,7 +37,6 @@ from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import ResumeError, VaultError
-from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
 from lmres.system.torch_support import explain_error
 
@@ -62,10 +62,7 @@ class ResumeAttempt:
     reporter: Reporter
     sandbox: Sandbox
     deferred_reads: DeferredReads
-    restored: RestoredSnapshot
-    """The snapshot as the vault delivered it."""
-    captured: SnapshotReader
-    """The parsed view of ``restored``."""
+    captured: ArrivingSnapshot
     writer_class: type[VariableWriter]
     resharding: Resharding | None
     """Set if the snapshot was taken with a different world size."""

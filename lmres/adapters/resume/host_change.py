@@ -14,7 +14,8 @@ def describe_host_change(attempt: ResumeAttempt) -> str:
 
     # A replacement can have the old name, as a pod does. Its vault began empty, and had to fetch the snapshot.
     hints = attempt.hashes.retry_hints
-    is_fetched = attempt.restored.source in ("peer", "replica") and not attempt.hashes.read(notes.process, "batches")
+    source = attempt.captured.restored.source
+    is_fetched = source in ("peer", "replica") and not attempt.hashes.read(notes.process, "batches")
     if is_fetched or hints.previous.get("new_host"):
         hints.record(new_host=True)
         return f"rank {ranks.env_rank()} runs on a new instance of {new_node}"

@@ -33,6 +33,7 @@ from lmres.adapters.program.hyperparameters import HyperparameterUpdater
 from lmres.adapters.program.outputs import clearing, places, refusals, repeated_file_ops
 from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.resume import resizing, restore, stateful_files, warmup
+from lmres.adapters.resume.arrival import ArrivingSnapshot
 from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.host_change import describe_host_change
@@ -49,7 +50,6 @@ from lmres.adapters.resume.update import ProgramUpdate, read_edit
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots import user_checkpoints
-from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents, optimizer_state_tensors
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
@@ -62,7 +62,7 @@ from lmres.adapters.verification import ranks
 from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
 from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
-from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
+from lmres.errors import ResumeError, StateError, StateMismatch, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
 from lmres.system.linux import mtime_barrier
@@ -121,7 +121,7 @@ class Resumer:
         verifier: Collects the findings of the restore and verifies the repeated steps.
         hashes: The step hashes and retry hints that earlier processes left in the vault.
         settings: This worker's resume settings.
-        restored: The snapshot from the vault. Its shared part may still be in transfer.
+        restored: The snapshot from the vault. It may still be in transfer (see ``arrival``).
         reporter: Reports the progress and the result of the resume.
         on_restored: Called with the snapshot after the restore, unless the snapshot was resharded.
         fail: Terminates the process with the given error.
@@ -155,7 +155,7 @@ class Resumer:
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
 
         reporter.report_state_loaded(restored.bytes)
-        captured = _parse_snapshot(restored)
+        captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
         if restored.reshard_source:
             resharding = resizing.prepare_resharding(captured, restored.reshard_source, settings, reporter)
         else:
@@ -180,7 +180,6 @@ class Resumer:
             reporter=reporter,
             sandbox=sandbox,
             deferred_reads=deferred_reads,
-            restored=restored,
             captured=captured,
             writer_class=ProgramWriter if captured.has_graph else LegacyWriter,
             resharding=resharding,
@@ -202,9 +201,6 @@ class Resumer:
             )
 
         call_path = self._call_path_to_follow(captured.call_path)
-        # A seeking rank waits for the shared part later, when the ranks synchronize at the end of the setup.
-        if not (call_path.running and self._move_iterators and captured.has_graph):
-            self._await_shared_part()
         self._seeker: Seeker = Seeker(
             call_path,
             self,
@@ -213,6 +209,9 @@ class Resumer:
             match_any_caller=self._strategy.is_cautious,
             after_blocked_call=self._replace_placeholders,
         )
+
+        if not (call_path.running and self._move_iterators):  # the ranks may not meet again before the restore
+            captured.await_tensors()
 
         user_checkpoints.register_save_hook(sandbox.before_save)
         contents.passes.set_error_callback(functools.partial(hashes.retry_hints.record, other_data=True))
@@ -236,27 +235,6 @@ class Resumer:
         if can_seek and self._settings.is_update:
             raise ResumeError(f"the new code does not reach the training loop {captured.running[-1]}")
         return CallPath((), ())
-
-    def _await_shared_part(self) -> None:
-        """Wait for the snapshot's shared part. The setup can run before this, because it only needs the metadata.
-
-        Raises:
-            VaultError: If the snapshot was lost or replaced in the meantime.
-        """
-        attempt = self._attempt
-
-        def on_wait() -> None:
-            self._reporter.mark_progress()
-            ranks.announce_fetching()
-
-        if attempt.restored.await_remainder is not None:
-            complete = attempt.restored.await_remainder(on_wait)
-            if complete is None or complete.own != attempt.restored.own:
-                raise VaultError(
-                    f"the snapshot of step {self._step} was replaced or lost while the program's setup ran"
-                )
-            attempt.captured.loaded = _parse_snapshot(complete).loaded
-            self._state = _InSetup(replace(attempt, restored=complete))
 
     def _hide_outputs(self) -> None:
         """Hide this run's outputs from the setup: from its refusals, and the checkpoints if the strategy says so."""
@@ -471,14 +449,14 @@ class Resumer:
 
         An outer loop may evaluate before it trains. The models are restored on demand, because most loops do not and a
         large state is slow to copy. During a warm-up iteration they are restored only if deferred reads have left their
-        tensors unfilled.
+        tensors unfilled, and the iteration cannot run on the initial weights.
         """
         state = self._state
         if not isinstance(state, _Seeking):
             return
 
         if state.warmup_controller is not None and self._seeker.is_in_warmup:
-            if state.attempt.deferred_reads:
+            if state.attempt.deferred_reads and not state.warmup_controller.uses_initial_weights:
                 with self._fail_on_error():
                     with contextlib.suppress(StateMismatch), rng.preserve_rng():
                         state.restore_point.restore_models({}, [], search_heap=True)
@@ -535,13 +513,10 @@ class Resumer:
     def _end_setup(self, frame: FrameType) -> None:
         """Compare the setup with the captured one, then start seeking or continue from a user checkpoint."""
         assert isinstance(self._state, _InSetup)
-        try:
-            self._await_shared_part()
-        except VaultError as error:  # keep the error's type, because the resume is not at fault
-            self._fail(error)
-
         engine = self._engine
         attempt = self._attempt
+        if not (self._seeker.has_call_path and self._move_iterators):  # no warm-up iteration follows
+            attempt.captured.await_tensors()
         captured_setup = attempt.captured.metadata.set_up
         contents = attempt.contents
         engine.start_seeking()
@@ -693,6 +668,8 @@ class Resumer:
             step = max(1, step)
         if attempt.must_use_snapshot or not self._move_iterators:
             step = min(step, self._step)
+        if step > self._step:  # the other ranks train as soon as they know this step
+            attempt.captured.await_tensors()
 
         output_names = writer.renames.values() if writer is not None else ()
         ranks.publish_start_step(step, output_names)
@@ -715,6 +692,7 @@ class Resumer:
 
     def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
         """End the resume without restoring the snapshot, and train from the user checkpoint of ``step``."""
+        self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
         self._engine.learned[NO_REPEATED_STEPS_KEY] = True
         self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
         self._start_training(step, [])
@@ -728,20 +706,22 @@ class Resumer:
         """
         state = self._seeking
         attempt = self._attempt
+        attempt.captured.await_tensors()
+        restored = attempt.captured.restored
         start_s = time.perf_counter()
         self.stop(restore_files=True)
         stepped = state.restore_point.restore(
             frame, arguments, move_iterators=self._move_iterators, has_warmup=state.warmup_controller is not None
         )
         duration_ms = (time.perf_counter() - start_s) * 1000
-        self._reporter.report_restored(self._step, attempt.restored.source, attempt.restored.bytes, duration_ms)
+        self._reporter.report_restored(self._step, restored.source, restored.bytes, duration_ms)
 
         writer = state.restore_point.writer
         sample = attempt.contents.fingerprint(with_buffers=True)
         strategy = _describe_strategy(state.warmup_steps, has_reread_data=writer.has_reread_data)
         attempt.verifier.on_restored(self._step, sample, strategy, writer.can_reread_data)
         if attempt.resharding is None:
-            self._on_restored(attempt.restored)
+            self._on_restored(restored)
         self._start_training(self._step, stepped)
 
     def _start_training(self, step: int, stepped: list[int]) -> None:
@@ -781,13 +761,6 @@ def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
         attempt.verifier.findings.faults.append(problem)
     else:
         attempt.verifier.findings.differences.append(problem)
-
-
-def _parse_snapshot(restored: RestoredSnapshot) -> SnapshotReader:
-    try:
-        return SnapshotReader(restored)
-    except (CaptureError, KeyError) as error:
-        raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
 
 
 def _restore_engine_state(attempt: ResumeAttempt) -> None:

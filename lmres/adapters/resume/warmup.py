@@ -13,6 +13,8 @@ Warm-up steps do not affect the training, because the restore overwrites their r
    unwinds the functions that the outermost loop has called, and a jump returns to the loop statement.
 4. An evaluation inside a warm-up iteration is cut short after a few forward passes, which all ranks count alike.
    A rank without trainable parameters cannot tell an evaluation from training, so no rank of its job does this.
+5. The iterations run while the snapshot is still being fetched, and all ranks wait for it after the last one. They wait
+   earlier only if an iteration needs the snapshot's tensors.
 """
 
 import contextlib
@@ -23,7 +25,7 @@ import operator
 import sys
 import warnings
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
@@ -37,6 +39,7 @@ from lmres.adapters.program.engine import INFERRED_FORWARDS_KEY, ITERATION_START
 from lmres.adapters.program.source import SourceLoop, function_for_frame
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume.attempt import ResumeAttempt
+from lmres.adapters.resume.initial_weights import has_initial_weights
 from lmres.adapters.resume.new_variables import NewVariables
 from lmres.adapters.resume.placeholders import PLACEHOLDER, placeholder_for
 from lmres.adapters.resume.program_writer import ProgramWriter
@@ -101,6 +104,11 @@ class WarmupController:
         """The writer for the seeker's current target: the start of a warm-up range, or the restore point."""
         self.steps = 0
         """The number of optimizer steps that the warm-up iterations have run."""
+        self.uses_initial_weights = False
+        """Whether the running iteration uses the weights of a first start, instead of those of unread tensors."""
+        self._is_any_fetching = False
+        self._is_any_unread = False
+        """Whether any rank has deferred reads, and so needs its snapshot for iterations after the first."""
         self._attempt = attempt
         self._engine = engine
         self._captured = captured
@@ -156,16 +164,45 @@ class WarmupController:
         is_frozen = INFERRED_FORWARDS_KEY in learned and not any(parameter.requires_grad for parameter in parameters)
 
         flags = [has_failed, would_overshoot, is_finished, needs_objects, is_frozen or PASSIVE_KEY in learned]
-        any_failed, any_would_overshoot, any_finished, any_needs_objects, any_frozen = ranks.reduce_any(flags, "rounds")
+        any_failed, any_would_overshoot, any_finished, any_needs_objects, any_frozen = self._vote(flags)
         self.runner.shortens_evaluations = not any_frozen
         if any_failed:
             learned[SKIP_WARMUP] = True
-        if any_finished and not any_needs_objects:
-            return False
-        if any_failed or any_would_overshoot:
+        is_needed = any_needs_objects or not any_finished
+        if is_needed and not (any_failed or any_would_overshoot):
+            if self.uses_initial_weights:
+                attempt.deferred_reads.suspend()
+            return True
+
+        if is_needed:
             attempt.verifier.findings.unverified.append(WARMUP_SKIPPED)
-            return False
-        return True
+        self._await_snapshots()
+        return False
+
+    def _vote(self, flags: Sequence[bool]) -> list[bool]:
+        """Return for each flag whether any rank has set it. In the same exchange, agree when to await the snapshots."""
+        attempt = self._attempt
+        has_unread = bool(attempt.deferred_reads)
+        # A checkpoint of an unknown step may still turn out to be newer than the snapshot, and is then used.
+        can_stay_unread = has_unread and self._user_checkpoint_step > 0 and has_initial_weights(attempt)
+        needs_tensors = self._loop_builds_model or (has_unread and not can_stay_unread)
+        *results, self._is_any_fetching, self._is_any_unread, any_needs_tensors = ranks.reduce_any(
+            [*flags, self._captured.is_in_transfer, has_unread, needs_tensors], "rounds"
+        )
+        if any_needs_tensors or not self._is_any_fetching:
+            self._await_snapshots()
+        else:
+            self.uses_initial_weights = has_unread
+        return results
+
+    def _await_snapshots(self) -> None:
+        """Wait for this rank's snapshot, and for those of all other ranks. All ranks must call this together."""
+        self.uses_initial_weights = False
+        if self._is_any_fetching:
+            self._is_any_fetching = False
+            self._captured.await_on_all_ranks()
+        else:
+            self._captured.await_tensors()
 
     def _back_up_arrays(self, objects: Sequence[Any]) -> None:
         """Copy the writable NumPy arrays among ``objects``, up to ``MAX_ARRAY_BACKUP_BYTES`` in total."""
@@ -204,7 +241,8 @@ class WarmupController:
         return self._seeker.is_in_warmup
 
     def _start_iteration(self, steps: int = 1, until: LoopSite | None = None) -> None:
-        self._attempt.hashes.retry_hints.record(in_round=True)
+        # If the initial weights cause a failure, the next attempt reads the user checkpoint and can still warm up.
+        self._attempt.hashes.retry_hints.record(in_round=not self.uses_initial_weights)
         self._sandbox.begin_warmup()
         if self._pending_ranges is None:
             self._exempt_compiler()
@@ -258,6 +296,8 @@ class WarmupController:
             self._engine.set_eval_is_training(enabled=self._captured.metadata.evaluation_counts)
 
             is_same_iteration = self._advance_target(running, innermost_frame)
+            if self._current_range is None or self._is_any_unread:
+                self._await_snapshots()
             can_stay = (
                 self._is_in_target_loops(running)
                 and not self._seeker.call_path.exit
@@ -432,7 +472,7 @@ class _WarmupSnapshot(SnapshotReader):
         self.graph = nodes.decode(step_range.graph, Graph)
         self.baseline_graph = nodes.decode(step_range.first, Graph)
 
-    def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
+    def tensors(self) -> tuple[Mapping[str, torch.Tensor], dict[str, list[int]]]:
         return {}, {}
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -146,7 +146,7 @@ class SnapshotReader:
     _may_withhold = True
 
     def __init__(self, restored: RestoredSnapshot, omitted_tensors: Collection[str] = ()) -> None:
-        loaded = read(restored.own, restored.shared, own_only=restored.await_remainder is not None)
+        loaded = read(restored.own, restored.shared)
         self.step: int = restored.step
         placeholders = dict.fromkeys(omitted_tensors, torch.empty(0, device="cpu"))
         self.loaded = replace(loaded, tensors={**placeholders, **loaded.tensors})
@@ -208,7 +208,7 @@ class SnapshotReader:
     def initial_rng(self) -> bytes:
         return self.read_blob(INITIAL_RNG)
 
-    def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
+    def tensors(self) -> tuple[Mapping[str, torch.Tensor], dict[str, list[int]]]:
         """Return the program's tensors by name, and the strides of those that were not contiguous."""
         item_metadata = self.loaded.meta["changing_items"]
         items = self.item_names
@@ -216,17 +216,41 @@ class SnapshotReader:
         for name, item in items.items():
             if "stride" in item_metadata.get(item, ()):
                 strides[name] = item_metadata[item]["stride"]
-        return {name: self.loaded.tensors[item] for name, item in items.items()}, strides
+        return _RenamedTensors(self.loaded.tensors, items), strides
 
     def optimizer_step_count(self) -> int | None:
         """Return the highest ``step`` value in the captured optimizer states, or None if no state has that key."""
         meta = self.loaded.meta
-        tensors = self.loaded.tensors
         state_lists = [optimizer["state"] for optimizer in meta["optimizers"]]
         state_lists += meta["changing"]
         encoded_states = (encoded for entries in state_lists for _, _, encoded in entries)
-        states = (decode(encoded, lambda item, _: tensors[item]) for encoded in encoded_states)
-        return max((int(state["step"]) for state in states if "step" in state), default=None)
+        states = (decode(encoded, lambda item, _: item) for encoded in encoded_states)
+        steps = [state["step"] for state in states if "step" in state]  # numbers, or the names of items
+        numbers = [step for step in steps if type(step) is not str]
+        tensors = self.small_tensors([step for step in steps if type(step) is str])
+        return max(map(int, [*numbers, *tensors]), default=None)
+
+    def small_tensors(self, items: Sequence[str]) -> list[torch.Tensor]:
+        """Return items that a resume needs before the restore. A subclass can provide them in advance."""
+        return [self.loaded.tensors[item] for item in items]
 
     def read_blob(self, name: str) -> bytes:
-        return as_bytes(self.loaded.tensors[self.item_names[name]])
+        (blob,) = self.small_tensors([self.item_names[name]])
+        return as_bytes(blob)
+
+
+class _RenamedTensors(Mapping[str, torch.Tensor]):
+    """A view of some of a snapshot's items under other names, which accesses an item only when it is asked for."""
+
+    def __init__(self, tensors: Mapping[str, torch.Tensor], item_names: Mapping[str, str]) -> None:
+        self._tensors = tensors
+        self._item_names = item_names
+
+    def __getitem__(self, name: str) -> torch.Tensor:
+        return self._tensors[self._item_names[name]]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._item_names)
+
+    def __len__(self) -> int:
+        return len(self._item_names)

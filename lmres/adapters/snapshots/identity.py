@@ -49,26 +49,26 @@ def describe_setup(objects: ProgramObjects, inputs: SetupInputs, *, with_weights
     return TrainingIdentity(
         rank=ranks.env_rank(),
         seed=objects.optimizers.first_seed,
-        weights=_sample_weights(objects) if with_weights else (),
+        weights=list(map(sample_values, sampled_parameters(objects))) if with_weights else (),
         variables=value_digests(inputs.variables()) if inputs.is_started else None,
         files=inputs.file_digests(),
         sources=hash_files(inputs.source_files()[:MAX_FILES]),
     )
 
 
-def _sample_weights(objects: ProgramObjects) -> list[list[float]]:
-    """Return a few finite elements from each of several optimized parameters, rounded to five significant digits."""
+def sampled_parameters(objects: ProgramObjects) -> list[torch.Tensor]:
+    """Return the optimized parameters that ``TrainingIdentity.weights`` describes."""
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
-    samples = []
-    with plain_tensor_ops():
-        parameters = [parameter for group in groups for parameter in group["params"]]
-        for parameter in pick_evenly(parameters):
-            values = []
-            with contextlib.suppress(CaptureError, RuntimeError, ValueError):  # lazy, or on the meta device
-                if parameter.is_floating_point() and _has_storage(parameter):
-                    values = strided_sample(signature_elements(parameter).cpu(), SAMPLED_ELEMENTS).double().tolist()
-            samples.append([float(f"{value:.5g}") for value in values if math.isfinite(value)])
-    return samples
+    return pick_evenly([parameter for group in groups for parameter in group["params"]])
+
+
+def sample_values(tensor: torch.Tensor) -> list[float]:
+    """Return a few finite elements of a tensor, rounded to five significant digits."""
+    values = []
+    with plain_tensor_ops(), contextlib.suppress(CaptureError, RuntimeError, ValueError):  # lazy, or on the meta device
+        if tensor.is_floating_point() and _has_storage(tensor):
+            values = strided_sample(signature_elements(tensor).cpu(), SAMPLED_ELEMENTS).double().tolist()
+    return [float(f"{value:.5g}") for value in values if math.isfinite(value)]
 
 
 def _has_storage(parameter: torch.Tensor) -> bool:

@@ -9,7 +9,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -33,6 +33,9 @@ UNDECIDED = -1
 MAX_REPORTED_RANKS = 16
 SLOW_STEP_FACTOR = 1.1
 VOTE_TIMEOUT = timedelta(seconds=20)
+_FETCHED_TOPIC = "fetched"
+_POLL_SHARE = 0.02
+"""The pause between two polls of the store, as a share of the time waited so far."""
 _bad_losses: list[int] = []
 """A step followed by the ranks whose loss was not finite in it, as this process last saw them in the store."""
 
@@ -181,6 +184,33 @@ def announce_fetching() -> None:
     if has_peers():
         with contextlib.suppress(RuntimeError):  # if the store is gone, no rank is waiting on it
             _store().add(FETCHING_KEY, 1)
+
+
+def wait_for_fetches(mark_progress: Callable[[], None]) -> None:
+    """Wait until every rank has called this function, which each does once its snapshot has arrived.
+
+    While any rank calls ``announce_fetching``, the wait counts as progress and its timeout is extended.
+
+    Raises:
+        ResumeError: If no rank has announced anything for the timeout of a collective.
+    """
+    if not has_peers():
+        return
+
+    submit([""], _FETCHED_TOPIC)
+    timeout_s = _store().timeout.total_seconds()
+    start_s = time.monotonic()
+    announced_s = start_s
+    fetch_count = 0
+    while poll(_FETCHED_TOPIC, 1) is None:
+        now_s = time.monotonic()
+        if (latest_count := _store().add(FETCHING_KEY, 0)) != fetch_count:
+            fetch_count = latest_count
+            announced_s = now_s
+            mark_progress()
+        if now_s - announced_s > timeout_s:
+            raise ResumeError(f"another rank has neither fetched its snapshot nor made progress for {timeout_s:g} s")
+        time.sleep(min(1.0, 0.005 + _POLL_SHARE * (now_s - start_s)))
 
 
 def announce_sweep() -> None:

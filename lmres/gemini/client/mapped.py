@@ -6,12 +6,13 @@ therefore wrapped in ``GuardedFd``, and are neither used nor closed once their n
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import mmap
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -50,6 +51,22 @@ class Grant:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class SnapshotPreview:
+    """Gives access to byte ranges of a snapshot that the vault is still loading. They may not be digest-checked.
+
+    Attributes:
+        own_length: The length of the whole rank-local part.
+        read: Takes ranges and an ``on_wait`` callback, and returns the bytes of each range. Returns None if the vault
+            has not delivered them in advance, and raises VaultError like ``WorkerVault.await_restore``.
+        is_loading: Returns whether the vault has yet to deliver the snapshot or an error.
+    """
+
+    own_length: int
+    read: Callable[[Sequence[messages.PartRange], Callable[[], None]], list[bytes] | None]
+    is_loading: Callable[[], bool]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class RestoredSnapshot:
     """The snapshot from which a worker resumes, mapped read-only.
 
@@ -65,8 +82,9 @@ class RestoredSnapshot:
         reshard_source: Reads the snapshots of all old ranks. Set only if the step was captured with a different world
             size, in which case this snapshot is that of ``inventory.donor_rank``. Reads raise StateError if a part is
             lost, and another VaultError if a retry may succeed.
-        await_remainder: Set if only the rank-local part has arrived so far. Takes an ``on_wait`` callback, and
-            continues ``WorkerVault.await_restore`` to return the whole snapshot.
+        await_remainder: Set if only the rank-local part, or its beginning, has arrived so far. Takes an ``on_wait``
+            callback, and continues ``WorkerVault.await_restore`` to return the whole snapshot.
+        preview: Set together with ``await_remainder``.
     """
 
     step: int
@@ -78,12 +96,18 @@ class RestoredSnapshot:
     fetch_ms: float
     reshard_source: StepSource | None = None
     await_remainder: Callable[[Callable[[], None]], RestoredSnapshot | None] | None = None
+    preview: SnapshotPreview | None = None
+
+    def read(self, where: messages.PartRange) -> builtins.bytes:
+        """Return a copy of a byte range, which is cut short where the part ends."""
+        part = self.own if where.part == "own" else self.shared
+        return part[where.start : where.start + where.length].tobytes()
 
     @staticmethod
     def from_message(message: messages.SnapshotFound, fds: list[int]) -> RestoredSnapshot:
         """Map a whole snapshot from the file descriptors of its shared and rank-local parts."""
-        shared = _map_readonly(fds[0], message.shared_length)
-        own = _map_readonly(fds[1], message.own_length)
+        shared = map_readonly(fds[0], message.shared_length)
+        own = map_readonly(fds[1], message.own_length)
         size = len(shared) + len(own)
         step, origin = message.key
         return RestoredSnapshot(
@@ -98,11 +122,17 @@ class RestoredSnapshot:
 
     @staticmethod
     def from_local_part(message: messages.OwnPartFound, fd: int) -> RestoredSnapshot:
-        """Map a rank-local part that the vault sent in advance, leaving ``shared`` empty."""
-        own = _map_readonly(fd, message.own_length)
+        """Map what the vault has sent in advance of the rank-local part, leaving ``shared`` empty."""
+        own = map_readonly(fd, message.sent_length)
         step, origin = message.key
         return RestoredSnapshot(
-            step=step, origin=origin, source="", shared=_EMPTY_VIEW, own=own, bytes=message.bytes, fetch_ms=0
+            step=step,
+            origin=origin,
+            source=message.source,
+            shared=_EMPTY_VIEW,
+            own=own,
+            bytes=message.bytes,
+            fetch_ms=0,
         )
 
 
@@ -217,7 +247,7 @@ def map_writable(fd: int, length: int, *, prefault: bool = True) -> memoryview:
     return view[:length]
 
 
-def _map_readonly(fd: int, length: int) -> memoryview:
+def map_readonly(fd: int, length: int) -> memoryview:
     """Map a snapshot part read-only.
 
     Page faults take almost as long as copying the data, so a background thread prefaults large parts.

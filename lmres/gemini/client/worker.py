@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import mmap
 import os
 import socket
@@ -30,7 +31,15 @@ from typing import Any
 import msgspec
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
-from lmres.gemini.client.mapped import Grant, GuardedFd, MappedBuffers, RestoredSnapshot, map_writable
+from lmres.gemini.client.mapped import (
+    Grant,
+    GuardedFd,
+    MappedBuffers,
+    RestoredSnapshot,
+    SnapshotPreview,
+    map_readonly,
+    map_writable,
+)
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import ReplayResult
 from lmres.gemini.protocol.coordinator import GroupSchedule
@@ -83,7 +92,9 @@ class _RestoreProgress:
 
     Attributes:
         answer: The final response, or None while the snapshot is loading.
-        local_part: The rank-local part, if the vault sent it in advance.
+        local_part: The beginning of the rank-local part, if the vault sent it in advance.
+        own_length: The length of the whole rank-local part, once ``local_part`` is set.
+        previews: The responses to ``ReadPreview`` that the waiting thread has not seen yet, by their ranges.
         progress_reports: The number of ``Loading`` messages that the waiting thread has not seen yet.
         sources: The open reshard sources, which are closed when the snapshot is released.
     """
@@ -91,6 +102,8 @@ class _RestoreProgress:
     answer: messages.SnapshotFound | messages.SnapshotNotFound | None = None
     snapshot: RestoredSnapshot | None = None
     local_part: RestoredSnapshot | None = None
+    own_length: int = 0
+    previews: dict[tuple[messages.PartRange, ...], memoryview | None] = field(default_factory=dict)
     progress_reports: int = 0
     sources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
@@ -313,7 +326,7 @@ class WorkerVault:
         Args:
             timeout_s: How long to wait without any progress report from the vault.
             on_wait: Called about once per second while waiting.
-            own_first: Whether to return early if the rank-local part arrives first. The caller then gets the whole
+            own_first: Whether to return early if a preview arrives first. The caller then gets the whole
                 snapshot from ``RestoredSnapshot.await_remainder``.
 
         Returns:
@@ -330,21 +343,17 @@ class WorkerVault:
             self.report(request)
         restore = self._restore
 
-        def has_update() -> bool:
-            return (
-                restore.answer is not None
-                or restore.progress_reports > 0
-                or (own_first and restore.local_part is not None)
+        self._wait_for_load(lambda: own_first and restore.local_part is not None, timeout_s, on_wait)
+        answer = restore.answer
+        if answer is None:
+            assert restore.local_part is not None
+            preview = SnapshotPreview(
+                own_length=restore.own_length,
+                read=functools.partial(self._read_preview, restore.local_part, timeout_s),
+                is_loading=lambda: restore.answer is None and not self._disabled_reason,
             )
-
-        description = f"the state of rank {self.rank} for generation {self._hello.generation}"
-        while (answer := restore.answer) is None:
-            if own_first and restore.local_part is not None:
-                return replace(restore.local_part, await_remainder=functools.partial(self.await_restore, timeout_s))
-            self._wait(has_update, timeout_s, description, on_wait)
-            if restore.progress_reports:
-                restore.progress_reports = 0
-                on_wait()
+            await_remainder = functools.partial(self.await_restore, timeout_s)
+            return replace(restore.local_part, await_remainder=await_remainder, preview=preview)
         restore.local_part = None
 
         if isinstance(answer, messages.SnapshotNotFound):
@@ -358,6 +367,51 @@ class WorkerVault:
 
         source = open_reshard_source(answer.old, answer.key, answer.options, reader_rank=self.rank)
         return replace(restore.snapshot, reshard_source=restore.sources.enter_context(source))
+
+    def _read_preview(
+        self,
+        received: RestoredSnapshot,
+        timeout_s: float,
+        ranges: Sequence[messages.PartRange],
+        on_wait: Callable[[], None],
+    ) -> list[bytes] | None:
+        """Implement ``SnapshotPreview.read``.
+
+        Args:
+            received: What the vault has already sent.
+            timeout_s: How long to wait without any progress report from the vault.
+            ranges: The ranges to read.
+            on_wait: Called about once per second while waiting.
+        """
+        found = [received.read(each) for each in ranges]
+        if list(map(len, found)) == [each.length for each in ranges]:
+            return found
+        if sum(each.length for each in ranges) > received.bytes:  # a damaged header may ask for any length
+            return None
+
+        restore = self._restore
+        request = messages.ReadPreview(tuple(ranges))
+        self.report(request)
+        self._wait_for_load(lambda: request.ranges in restore.previews, timeout_s, on_wait)
+        data = restore.previews.pop(request.ranges, None)
+        if data is None:
+            return None
+        stream = io.BytesIO(data)
+        return [stream.read(each.length) for each in ranges]
+
+    def _wait_for_load(self, is_enough: Callable[[], bool], timeout_s: float, on_wait: Callable[[], None]) -> None:
+        """Wait for the vault's final response or for ``is_enough``. Each progress report resets the timeout."""
+        restore = self._restore
+        description = f"the state of rank {self.rank} for generation {self._hello.generation}"
+
+        def is_over() -> bool:
+            return restore.answer is not None or is_enough()
+
+        while not is_over():
+            self._wait(lambda: is_over() or restore.progress_reports, timeout_s, description, on_wait)
+            if restore.progress_reports:
+                restore.progress_reports = 0
+                on_wait()
 
     def _release_restored(self) -> None:
         """Drop the restored snapshot and close its reshard sources.
@@ -524,7 +578,11 @@ class WorkerVault:
             case messages.Loading():
                 self._restore.progress_reports += 1
             case messages.OwnPartFound():
+                self._restore.own_length = message.own_length
                 self._restore.local_part = RestoredSnapshot.from_local_part(message, fds[0])
+            case messages.PreviewRead():
+                length = sum(each.length for each in message.ranges)
+                self._restore.previews[message.ranges] = map_readonly(fds[0], length) if fds else None
             case messages.SnapshotNotFound():
                 self._requests.restore = None
                 self._restore.answer = message

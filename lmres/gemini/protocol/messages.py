@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import operator
 from dataclasses import dataclass
-from typing import Annotated, Any, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -287,10 +287,24 @@ class AwaitSnapshot(VaultMessage, tag="Await"):
     """Requests the snapshot from which the worker resumes.
 
     Attributes:
-        own_first: Whether the worker wants the rank-local part in advance, as ``OwnPartFound``.
+        own_first: Whether the worker wants a preview while the snapshot loads, beginning with ``OwnPartFound``.
     """
 
     own_first: bool = False
+
+
+class PartRange(NamedTuple):
+    """A byte range of one part of a snapshot."""
+
+    part: Literal["shared", "own"]
+    start: Count
+    length: Count
+
+
+class ReadPreview(VaultMessage):
+    """Requests byte ranges of the snapshot that is still loading. The response is ``PreviewRead``."""
+
+    ranges: tuple[PartRange, ...]
 
 
 class Flush(VaultMessage):
@@ -431,11 +445,25 @@ class SnapshotFound(VaultMessage):
 
 
 class OwnPartFound(VaultMessage):
-    """Delivers a digest-checked copy of the rank-local part, as a file descriptor, while the rest still loads."""
+    """Delivers the beginning of the rank-local part, as a file descriptor, while the snapshot still loads.
+
+    Attributes:
+        bytes: The total size of both parts.
+        sent_length: The number of delivered bytes. Their digest was checked only if they are the whole part.
+        source: Where these bytes came from.
+    """
 
     key: SnapshotKey
     bytes: Count
     own_length: Count
+    sent_length: Count
+    source: str
+
+
+class PreviewRead(VaultMessage):
+    """Delivers the requested ranges back to back, as a file descriptor. No descriptor means that no source has them."""
+
+    ranges: tuple[PartRange, ...]
 
 
 class SnapshotNotFound(VaultMessage):

@@ -393,6 +393,9 @@ class VaultCore:
             if restore_job is not None and restore_job.request.generation == self.generation:
                 restore_job.start(rank)
                 answer = restore_job.answer_for(rank)
+                if answer is None and worker.awaits_preview:
+                    worker.awaits_preview = False
+                    restore_job.send_local_part(rank)
             elif assignment.safe is None:
                 answer = (messages.SnapshotNotFound(), ())
             else:  # there is a key to restore, but the agent's restore request has not arrived yet
@@ -401,10 +404,10 @@ class VaultCore:
                 worker.awaits_restore = False
                 worker.send(*answer)
 
-    def send_local_part(self, rank: LocalRank) -> None:
-        """Send a rank's worker its rank-local part in advance, if the current generation has a restore job."""
+    def send_ranges(self, rank: LocalRank, ranges: tuple[messages.PartRange, ...]) -> None:
+        """Send a rank's worker ranges of its snapshot in advance, if the current generation has a restore job."""
         if self._restore_job is not None and self._restore_job.request.generation == self.generation:
-            self._restore_job.send_local_part(rank)
+            self._restore_job.send_ranges(rank, ranges)
 
     def on_changed(self) -> None:
         """Report to the coordinator, start due checkpoints, rebalance memory and grant free buffers.

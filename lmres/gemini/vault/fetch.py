@@ -46,8 +46,6 @@ from lmres.gemini.vault.services import VaultServices
 
 PEER_TIMEOUT_S = 30.0
 QUERY_INTERVAL_S = 1.0
-MAX_LOCAL_PART_BYTES = 256 << 20
-"""Size limit for ``SnapshotFetcher.fetch_local_part``, whose memory does not count against the vault's limit."""
 _SOURCES_NEAREST_FIRST = ("local", "peer", "replica", "durable")
 _new_lock = _thread.RLock  # implemented in C, so no thread switch can occur while a lock is created
 
@@ -238,29 +236,12 @@ class SnapshotFetcher:
             return VaultError(message)
         return StateError(message)
 
-    def fetch_local_part(self) -> tuple[SnapshotInfo, Segment] | None:
-        """Load only the rank-local part, into a new segment that the caller must close.
-
-        Returns:
-            The snapshot's metadata and the segment, or None if the part is too large or the manifests are missing or
-            disagree.
-        """
+    def only_manifest(self) -> SnapshotInfo:
+        """Return the snapshot's metadata. Raise ``PartMissing`` if the manifests are missing or disagree."""
         variants = self._distinct_manifests()
         if len(variants) != 1:
-            return None
-        manifest = variants[0]
-        part = manifest.own
-        if part.length > MAX_LOCAL_PART_BYTES:
-            return None
-
-        segment = Segment(part.length)
-        try:
-            with segment.view(0, part.length) as view:
-                self._load_from_nearest("own", part, view, segment)
-        except BaseException:
-            segment.close()
-            raise
-        return manifest, segment
+            raise PartMissing(f"expected one version of the snapshot of rank {self._rank.rank}, found {len(variants)}")
+        return variants[0]
 
     def _retry_unresponsive_peers(self, deadline_s: float) -> bool:
         """Query unresponsive vaults until the deadline, as they may have a missing part. Return whether any reacted."""
@@ -324,7 +305,7 @@ class SnapshotFetcher:
 
         segment = self._prepare_segment(name, part)
         with segment.view(0, part.length) as view, self._sources.locks[part.digest]:
-            source = self._load_from_nearest(name, part, view, segment)
+            source = self.load_from_nearest(name, part, view, segment)
             # Index the part right away, so that the other local ranks can copy it from here.
             buffer.locations.append(self._services.part_index.add(part, segment, self._rank.rank))
         return source
@@ -349,7 +330,7 @@ class SnapshotFetcher:
         buffer.segments[name] = self._services.memory.allocate_populated(part.length, purpose, self._on_progress)
         return buffer.segments[name]
 
-    def _load_from_nearest(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
+    def load_from_nearest(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
         """Load a part from this vault's memory, another vault or a checkpoint, trying them in that order.
 
         Args:

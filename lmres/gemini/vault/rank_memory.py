@@ -37,9 +37,11 @@ class AttachedWorker(Protocol):
 
     Attributes:
         awaits_restore: Whether the worker is waiting for the snapshot to resume from.
+        awaits_preview: Whether the worker has asked for a preview of that snapshot, and none is under way.
     """
 
     awaits_restore: bool
+    awaits_preview: bool
 
     def send(self, message: messages.VaultMessage, fds: tuple[int, ...] = ()) -> None: ...
 

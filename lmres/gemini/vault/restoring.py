@@ -19,11 +19,12 @@ from functools import partial
 from typing import TypeAlias
 
 from lmres.errors import StateError, VaultError
-from lmres.gemini.memory import MemoryRefused, Segment
+from lmres.gemini.memory import MemoryRefused
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import SnapshotInfo
 from lmres.gemini.protocol.messages import RestoreRequest
 from lmres.gemini.vault.fetch import FetchedSnapshot, PartSources, SnapshotFetcher
+from lmres.gemini.vault.preview import Preview, PreviewLoader
 from lmres.gemini.vault.rank_memory import RankBuffer
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import VaultServices
@@ -136,23 +137,32 @@ class RestoreJob:
         return message, (result.shared.fd, result.own.fd)
 
     def send_local_part(self, rank: LocalRank) -> None:
-        """Fetch a copy of the rank-local part for a waiting worker, which can then run setup while the rest loads.
+        """Begin the preview for a waiting worker (see ``preview``). Does nothing after a resize."""
 
-        Does nothing after a resize.
-        """
-
-        def send(result: tuple[SnapshotInfo, Segment] | None, _: Exception | None) -> None:
-            # Errors are ignored here, because the full load reports them.
-            if result is not None:
-                copy, segment = result
-                if rank.worker is not None and rank.worker.awaits_restore and not self._is_cancelled:
-                    size = copy.shared.length + copy.own.length
-                    rank.worker.send(messages.OwnPartFound(copy.key, size, copy.own.length), (segment.fd,))
-                segment.close()
+        def send(found: Preview | None, _: Exception | None) -> None:
+            if found is not None:
+                copy = found.copy
+                size = copy.shared.length + copy.own.length
+                message = messages.OwnPartFound(copy.key, size, copy.own.length, found.length, found.source)
+                self._send_preview(rank, message, found)
 
         if self.request.old is None:
-            fetcher = SnapshotFetcher(self.services, rank, self._sources, RankBuffer())
-            self.services.local_part_executor.run(fetcher.fetch_local_part, send)
+            loader = PreviewLoader(self.services, rank, self._sources)
+            self.services.local_part_executor.run(loader.load_local_part, send)
+
+    def send_ranges(self, rank: LocalRank, ranges: tuple[messages.PartRange, ...]) -> None:
+        """Send a waiting worker byte ranges of its snapshot, or the reply that no source has delivered them."""
+        loader = PreviewLoader(self.services, rank, self._sources)
+        self.services.local_part_executor.run(
+            partial(loader.load_ranges, ranges),
+            lambda found, _: self._send_preview(rank, messages.PreviewRead(ranges), found),
+        )
+
+    def _send_preview(self, rank: LocalRank, message: messages.VaultMessage, found: Preview | None) -> None:
+        if rank.worker is not None and rank.worker.awaits_restore and not self._is_cancelled:
+            rank.worker.send(message, () if found is None else (found.segment.fd,))
+        if found is not None:
+            found.segment.close()
 
     def _is_pending(self, number: int) -> bool:
         return isinstance(self._loads.get(number), _PendingLoad)

@@ -23,7 +23,7 @@ class VaultServices:
         prefault_executor: Populates new buffers, and makes staging copies for checkpoints.
         pull_executor: Fetches peer copies.
         restore_executor: Loads snapshots for a restore.
-        local_part_executor: Loads the rank-local parts that are sent to workers in advance.
+        local_part_executor: Loads the previews that are sent to waiting workers.
         scan_executor: Scans the checkpoint directory.
         write_executor: Writes, marks and deletes periodic checkpoints.
         emit: Sends an event to the agent.

@@ -41,6 +41,7 @@ class WorkerLink:
         self._rank = rank
         self._pid = pid
         self.awaits_restore = False
+        self.awaits_preview = False
         self._pidfd: int | None = None
         with contextlib.suppress(OSError):  # old kernels lack pidfds, so only the socket reveals the exit
             self._pidfd = linux.pidfd_open(pid)
@@ -108,9 +109,11 @@ class WorkerLink:
                 )
             case messages.AwaitSnapshot():
                 self.awaits_restore = True
+                self.awaits_preview = message.own_first
                 core.answer_workers()
-                if self.awaits_restore and message.own_first:
-                    core.send_local_part(rank)
+            case messages.ReadPreview():
+                if self.awaits_restore:
+                    core.send_ranges(rank, message.ranges)
             case _:
                 self._channel.close(f"unexpected {type(message).__name__} message")
         return not isinstance(

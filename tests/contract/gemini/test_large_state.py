@@ -13,7 +13,8 @@ from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.gemini.protocol.messages import SaveSnapshots, Seal
+from lmres.gemini.protocol.messages import PartRange, SaveSnapshots, Seal
+from lmres.gemini.vault.preview import MAX_LOCAL_PART_BYTES
 from lmres.system.process_memory import segment_bytes
 from tests.contract.gemini.slow_vault_kit import (
     OWN,
@@ -25,7 +26,16 @@ from tests.contract.gemini.slow_vault_kit import (
     started,
     train,
 )
-from tests.contract.gemini.vault_kit import Group, Node, capture, check_whole, restore, restored_whole, wait_grant
+from tests.contract.gemini.vault_kit import (
+    Group,
+    Node,
+    capture,
+    check_whole,
+    group_of,
+    restore,
+    restored_whole,
+    wait_grant,
+)
 from tests.support.waiting import BOUND_S, until
 
 LONG_ROUND_S = 0.5
@@ -241,6 +251,34 @@ def test_the_own_part_comes_first_if_the_worker_asks_for_that(stack: ExitStack, 
         partial((node.folder / "shared").unlink, missing_ok=True)
     )  # called also without progress
     assert whole is not None and whole.await_remainder is None and (whole.own, whole.bytes) == (first.own, first.bytes)
+    check_whole(whole, 0)
+
+
+@pytest.mark.parametrize("source", ["local", "peer", "durable"])
+def test_ranges_of_a_large_snapshot_can_be_read_while_it_loads(stack: ExitStack, tmp_path: Path, source: str) -> None:
+    own = MAX_LOCAL_PART_BYTES + 8
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 1}
+    group = group_of(stack, tmp_path, 1, copies=1, **files)
+    group.assign(1)
+    (node,) = group.nodes
+    capture(node.reserving(0, 1, SIZE, own=own), 1, size=SIZE, own=own)
+    until(lambda: node.told(vault_events.CheckpointWritten), "the checkpoint is written")
+    copies = node.vault.freeze(1)
+    sources = (node.peer,) if source == "peer" else ()
+    if source != "local":
+        node = Node(tmp_path, "new", **(files if source == "durable" else {}))
+        stack.callback(node.close)
+
+    with gate(node, "shared"):
+        restore(node, 2, copies, (1, 1), (0,), sources=sources)
+        first = node.connect(0, 2).await_restore(BOUND_S, own_first=True)
+        assert first is not None and first.preview is not None and first.await_remainder is not None
+        assert (first.source, first.preview.own_length, first.preview.is_loading()) == (source, own, True)
+        ranges = [PartRange("own", own - 100, 100), PartRange("shared", 7, 4), PartRange("own", 0, 8)]
+        found = first.preview.read(ranges, lambda: None)
+        assert first.preview.read([PartRange("shared", SIZE - 1, 2)], lambda: None) is None
+    whole = first.await_remainder(lambda: None)
+    assert whole is not None and found == list(map(whole.read, ranges))
     check_whole(whole, 0)
 
 

@@ -68,3 +68,23 @@ def test_the_setup_runs_while_the_state_arrives(
         assert [run.plan(generation)["recovery_step"] for generation in (2, 3)] == [12, 12]
         assert "the test has cut the link" in run.plan(3)["reason"] and run.generation() == 3
         assert run.cluster.all_events("resume_degraded") == []
+
+
+@pytest.mark.parametrize("layout", ["replicated", "sharded"])
+def test_the_warm_up_iteration_runs_while_the_state_arrives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str
+) -> None:
+    monkeypatch.setattr("lmres.drill.cluster.TORCHRUN", ("-c", TORCHRUN))
+    env = {"HOLD_AT": "12", "MARK": str(tmp_path / "forward")}
+    with running(tmp_path, "first_forward.py", layout, env=env) as run:
+        _, lost, standby = run.cluster.form("a", "b", "s")
+        run.wait_held()
+        (standby.state_dir / "shared").touch()
+        lost.kill_node()
+        wait_until("the standby's warm-up iteration", (tmp_path / "forward-s").exists)
+        wait_until("the standby's fetch stands still", (standby.state_dir / "shared-reached").exists)
+        assert not run.cluster.all_events("checkpoint_restored")
+        (standby.state_dir / "shared").unlink()
+        run.assert_bitwise()
+        assert run.generation() == 2
+        assert {event["level"] for event in run.cluster.all_events("recovery_completed")} == {"exact"}
