@@ -1,11 +1,12 @@
 """Simulate the interval tuner for large jobs, and compare the time that it loses with the best fixed interval.
 
-    python -m benchmarks.intervals [--faults 60] [--noise 0.02] [--slowdowns 0 0.05 0.2]
+    python -m benchmarks.intervals [--hours 400] [--noise 0.02] [--slowdowns 0 0.05 0.2]
 
 This is a simulation: the tuner is the real code, and steps, transfers and faults are drawn. A step takes 8.6 s, and
 varies by ``--noise``. Every 250th step also evaluates for a minute. A capture blocks for 30 ms, the vault needs a
 processor-second for each 3 GB, and a transfer uses 80 % of the link. Steps are slower by one of ``--slowdowns`` during
-a transfer. Faults come at random, and each starts a new tuner with the last one's estimate.
+a transfer. Faults come at random, and each starts a new tuner with the last one's estimate. A run lasts
+``--hours``, or until its 60th fault.
 
 The *loss* is the time of snapshots and of repeated steps; the restarts themselves are the same for any interval. Each
 cell has the highest ratio of the tuner's loss to that of the best fixed interval, over ``--slowdowns``. That interval
@@ -27,6 +28,7 @@ from lmres.gemini.protocol.replay_pace import RESERVED_SHARE
 STATES_GB = (1, 14, 112)
 LINKS_GBPS = (10, 100)
 FAULT_HOURS = (1, 8, 63)
+MAX_FAULTS = 60
 EVALUATION_STEPS = 250
 EVALUATION_S = 60.0
 
@@ -168,7 +170,7 @@ def reference_job(state_gb: float, link_gbps: float, slowdown: float, noise: flo
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--faults", type=int, default=60)
+    parser.add_argument("--hours", type=int, default=400)
     parser.add_argument("--noise", type=float, default=0.02)
     parser.add_argument("--slowdowns", type=float, nargs="+", default=[0.0, 0.05, 0.2])
     args = parser.parse_args()
@@ -177,7 +179,8 @@ def main() -> None:
         jobs = [reference_job(state_gb, link_gbps, slowdown, args.noise) for slowdown in args.slowdowns]
         cells = []
         for hours in FAULT_HOURS:
-            limited, unlimited = map(max, zip(*(ratios(job, 3600 * hours, args.faults) for job in jobs), strict=True))
+            faults = min(MAX_FAULTS, math.ceil(args.hours / hours))
+            limited, unlimited = map(max, zip(*(ratios(job, 3600 * hours, faults) for job in jobs), strict=True))
             cells.append(f"{limited:.2f} ({unlimited:.2f})")
         print(f"| {state_gb} GB | {link_gbps} Gb/s | {' | '.join(cells)} |", flush=True)
 

@@ -217,19 +217,24 @@ def interface_of(address: str) -> str | None:
     return None
 
 
-def default_route_address(family: socket.AddressFamily) -> str | None:
-    """Return the source address of the default route, or None if there is no such route.
+def find_route(address: str) -> tuple[str, str] | None:
+    """Return the source and the destination of packets to ``address``, or None if there is no route.
 
     No packet is sent, because connecting a UDP socket only selects a route.
     """
-    # Addresses reserved for documentation (RFC 5737, RFC 3849): routed like any other, used by no host.
-    target = "192.0.2.1" if family == socket.AF_INET else "2001:db8::1"
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((target, 9))
-            return _strip_scope(str(probe.getsockname()[0]))
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((address, 9))
+            return _strip_scope(probe.getsockname()[0]), _strip_scope(probe.getpeername()[0])
     except OSError:
         return None
+
+
+def default_route_address(family: socket.AddressFamily) -> str | None:
+    """Return the source address of the default route, or None if there is no such route."""
+    # Addresses reserved for documentation (RFC 5737, RFC 3849): routed like any other, used by no host.
+    route = find_route("192.0.2.1" if family == socket.AF_INET else "2001:db8::1")
+    return None if route is None else route[0]
 
 
 def free_port(requested_port: int = 0) -> int:

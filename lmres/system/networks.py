@@ -8,7 +8,7 @@ import socket
 
 import psutil
 
-from lmres.system.addresses import IpAddress
+from lmres.system.addresses import IpAddress, find_route
 
 
 def address_in_network(network: str) -> str | None:
@@ -45,13 +45,13 @@ def other_addresses(address: str) -> tuple[str, ...]:
 
 def source_address(address: str) -> str | None:
     """Return the local address from which this host reaches ``address``, or None if there is no route."""
-    route = _route(address)
+    route = find_route(address)
     return None if route is None else route[0]
 
 
 def is_own(address: str) -> bool:
     """Return whether an address or name belongs to an interface of this host."""
-    route = _route(address)
+    route = find_route(address)
     return route is not None and route[0] == route[1]
 
 
@@ -66,16 +66,6 @@ def is_attached(address: str) -> bool:
                 if own.version == target.version and not differing_bits:
                     return True
     return False
-
-
-def _route(address: str) -> tuple[str, str] | None:
-    """Return the source and the destination of packets to ``address``. Connecting a UDP socket sends nothing."""
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            sock.connect((address, 9))
-            return sock.getsockname()[0], sock.getpeername()[0]
-    except OSError:
-        return None
 
 
 def describe_missing_network(network: str) -> str:

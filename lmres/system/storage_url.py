@@ -73,6 +73,11 @@ def is_url(text: object) -> bool:
     return isinstance(text, str) and re.match(r"[a-z][a-z0-9+._-]+://", text) is not None
 
 
+def local_directory(directory: str | None) -> str | None:
+    """Return the directory if it is a path of the file system, or None for a URL."""
+    return None if is_url(directory) else directory
+
+
 def may_contain_secret(text: str) -> bool:
     """Return whether the text looks like a URL with embedded credentials, which messages must not quote."""
     match = _URL.match(text)

@@ -24,7 +24,7 @@ from lmres.policy.paths import resolve_directory
 from lmres.policy.schema import Policy
 from lmres.rendezvous.options import file_store_endpoint, parse_options
 from lmres.rendezvous.protocol.records import MAX_SLOT
-from lmres.system.storage_url import is_url
+from lmres.system.storage_url import local_directory
 
 HELP = "check this host and the installed plugin; exit 1 if a check fails"
 
@@ -113,9 +113,9 @@ def _check_hosts(
         options = parse_options(
             endpoint="localhost", run_id="doctor", min_nodes=1, max_nodes=1, local_addr=None, config=conf
         )
-        directory = options.effective_policy(policy).checkpoint.durable.directory
+        directory = local_directory(options.effective_policy(policy).checkpoint.durable.directory)
         if directory is not None:
-            directory = None if is_url(directory) else resolve_directory(directory, what="the checkpoint directory")
+            directory = resolve_directory(directory, what="the checkpoint directory")
     except ConfigError as error:
         return CheckResult("fail", str(error), "give the same --rdzv-conf as to torchrun")
     settings = SiteSettings(ports=options.ports, directory=directory, secret_file=options.store.secret_file)

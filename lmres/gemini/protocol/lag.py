@@ -43,17 +43,20 @@ class LagMeter:
     Attributes:
         safe_after_s: How long the newest safe step took to become safe, or None before the first safe step.
         transfer_s: The part of that time after the previous step was safe.
-        safe_step: That step, or 0.
     """
 
     def __init__(self) -> None:
         self.safe_after_s: float | None = None
         self.transfer_s = 0.0
-        self.safe_step = 0
         self._safe_at_s = -math.inf
         self._pending: dict[int, float] = {}  # the start time of each step's first capture
         self._safe: tuple[int, float] | None = None  # the newest safe step, and the start time of its first capture
         self._samples: deque[tuple[float, MeasuredLag]] = deque(maxlen=_MAX_SAMPLES)
+
+    @property
+    def safe_step(self) -> int:
+        """The newest safe step, or 0."""
+        return 0 if self._safe is None else self._safe[0]
 
     def record_capture(self, step: int, began_s: float) -> None:
         """Record that a local rank has delivered a snapshot whose capture started at ``began_s``."""
@@ -71,7 +74,6 @@ class LagMeter:
         self._safe = (step, began_s)
         self.safe_after_s = now_s - began_s
         self.transfer_s = now_s - max(began_s, self._safe_at_s)
-        self.safe_step = step
         self._safe_at_s = now_s
 
         # The vault only sees captured steps, so extrapolate the current step from the speed between two captures.

@@ -71,6 +71,7 @@ class VaultCore:
         self._restored_keys: dict[int, SnapshotKey] = {}  # generation -> the key that it restored
         self._lineages: dict[int, int] = {}  # generation -> the lineage of its restored key
         self._restore_job: RestoreJob | None = None
+        self._safe_notice = messages.SnapshotSafe()
         self._host_ranks = HostRanks(partial(LocalRank, services=services, on_sealed=self._on_sealed))
         self.ranks = self._host_ranks.local
         """The local ranks of the current generation, by global rank."""
@@ -432,12 +433,12 @@ class VaultCore:
 
         if self.saver.is_setting_aside:
             return
-        safe = messages.SnapshotSafe(
-            self.progress.lag.safe_step, self.progress.lag.transfer_s, self.receiver.slow_link_s()
-        )
+        lag = self.progress.lag
+        if lag.safe_step != self._safe_notice.step:
+            self._safe_notice = messages.SnapshotSafe(lag.safe_step, lag.transfer_s, self.receiver.slow_link_s())
         for rank in self.ranks.values():
             if not self.is_restoring(rank):
-                rank.memory.grant_buffer(verdict.is_reusable, self.snapshot_timeout_s(), safe)
+                rank.memory.grant_buffer(verdict.is_reusable, self.snapshot_timeout_s(), self._safe_notice)
 
     def _with_rollback_checkpoint(self, verdict: GroupVerdict) -> GroupVerdict:
         """Make the verdict request a checkpoint of the restored key, if a rollback has abandoned all checkpoints."""

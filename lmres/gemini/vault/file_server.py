@@ -13,15 +13,12 @@ from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.vault.replication.transfer import OpenPart
-from lmres.system.storage_url import is_url
+from lmres.system.storage_url import local_directory
 
 
 def served_directory(options: VaultOptions) -> str | None:
     """Return the checkpoint directory if vaults serve its files to each other."""
-    directory = options.durable_directory
-    if directory is None or is_url(directory):
-        return None
-    return directory
+    return local_directory(options.durable_directory)
 
 
 def list_files(last_scan: layout.ScanResult, key: SnapshotKey | None) -> messages.VaultMessage:

@@ -94,6 +94,7 @@ def test_periodic_copies_spare_the_fast_link_on_request_unless_training_waits(st
     group.advance(workers, 1, SIZE)
     until(lambda: served_at(owner) == {"127.0.0.1"}, "only the connection for the copy remains")
     assert group.nodes[1].status()["link"]["is_spared"]
+    until(lambda: all(worker.safe.step == 1 and worker.safe.transfer_s for worker in workers), "the workers are told")
 
     def force(worker: WorkerVault) -> None:
         until(lambda: worker.poll_forced(2, lambda: True, wait_for_replication=False), "the step is accepted")

@@ -36,7 +36,7 @@ from lmres.system.addresses import is_loopback, is_on_one_host
 from lmres.system.advice import option_names
 from lmres.system.listen import wildcard_for
 from lmres.system.networks import other_addresses
-from lmres.system.storage_url import is_url
+from lmres.system.storage_url import local_directory
 
 log = logging.getLogger("lmres")
 
@@ -72,7 +72,7 @@ class SiteCheck:
         self._options = options
         self._store = connection.store
         self._keys = RunKeys(run=options.run_key)
-        self._directory = None if directory is None or is_url(directory) else directory
+        self._directory = local_directory(directory)
         self._wake = wake
         is_alone = is_on_one_host(options.max_nodes, (host for host, _ in options.store.endpoints))
         self._is_enabled = options.check_site and not is_alone

@@ -37,7 +37,8 @@ from lmres.errors import NotTrusted, RecordError
 from lmres.rendezvous.agent.peer_monitor import MAX_FRAME_BYTES
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.plan import sanitize_text
-from lmres.system.addresses import current_addresses, local_addresses
+from lmres.system.addresses import current_addresses
+from lmres.system.networks import is_own
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader, frame
 from lmres.system.handshake import PEERS, perform_handshake
@@ -253,8 +254,8 @@ class SiteProbe:
     def reach(self, host: SiteHost) -> Reach:
         """Ping all addresses of a host at once."""
         # Each host may have the same address on a bridge for its containers.
-        own_addresses = local_addresses() if _is_remote(host) else frozenset()
-        addresses = [address for address in host.addresses if address not in own_addresses]
+        is_remote = _is_remote(host)
+        addresses = [address for address in host.addresses if not (is_remote and is_own(address))]
         pings = {address: run_in_daemon_thread(partial(self._ping, host, address)) for address in addresses}
 
         start_s = time.monotonic()
@@ -391,7 +392,7 @@ class SiteProbe:
 
 
 def _is_remote(host: SiteHost) -> bool:
-    return local_addresses().isdisjoint(current_addresses(host.addresses[0]))
+    return not any(map(is_own, current_addresses(host.addresses[0])))
 
 
 def _has_finished(file_operation: Future[T]) -> bool:
