@@ -32,10 +32,11 @@ def wait_one_step(slowdown: float) -> None:
 def main() -> None:
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())
-    model = torch.nn.Linear(2500, 4000)
+    model = torch.nn.Linear(16, 16)
+    model.table = torch.nn.Parameter(torch.randn(2500, 4000), requires_grad=False)  # a gradient would take time
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     for step in range(1, 1 << 30):
-        model(torch.randn(1, 2500)).square().mean().backward()
+        model(torch.randn(1, 16)).square().mean().backward()
         wait_one_step(float(os.environ.get("TRIAL_SLOWDOWN", "0")))
         dist.barrier()
         optimizer.step()
