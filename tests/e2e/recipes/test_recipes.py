@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from lmres.system.user_secret import secret_dirs
 from tests.e2e.kit.cluster import WITHOUT_TORCH, wait_until
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS, COLD, PYTHON
 from tests.e2e.kit.hosts import Hosts, hosts
@@ -65,7 +67,10 @@ def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0, **mor
 
 def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path) -> None:
     """Start an agent without the secret beside the run whose store is on the host ``first``."""
-    command = [*net.prefix(next(name for name in net.names if name != first)), sys.executable, "-m"]
+    kept_secrets = filter(os.path.isdir, secret_dirs())  # the run's agents leave their user a copy there
+    hide = "".join(f"mount -t tmpfs -o mode=700 none {shlex.quote(directory)} && " for directory in kept_secrets)
+    command = [*net.prefix(next(name for name in net.names if name != first)), "unshare", "--mount"]
+    command += ["sh", "-c", f'{hide}exec "$@"', "sh", sys.executable, "-m"]
     command += ["torch.distributed.run", "--nnodes=1:8", "--rdzv-backend=lm_resiliency", f"--rdzv-id={run}"]
     command += [f"--rdzv-endpoint={net.address(first)}:29400", f"--rdzv-conf=state_dir={folder}/stranger"]
     done = subprocess.run([*command, "--no-python", "true"], capture_output=True, text=True, timeout=90, check=False)
