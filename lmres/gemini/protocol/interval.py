@@ -244,6 +244,7 @@ class IntervalTuner:
         self._spares_fast_link = False
         self._fast_link: _Price | None = None  # the latest price while copies used the fast link
         self._trial_samples = 0
+        self._longest_trial_steps = 0
         self._compared_at_s = 0.0
         self._uptime_s = 0.0
         self._wall_s = 0.0
@@ -402,6 +403,9 @@ class IntervalTuner:
         trial_steps = self._grid.up(max(4, 1.5 * loaded_steps))
         has_estimate = self._slowdown.estimate is not None
         is_on_trial = not has_estimate and self._trial_samples < MAX_TRIAL_SAMPLES
+        if is_on_trial and trial_steps > 2 * self._longest_trial_steps > 0:
+            self._trial_samples = 0  # the periods so far were far too short, and their snapshots are still queued
+        self._longest_trial_steps = max(self._longest_trial_steps, trial_steps)
 
         previous_steps = self.choice.steps
         steps, reason = self._optimal_interval(price, step_s)

@@ -143,3 +143,12 @@ def test_the_measured_cost_does_not_jump_with_one_slow_capture_and_forgets_old_o
     for _ in range(100):
         pace.add_sample(CostSample(steps=100, wall_s=5.0, capture_s=0.1, replay_s=0.05))
     assert blocking_fraction(pace.overhead()) == pytest.approx(0.03)
+
+
+def test_the_periods_before_the_first_transfer_has_ended_do_not_use_up_the_trial():
+    pace = IntervalTuner(IntervalConfig())
+    trained(pace, step_s=1, for_s=13)
+    trained(pace, step_s=1, for_s=14 * MAX_TRIAL_SAMPLES - 14, transfer_s=8)
+    assert (pace.interval, pace.choice.reason) == (14, "unmeasured")
+    trained(pace, step_s=1, for_s=70, transfer_s=8)
+    assert pace.choice.reason == "budget"
