@@ -11,7 +11,8 @@ The rank that reports such an error is often not at fault, so each error is assi
 
 A message may contain several errors: NCCL quotes CUDA errors, and the watchdog quotes both. The patterns are therefore
 ordered from most to least specific, and the first match wins. The strings come from ``cudaGetErrorString``, the
-libraries' status names, and torch's ``NCCLUtils.cpp`` and ``ProcessGroupNCCL.cpp``. ROCm errors have the same form.
+libraries' status names, torch's ``NCCLUtils.cpp`` and ``ProcessGroupNCCL.cpp``, and its backend ``nccl2``. That backend
+names no NCCL error code, but only quotes ``ncclGetErrorString``. ROCm errors have the same form.
 """
 
 import re
@@ -22,6 +23,10 @@ ErrorSource = Literal["hardware", "program", "memory", "peer", "unclear"]
 _API_ERROR_PREFIX = r"(?:(?:CUDA|HIP)(?: driver| runtime)? (?:error|failure)|Triton Error \[\w+\])\W+(?:\d+\W+)?"
 """Required prefix for phrases that are too generic to match on their own, such as "invalid argument"."""
 _STATUS = r"(?:CU|HIP)(?:BLAS|DNN|SPARSE|SOLVER)_STATUS_"
+_NCCL2_PREFIX = r"(?:NCCL|nccl hit async error)[^\n]*: "
+"""Precedes the result of ``ncclGetErrorString`` in the exceptions and the log lines of ``nccl2``."""
+NCCL2_ABORT = r"Aborting process on rank \d+ due to |Waiting \d+ms for health check and flight recorder dump"
+"""The two lines that ``nccl2`` logs before it aborts the process. The second one does not name the error."""
 PEER_TIMEOUT = re.compile(
     r"DeepEP [^\n]{0,80}timeout|SymmetricMemory[^\n]{0,40}: rank \d+ failed to (?:send|receive) signal"
 )
@@ -51,6 +56,7 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             _API_ERROR_PREFIX + r"[^\n]*\b(?:un)?captur(?:e|ed|ing)\b",  # violations of CUDA graph capture rules
             _STATUS + r"(?:INVALID_VALUE|BAD_PARAM|NOT_SUPPORTED|ARCH_MISMATCH|(?:SUBLIBRARY_)?VERSION_MISMATCH)",
             r"ncclInvalid(?:Usage|Argument)|CUDA NVRTC error",
+            _NCCL2_PREFIX + r"invalid (?:usage|argument) \(run with NCCL_DEBUG",
         ),
     ),
     (
@@ -76,6 +82,8 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             r"nccl(?:System|Remote|Internal)Error|NCCL error[^\n]*(?:unhandled system error|remote process exited)",
             r"Watchdog caught collective operation timeout|watchdog got stuck|NCCL timeout in",
             r"NCCL communicator was aborted|(?:Received|Observed) [^\n]*dump signal",
+            _NCCL2_PREFIX + r"(?:unhandled system error|remote process exited|internal error - please report)",
+            r"NCCL operation timed out",
         ),
     ),
     # All remaining device errors. These include a broken driver or fabric ("system not yet initialized"), which may
@@ -86,10 +94,12 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             _API_ERROR_PREFIX,
             _STATUS,
             r"cuDNN (?:Frontend )?error|cuFFT error|ncclUnhandledCudaError",
+            _NCCL2_PREFIX + r"unhandled cuda error",
             r"CUDA unknown error|CUDA driver initialization failed|Unexpected error from cudaGetDeviceCount",
             r"No (?:CUDA|HIP) GPUs are available|Found no NVIDIA driver",
         ),
     ),
+    ("peer", (NCCL2_ABORT, r"NCCL operation failed")),  # without any sign of an error on this GPU
 )
 _COMPILED_PATTERNS = tuple((source, re.compile("|".join(patterns), re.IGNORECASE)) for source, patterns in _PATTERNS)
 

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from lmres.scout.device_errors import ErrorSource, classify_device_error
+from lmres.scout.device_errors import NCCL2_ABORT, ErrorSource, classify_device_error
 from lmres.scout.failures import FailureClass
 
 Weight = Literal["primary", "ambiguous", "secondary"]
@@ -56,6 +56,10 @@ _BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
 }
 _UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
 """Matches the start of the error message that the C++ runtime or the NCCL watchdog prints before aborting."""
+_NCCL2_ABORT = re.compile(NCCL2_ABORT)
+_NCCL2_CAUSE = re.compile(
+    r"CUDA error during \w+ event query: .*|Aborting process on rank \d+ due to .*(?:\nNCCL Last Error: .*)?"
+)
 LMRES_MEMORY_MARKER = " (lmres held "
 """Starts the suffix of an OOM kill's detail text, whose numbers differ between otherwise identical failures."""
 ABORT_TYPE = "C++ exception"
@@ -203,11 +207,15 @@ def abort_message(output: str) -> str:
     """Extract the GPU or NCCL error from the final output of an aborted process, or return an empty string.
 
     Such an error aborts the process if the NCCL watchdog or a destructor hits it before the program's thread does.
+    The watchdog of ``nccl2`` throws no exception. It logs the error, waits, and aborts.
     """
     for part in reversed(_UNCAUGHT.split(output)[1:]):
         message = part.partition("Exception raised from")[0].strip()
         if classify_device_error(message) is not None:
             return message
+    if last_words := _NCCL2_ABORT.search(output):
+        causes = dict.fromkeys(_NCCL2_CAUSE.findall(output))
+        return "\n".join(causes) or f"NCCL operation failed or timed out: {last_words[0]}"
     return ""
 
 

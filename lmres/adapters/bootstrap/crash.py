@@ -260,10 +260,10 @@ def _append_outage_cause(text: str, error: BaseException) -> str:
 def _append_device_error(text: str) -> str:
     """Append the underlying CUDA error to the error message of a GPU library.
 
-    For example, cuBLAS reports only "execution failed" after a device-side assert.
+    For example, cuBLAS reports only "execution failed" after a device-side assert, and ``nccl2`` "operation failed".
     """
     cuda = sys.modules.get("torch.cuda")
-    is_library_error = "_STATUS_" in text or "ncclUnhandledCudaError" in text
+    is_library_error = any(word in text for word in ("_STATUS_", "unhandled cuda error", "NCCL operation failed"))
     if cuda is None or not is_library_error or not cuda.is_initialized():
         return text
     try:

@@ -498,12 +498,9 @@ class NodeFaults:
 
 
 def _read_abort_message(worker: WorkerProcess) -> str:
-    """Return the message with which a worker aborted, from its abort buffer or else from its log."""
-    if worker.abort_message is not None:
-        message = abort_message(worker.abort_message.read())
-        if message:
-            return message
-    return abort_message(log_tail(worker.logs))
+    """Return the message with which a worker aborted. The abort buffer has only the last of its log messages."""
+    last_words = "" if worker.abort_message is None else worker.abort_message.read()
+    return abort_message(f"{log_tail(worker.logs)}\n{last_words}")
 
 
 def _with_peer_timeout(message: str, worker: WorkerProcess) -> str:

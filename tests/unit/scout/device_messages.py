@@ -35,6 +35,10 @@ def nccl_cuda(last: str) -> str:
     return nccl("unhandled cuda error", "ncclUnhandledCudaError: Call to CUDA function failed.", last)
 
 
+def nccl2(result: str, last: str = "") -> str:
+    return f"NCCL AllReduce failed: {result} \nNCCL Last Error: {last}"
+
+
 SYSTEM = "ncclSystemError: System call (e.g. socket, malloc) or external library call failed or device error. "
 
 
@@ -46,6 +50,7 @@ MESSAGES = {
         nccl_cuda("Cuda failure 214 'uncorrectable ECC error encountered'"),
     ],
     "program": [
+        nccl2("invalid usage (run with NCCL_DEBUG=WARN for details)"),
         cuda("device-side assert triggered"),
         cuda("invalid configuration argument"),
         cuda("too many resources requested for launch"),
@@ -60,6 +65,7 @@ MESSAGES = {
         nccl_cuda("Cuda failure 'device-side assert triggered'"),
     ],
     "memory": [
+        nccl2("unhandled cuda error (run with NCCL_DEBUG=INFO for details)", "Cuda failure 2 'out of memory'"),
         "CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of 79.11 GiB",
         cuda("out of memory"),
         "HIP out of memory. Tried to allocate 2.00 GiB",
@@ -70,6 +76,13 @@ MESSAGES = {
         nccl_cuda("Failed to CUDA calloc 10485760 bytes"),
     ],
     "peer": [
+        nccl2("remote process exited or there was a network error"),
+        nccl2("unhandled system error (run with NCCL_DEBUG=INFO for details)", "socketProgress: Connection closed"),
+        nccl2("internal error - please report this issue to the NCCL developers"),
+        "Watchdog caught collective operation timeout: NCCL operation timed out",
+        "NCCL operation timed out",
+        "NCCL operation failed",
+        "NCCL communicator was aborted after a previous error",
         nccl("unhandled system error", SYSTEM, "socketStartConnect: Connect to 10.0.0.4<47811> failed"),
         nccl("remote process exited or there was a network error", "ncclRemoteError: A call failed possibly"),
         nccl("internal error", "ncclInternalError: Internal check failed.", "Socket recv failed while polling"),
@@ -77,6 +90,8 @@ MESSAGES = {
         "NCCL communicator was aborted on rank 1. ",
     ],
     "unclear": [
+        nccl2("unhandled cuda error (run with NCCL_DEBUG=INFO for details)"),
+        "NCCL operation failed\nThe device reports: CUDA error: unknown error",
         cuda("an illegal memory access was encountered"),
         cuda("unspecified launch failure"),
         cuda("misaligned address"),

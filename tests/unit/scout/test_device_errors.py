@@ -34,3 +34,32 @@ def test_the_output_of_an_abort(source: str, message: str, thread: str) -> None:
 def test_other_errors_are_not_the_devices(message: str) -> None:
     assert classify_device_error(message) is None
     assert abort_message(f"skipped a batch: CUDA out of memory\n  what():  {message}\n") == ""
+
+
+NCCL2_WAIT = "Waiting 15000ms for health check and flight recorder dump before aborting"
+NCCL2_ABORT = "Aborting process on rank 1 due to"
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ([f"{NCCL2_ABORT} error - nccl hit async error: remote process exited or there was a network error"], "peer"),
+        ([f"{NCCL2_ABORT} error - nccl hit async error: unhandled system error (run with NCCL_DEBUG=INFO)"], "peer"),
+        ([f"{NCCL2_ABORT} timeout - timeout watchdog detected operation timeout", NCCL2_WAIT], "peer"),
+        ([NCCL2_WAIT], "peer"),
+        (
+            [
+                "CUDA error during end event query: CUDA error: uncorrectable ECC error encountered",
+                f"{NCCL2_ABORT} error - timeout watchdog detected operation error",
+                NCCL2_WAIT,
+            ],
+            "hardware",
+        ),
+    ],
+    ids=["remote", "system", "timeout", "only the last line", "ecc"],
+)
+def test_an_abort_of_nccl2_is_judged_by_its_log_lines(lines: list[str], expected: str) -> None:
+    output = "".join(
+        f"[rank1]:[E104 12:00:00.0 ProcessGroupNCCL.cpp:1] [TC][rank=1][name=0] {line}\n" for line in lines
+    )
+    assert classify_device_error(abort_message(output)) == expected
