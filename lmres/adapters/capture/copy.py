@@ -37,7 +37,7 @@ from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.pinning import MemoryPinner, MemoryRegion, region_of
 from lmres.adapters.capture.state import CollectedState, CopyOptions, ItemCopy, TensorItem
 from lmres.adapters.capture.tensors import is_finite, plain_tensor_ops, view_as_bits
-from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.runtime import cuda_graphs, nccl_errors
 from lmres.errors import CaptureError
 
 FULL_CHECK_EVERY = 64
@@ -523,6 +523,10 @@ class PendingCopy:
         self.release()
         if self._error is not None:
             raise CaptureError(f"the state could not be copied: {self._error}") from self._error
+
+        if checks and (group := nccl_errors.failed_group()) is not None:
+            reason = f"NCCL has failed in process group {group}, so the values may come from an aborted collective"
+            return CopyResult(torn_reason=reason, finite=True, all_finite=True, blocking_ms=self.blocking_s * 1000)
 
         torn_reason = self._torn_reason or ""
         if not torn_reason and not all(check.is_unchanged for check in checks):

@@ -3,6 +3,7 @@
 import os
 import time
 
+from lmres.adapters.runtime import nccl_errors
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.link import messages
 from lmres.link.modules import pack
@@ -96,9 +97,18 @@ class Reporter:
     def report_and_exit(self, fault: messages.NumericalFaultDetected) -> None:
         """Report a numerical fault, and exit once the agent has a plan.
 
-        If the process is already crashing, this returns after the report and lets the crash end the process.
+        If NCCL has failed, that is reported instead, because an aborted collective explains any values. If the process
+        is already crashing, this returns after the report and lets the crash end the process.
         """
-        self._session.send(fault)
+        group = nccl_errors.failed_group()
+        if group is None:
+            self._session.send(fault)
+        elif not self._session.crashing:
+            text = f"NCCL operation failed in process group {group}, and has left invalid values"
+            now_ms = time.monotonic_ns() // 1_000_000
+            self._session.send(
+                messages.Crashed("torch.distributed.DistBackendError", text, (), self._session.step, now_ms)
+            )
         if not self._session.crashing:
             self._session.mark_crashing()
             self._session.wait_for_release()
