@@ -95,7 +95,7 @@ FEATURES = {
         """golden/detections properties/device_hangs properties/scout_* device/timeline */scout/activity */scout/hangs
         */scout/localize */scout/resume_timeouts */scout/peer_groups_and_links */rendezvous/hang_monitor
         */rendezvous/*inspection */rendezvous/stacks */rendezvous/detectors */adapters/worker_watch
-        */adapters/sampling
+        */adapters/sampling */adapters/flight_recorder
         */adapters/progress_page */adapters/call_site_profiler */adapters/timeline */system/thread_frames""",
     ),
     "stragglers": Feature(

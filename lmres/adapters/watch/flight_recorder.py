@@ -1,15 +1,22 @@
-"""Read torch's flight recorders, which keep the newest operations of all gloo groups and of all NCCL groups.
+"""Read torch's flight recorders, each of which keeps the newest operations of all groups of one backend.
 
 They record in C++ whether or not lmres reads them, so they add nothing to a step. Their counters can be read in a
 fraction of a millisecond. A dump of 2,000 entries takes about 75 ms, during which it holds the GIL.
 
-* gloo does not record sends and receives. Its entries have no state, and are *retired* when they end.
-* NCCL knows that an operation has started only if its group records a start event (``enable_start_events``).
-* The members of a coalesced NCCL operation have no state. A last entry with the same number has it.
+* gloo's entries are *retired* when they end. Older versions do not record its sends and receives.
+* ``ProcessGroupNCCL`` has its own recorder. The members of a batch have no state there. A last entry with the same
+  numbers has it, and that entry calls itself a collective even if the batch consists of sends and receives.
+* ``nccl2``, the default of torch 2.16, is recorded by a hook of the process group. An entry is completed up to a second
+  late. The entry of a launch that has raised an exception is never completed.
+
+No recorder knows by default that a GPU has started an operation (see ``launch_marks``).
 """
 
 import json
+import operator
 import os
+import time
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -17,6 +24,9 @@ import torch
 
 DEFAULT_CAPACITY = 2000
 CAPACITY_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+EVENT_CACHE_VARIABLES = ("TORCH_NCCL_CUDA_EVENT_CACHE",)
+_HOOKED_BACKENDS = ("nccl2", "nccl-lazy")
+_OP_NAMES = {"all_to_all_single": "alltoall_base", "all_to_all": "alltoall"}
 _DTYPE_NAMES = {"Float": "float32", "Double": "float64", "Half": "float16", "Long": "int64", "Int": "int32"}
 _DTYPE_NAMES |= {"Short": "int16", "Char": "int8", "Byte": "uint8"}
 
@@ -43,48 +53,88 @@ class RecordedOp(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlightRecorder:
-    """One of torch's flight recorders.
+    """The flight recorders for one type of device.
 
     Attributes:
-        backend: The backend whose operations it records.
-        dump_function: The name of the function in ``torch._C._distributed_c10d`` that dumps it as JSON.
+        backends: The backends whose operations they record. ``nccl`` stands for ``ProcessGroupNCCL`` here, although a
+            group that was created with that name may use ``nccl2``.
         min_capacity: The number of entries that holds all unfinished operations.
+        is_ordered: Whether the collectives of a group end in the order of their launch.
     """
 
-    backend: str
-    dump_function: str
+    backends: tuple[str, ...]
     min_capacity: int
+    is_ordered: bool
 
-    def counters(self) -> dict[str, dict[str, str]]:
+    def counters(self) -> dict[tuple[str, str], dict[str, str]]:
         """Return the numbers of the last launched, started and completed operation of each group that was used."""
-        if not hasattr(torch._C._distributed_c10d, self.dump_function):  # torch was built without the backend
-            return {}
-        counters: dict[str, dict[str, str]] = self._dump(has_entries=False).get("pg_status", {})
-        return counters
+        return {
+            (backend, group): numbers
+            for backend in self.backends
+            for group, numbers in _dump(backend, has_entries=False).get("pg_status", {}).items()
+        }
 
     def problem(self) -> str:
-        """Return why this recorder cannot replace the counting of operations, or an empty string."""
+        """Return why these recorders cannot replace the counting of operations, or an empty string."""
         variable = next((name for name in CAPACITY_VARIABLES if name in os.environ), None)
         capacity = os.environ[variable].strip() if variable else str(DEFAULT_CAPACITY)
         if capacity.isdigit() and int(capacity) < self.min_capacity:
             return f"{variable} is {capacity}, and torch's flight recorder needs at least {self.min_capacity} entries"
         if not any(int(group["last_enqueued_collective"]) > 0 for group in self.counters().values()):
-            return f"torch's flight recorder does not follow the {self.backend} operations"
+            return f"torch's flight recorder does not follow the {self.backends[0]} operations"
+        if any(map(_may_query_freed_events, self.backends)):
+            return f"{EVENT_CACHE_VARIABLES[0]} is off, and reading this torch's flight recorder could then crash"
+        if any(entry["retired"] and entry["state"] != "completed" for entry in self._entries(_HOOKED_BACKENDS)):
+            return f"torch's flight recorder does not learn when all {self.backends[0]} operations end"
         return ""
 
     def operations(self) -> list[RecordedOp]:
         """Return the recorded operations, oldest first."""
-        entries = self._dump(has_entries=True).get("entries", ()) if self.counters() else ()
-        last_entries = {(entry["pg_id"], entry["collective_seq_id"], entry["p2p_seq_id"]): entry for entry in entries}
-        return list(map(_to_operation, last_entries.values()))
+        operations = sorted(to_operations(self._entries(self.backends)), key=operator.attrgetter("created_ns"))
+        if not self.is_ordered:
+            return operations
+        last_ended = {op.group: op.number for op in operations if op.has_ended and op.number}
+        return [
+            op._replace(has_started=True, has_ended=True) if 0 < op.number < last_ended.get(op.group, 0) else op
+            for op in operations
+        ]
 
-    def _dump(self, *, has_entries: bool) -> dict[str, Any]:
-        dump: dict[str, Any] = json.loads(getattr(torch._C._distributed_c10d, self.dump_function)(has_entries, False))
-        return dump
+    def _entries(self, backends: Sequence[str]) -> list[dict[str, Any]]:
+        used = {
+            backend for backend, _ in self.counters() if backend in backends and not _may_query_freed_events(backend)
+        }
+        return [entry for backend in sorted(used) for entry in _dump(backend, has_entries=True).get("entries", ())]
 
 
-HOST = FlightRecorder(backend="gloo", dump_function="_dump_fr_trace_json", min_capacity=32)
-DEVICE = FlightRecorder(backend="nccl", dump_function="_dump_nccl_trace_json", min_capacity=512)
+HOST = FlightRecorder(backends=("gloo",), min_capacity=32, is_ordered=False)
+DEVICE = FlightRecorder(backends=("nccl", *_HOOKED_BACKENDS), min_capacity=512, is_ordered=True)
+
+
+def _dump(backend: str, *, has_entries: bool) -> dict[str, Any]:
+    """Return a backend's recorder, or an empty dictionary if this torch has none."""
+    name = "_dump_nccl_trace_json" if backend == "nccl" else "_dump_fr_trace_json"
+    function = getattr(torch._C._distributed_c10d, name, None)
+    arguments = (backend,) if backend in _HOOKED_BACKENDS else ()
+    if function is None or (arguments and "backend:" not in function.__doc__):  # the docstring has the signature
+        return {}
+    dump: dict[str, Any] = json.loads(function(has_entries, False, *arguments))
+    return dump
+
+
+def _may_query_freed_events(backend: str) -> bool:
+    """Up to torch 2.13, a dump queries NCCL's events outside the recorder's lock. Only the cache keeps them alive."""
+    return backend == "nccl" and is_switched_off(EVENT_CACHE_VARIABLES) and torch.__version__ < (2, 14)
+
+
+def is_switched_off(variables: Sequence[str]) -> bool:
+    """Return whether the first of these environment variables that is set has a value that torch reads as false."""
+    value = next((os.environ[name] for name in variables if name in os.environ), "")
+    return value.lower() in ("0", "n", "no", "f", "false")
+
+
+def unix_time_ns() -> int:
+    """Return the time on the flight recorder's clock."""
+    return time.clock_gettime_ns(time.CLOCK_REALTIME)
 
 
 def backends_of(process_group: torch.distributed.ProcessGroup) -> dict[str, str]:
@@ -99,16 +149,23 @@ def process_groups() -> dict[str, torch.distributed.ProcessGroup]:
     return {name: process_group for process_group, name in names.items() if process_group.size() > 1}
 
 
-def enable_start_events(process_group: torch.distributed.ProcessGroup) -> None:
-    """Make NCCL record a CUDA event before each kernel of a group, as ``TORCH_NCCL_ENABLE_TIMING`` does.
-
-    Without it, a GPU that hangs in its own kernel looks the same as the GPUs that wait for it in the next collective.
-    """
-    if DEVICE.backend in backends_of(process_group).values():
-        process_group._enable_collectives_timing()
+def group_count() -> int:
+    """Return the number of this rank's process groups."""
+    return len(torch.distributed.distributed_c10d._world.pg_names)
 
 
-def _to_operation(entry: dict[str, Any]) -> RecordedOp:
+def to_operations(entries: Iterable[dict[str, Any]]) -> list[RecordedOp]:
+    """Return one operation for each entry of a dump, or for each batch of entries."""
+    batches: dict[tuple[str, int, int, int], list[dict[str, Any]]] = {}
+    for entry in entries:
+        backend, _, title = entry["profiling_name"].partition(":")
+        key = (backend, entry["pg_id"], entry["collective_seq_id"], entry["p2p_seq_id"])
+        if title != "coalesced" or key in batches:  # otherwise the members that show its kind were overwritten
+            batches.setdefault(key, []).append(entry)
+    return [_to_operation(batch[-1], is_transfer=batch[0]["is_p2p"]) for batch in batches.values()]
+
+
+def _to_operation(entry: dict[str, Any], *, is_transfer: bool) -> RecordedOp:
     name = entry["profiling_name"].partition(":")[2].partition(" ")[0].strip("_")
     shape = ""
     if entry["input_sizes"] and "coalesced" not in name:
@@ -117,8 +174,8 @@ def _to_operation(entry: dict[str, Any]) -> RecordedOp:
     has_ended = entry["retired"] or entry["state"] == "completed"
     return RecordedOp(
         group=entry["process_group"][0],
-        number=0 if entry["is_p2p"] else entry["collective_seq_id"],
-        name=name.replace("all_to_all", "alltoall").replace("all_", "all"),
+        number=0 if is_transfer else entry["collective_seq_id"],
+        name=_OP_NAMES.get(name) or name.replace("all_", "all"),
         shape=shape,
         created_ns=entry["time_created_ns"],
         has_started=has_ended or entry["state"] == "started",

@@ -109,7 +109,7 @@ def _wrap_phases(watch: WorkerWatch, sampler: StepSampler) -> None:
 
     def wrap_destroy(original: Callable[..., object]) -> Callable[..., object]:
         def destroy(*args: object, **kwargs: object) -> object:
-            sampler.on_group_destroyed()
+            sampler.on_group_destroyed(args[0] if args else kwargs.get("group"))
             return watch.run_step_phase(COLLECTIVE, original, args, kwargs)
 
         return destroy

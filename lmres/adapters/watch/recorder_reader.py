@@ -13,6 +13,7 @@ The thread needs the GIL. Without it, the agent finds the table stale (see ``lmr
 
 import atexit
 import bisect
+import math
 import threading
 import time
 from collections import deque
@@ -24,8 +25,9 @@ from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch import flight_recorder, terminate_handler
 from lmres.adapters.watch.collectives import CollectiveRecorder, is_launching_at
-from lmres.adapters.watch.flight_recorder import DEVICE, HOST, RecordedOp
+from lmres.adapters.watch.flight_recorder import DEVICE, HOST, RecordedOp, unix_time_ns
 from lmres.adapters.watch.groups import WatchedGroup, global_ranks, write_header, write_op
+from lmres.adapters.watch.launch_marks import LaunchMarks
 from lmres.adapters.watch.worker_watch import WorkerWatch, sequence_number
 from lmres.link import page as layout
 from lmres.scout.hangs.report import MAX_RECENT_OPS
@@ -36,11 +38,6 @@ STALL_S = 5.0
 READ_TIMEOUT_S = 2.0
 MAX_STEP_ENDS = 64
 _RECORDERS = {"cpu": HOST, "cuda": DEVICE}
-
-
-def unix_time_ns() -> int:
-    """Return the time on the flight recorder's clock."""
-    return time.clock_gettime_ns(time.CLOCK_REALTIME)
 
 
 class RecorderReader:
@@ -66,7 +63,8 @@ class RecorderReader:
         self._requested = threading.Event()
         self._answered = threading.Event()
         self._is_stopped = False
-        self._start_events_since_ns: dict[str, int] = {}
+        self._marks = LaunchMarks()
+        self._group_count = 0
         self._graph_recorded_ns = 0
         # Only the background thread uses these attributes.
         self._event_count = 0
@@ -75,6 +73,7 @@ class RecorderReader:
         self._device_position: object = None
         self._device_moved_s = 0.0
         self._dumped_position: object = None
+        self._next_dump_s = math.inf
 
     # -- the training thread ------------------------------------------------------------------------------------------
 
@@ -85,7 +84,7 @@ class RecorderReader:
             if name in groups:
                 recorder = _RECORDERS[device_type]
                 backend = flight_recorder.backends_of(groups[name]).get(device_type)
-                if backend != recorder.backend:
+                if backend not in recorder.backends:
                     return f"torch's flight recorder does not follow the {backend} backend on {device_type}"
                 if problem := recorder.problem():
                     return problem
@@ -94,20 +93,44 @@ class RecorderReader:
     def follow_groups(self) -> None:
         """Look up the backends that the program uses. Call it before the hooks for collectives are removed."""
         groups = flight_recorder.process_groups()
-        self._enable_start_events(groups)
+        self._mark_launches(groups)
         used = [
             (groups[name]._get_backend(torch.device(device_type)), use)
             for (name, device_type), use in list(self._collectives.uses.items())
-            if name in groups and flight_recorder.backends_of(groups[name]).get(device_type) in ("gloo", "nccl")
+            if name in groups
+            and flight_recorder.backends_of(groups[name]).get(device_type) in (*HOST.backends, *DEVICE.backends)
         ]
         self.training_backends = [backend for backend, use in used if not use.is_in_background]
         self._watch.reducing_backends = [backend for backend, use in used if use.is_reducing]
 
-    def release_groups(self) -> None:
-        """Drop the references to backends, because the program destroys a process group."""
+    def follow_new_groups(self) -> None:
+        """Mark the launches of the groups that the program has created since the last step."""
+        if self._watch.timeline.enabled and flight_recorder.group_count() != self._group_count:
+            self._mark_launches(flight_recorder.process_groups())
+
+    def _mark_launches(self, groups: Mapping[str, torch.distributed.ProcessGroup]) -> None:
+        """Have an event recorded before each launch in the NCCL groups that only the training loop uses."""
+        timeline = self._watch.timeline
+        if not timeline.enabled:
+            return
+        self._group_count = flight_recorder.group_count()
+        shared = {name for (name, _), use in list(self._collectives.uses.items()) if use.is_in_background}
+        marked = {
+            name: group
+            for name, group in groups.items()
+            if name not in shared and flight_recorder.backends_of(group).get("cuda") in DEVICE.backends
+        }
+        self._marks.follow(marked, timeline.device)
+
+    def release_groups(self, destroyed: object) -> None:
+        """Drop the references to backends, because the program destroys a process group, or all if that is None."""
         self.training_backends = []
         self._watch.reducing_backends = []
-        self._start_events_since_ns = {}
+        if destroyed is None or destroyed is torch.distributed.group.WORLD:
+            self._marks.release()
+        for name, group in flight_recorder.process_groups().items():
+            if group is destroyed:
+                self._marks.release(name)
 
     def start(self) -> None:
         """Take over the page's table of process groups."""
@@ -124,6 +147,7 @@ class RecorderReader:
     def _stop(self) -> None:
         """Join the thread. A thread that is inside torch at interpreter exit aborts the process."""
         self._is_stopped = True
+        self._marks.release()
         self._requested.set()
         if self._thread.is_alive():
             self._thread.join(READ_TIMEOUT_S)
@@ -165,11 +189,6 @@ class RecorderReader:
             self._requested.set()
             self._answered.wait(READ_TIMEOUT_S)
 
-    def _enable_start_events(self, groups: Mapping[str, torch.distributed.ProcessGroup]) -> None:
-        for name in groups.keys() - self._start_events_since_ns.keys():
-            flight_recorder.enable_start_events(groups[name])
-            self._start_events_since_ns[name] = unix_time_ns()
-
     # -- the background thread ----------------------------------------------------------------------------------------
 
     def _run(self) -> None:
@@ -183,7 +202,7 @@ class RecorderReader:
                 self._follow_host(is_requested=is_requested)
                 is_stalled = self._watch.timeline.enabled and self._follow_device()
                 if is_requested or is_stalled:
-                    self._read()
+                    self._read(is_requested=is_requested)
                     self._answered.set()
         except Exception as error:
             self._watch.disable(error)
@@ -229,12 +248,16 @@ class RecorderReader:
             timeline.record_state(None, has_progressed=True)
         return time.monotonic() >= self._device_moved_s + STALL_S
 
-    def _read(self) -> None:
-        """Dump the recorders into the table, unless they are unchanged since the last dump."""
+    def _read(self, *, is_requested: bool) -> None:
+        """Dump the recorders into the table, unless they are unchanged since the last dump.
+
+        The counters do not show each start and end on a GPU, so a dump with unfinished operations there expires.
+        """
         timeline = self._watch.timeline
         event_count = self._read_event_count()
         position = (HOST.counters(), DEVICE.counters())
-        if position != self._dumped_position:
+        is_expired = time.monotonic() >= self._next_dump_s or (is_requested and self._next_dump_s < math.inf)
+        if position != self._dumped_position or is_expired:
             groups = flight_recorder.process_groups()
             on_device: list[RecordedOp] = []
             if timeline.enabled:
@@ -242,18 +265,13 @@ class RecorderReader:
                     if not may_query:
                         return
                     on_device = [op for op in DEVICE.operations() if op.created_ns > self._graph_recorded_ns]
-                on_device = [self._with_known_start(op) for op in on_device if op.group in groups]
+                    pending_ns = timeline.pending_mark_ns + unix_time_ns() - time.monotonic_ns()
+                    on_device = self._marks.with_starts([op for op in on_device if op.group in groups], pending_ns)
                 timeline.record_state(self._device_state(on_device))
-                self._enable_start_events(groups)
+            self._next_dump_s = math.inf if all(op.has_ended for op in on_device) else time.monotonic() + STALL_S
             self._write_table(groups, [op for op in HOST.operations() if op.group in groups], on_device)
             self._dumped_position = position
         layout.SIGHTING.pack_into(self._session.page, layout.TABLE_READ_OFFSET, event_count + 1, time.monotonic_ns())
-
-    def _with_known_start(self, op: RecordedOp) -> RecordedOp:
-        """Assume that an operation without a start event has started, so that a GPU that waits is never blamed."""
-        if op.created_ns > self._start_events_since_ns.get(op.group, op.created_ns):
-            return op
-        return op._replace(has_started=True)
 
     def _device_state(self, operations: Sequence[RecordedOp]) -> str | None:
         """Return the GPU's state from its oldest unfinished operation, or None if all have ended.

@@ -159,6 +159,8 @@ class StepSampler:
                 self._begin_survey(now_ns)
             if watch.is_detailed or (self._survey_end_ns and now_ns >= self._next_burst_ns):
                 self._choose_hooks(step, now_ns)
+            elif not self._is_counting:
+                self.reader.follow_new_groups()
         except Exception as error:
             watch.handle_error(error)
 
@@ -279,9 +281,9 @@ class StepSampler:
         if self._watch.enabled and not self._watch.is_detailed:
             self._collectives.install()
 
-    def on_group_destroyed(self) -> None:
+    def on_group_destroyed(self, group: object) -> None:
         """Release the backends. The next step is recorded, to find those that remain or replace them."""
-        self.reader.release_groups()
+        self.reader.release_groups(group)
         self._record_this_step()
 
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import math
 import os
 import threading
 import time
@@ -316,6 +317,16 @@ class DeviceTimeline:
         """Whether the device has yet to complete a span, other than that of a launch which is still running."""
         spans = self._spans.copy()
         return any(span.kind != LAUNCH or span.end is not None for span in spans)
+
+    @property
+    def device(self) -> int:
+        """The index of the device on which the last collective was launched."""
+        return self._device
+
+    @property
+    def pending_mark_ns(self) -> float:
+        """The host time of the oldest mark that the device had not reached at the last poll, or infinity."""
+        return next((span.queued_ns for span in self._spans.copy() if span.kind == MARK), math.inf)
 
     @property
     def last_tag(self) -> object:
