@@ -23,6 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -89,9 +90,18 @@ class Communicator:
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = FOREVER
         options.config.blocking = 0
+        binding = {}
+        if dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
+            # By default, nccl2 connects in its constructor, on a GPU that it derives from the rank. The timeout is the
+            # only way to end an attempt to connect.
+            options.lazy_init = True
+            options._timeout = timedelta(seconds=INIT_TIMEOUT_S)
+            binding = {"device_id": device}
         with _passive_watchdog():
-            self._group = dist.ProcessGroupNCCL(store, rank, size, options)
+            self._group = dist.ProcessGroupNCCL(store, rank, size, options, **binding)
         self._stream = torch.cuda.Stream(device)
+        self._has_failed_wait = False
+        self._has_aborted = threading.Event()
 
     @staticmethod
     def accepts(tensor: torch.Tensor) -> bool:
@@ -100,18 +110,26 @@ class Communicator:
 
     def all_reduce(self, tensor: torch.Tensor, operation: dist.ReduceOp) -> Callable[[], bool]:
         """Launch an in-place all-reduce, and return a function that polls whether its kernel has completed."""
+        options = allreduce_options(operation)
+        options.timeout = FOREVER
         with torch.cuda.device(tensor.device):
-            work = self._group.allreduce([tensor], allreduce_options(operation))
-            with torch.cuda.stream(self._stream):  # wait on a side stream, so that the program keeps computing
-                work.wait()
+            work = self._group.allreduce([tensor], options)
+            try:
+                with torch.cuda.stream(self._stream):  # wait on a side stream, so that the program keeps computing
+                    work.wait()
+            except dist.DistBackendError:  # nccl2 does not wait for a work that has failed, but its kernel may run
+                self._has_failed_wait = True
+                return self._has_aborted.is_set
         is_completed: Callable[[], bool] = self._stream.record_event().query
         return is_completed
 
     def has_failed(self) -> bool:
-        return bool(self._group.get_error().name != "SUCCESS")
+        return self._has_failed_wait or self._group.get_error().name != "SUCCESS"
 
     def abort(self) -> None:
+        """End all kernels, and wait for that."""
         self._group.abort()
+        self._has_aborted.set()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -197,7 +215,9 @@ class NcclGroup(DeviceGroup):
                 raise GroupBroken("the process group was aborted")
             try:
                 work = _KernelWork(communicator.all_reduce(tensor, options.reduceOp), tensor.nbytes)
-            except dist.DistBackendError as error:
+            except RuntimeError as error:
+                if not isinstance(error, dist.DistBackendError) and "NCCL" not in str(error):  # nccl2 has no own type
+                    raise
                 self.abort()
                 raise GroupBroken(str(error)) from error
         self._pending_works.append(work)
