@@ -80,7 +80,7 @@ class Missing(Exception):
 def prepare(parts_by_test: Mapping[str, str]) -> None:
     """Install what these tests need, so that their durations do not include the installation."""
     add_layers(set(parts_by_test.values()))
-    names = {test.rpartition("[")[2].rstrip("]") for test, part in parts_by_test.items() if part == "matrix"}
+    names = {re.split(r"[-[]", test)[-1].rstrip("]") for test, part in parts_by_test.items() if part == "matrix"}
     for name in sorted((names & ENVIRONMENTS.keys()) | (OTHERS.keys() & parts_by_test.values())):
         print(f"updating the environment {name}", flush=True)
         try:

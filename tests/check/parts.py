@@ -111,6 +111,7 @@ ALONE = {
     "contract/adapters/test_worker_watch.py::test_time_waiting_for_others_is_separate",
     "e2e/shutdown/test_completion.py::test_a_teardown_that_never_ends_is_a_hang",
     "e2e/shutdown/test_completion.py::test_an_upload_after_the_end_is_reported_and_not_ended",
+    "e2e/hangs/test_device_backends.py",
     "e2e/hangs/test_device_hangs.py",
     "e2e/gpu/test_cuda_graphs.py::test_a_host_that_never_starts_its_replay_is_named",
     "e2e/stragglers/test_device_stragglers.py",

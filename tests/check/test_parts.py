@@ -34,11 +34,11 @@ def test_the_part_and_the_check_of_a_new_test(test, part, check):
 def test_the_simulated_device_knows_the_pinned_torch() -> None:
     """Otherwise its tests would be skipped everywhere."""
     (pinned,) = re.findall(r"^torch==(\d+\.\d+)", (parts.ROOT / "constraints.txt").read_text(), re.MULTILINE)
-    assert pinned in needs.BUILDS["KNOWN_TORCH"]
+    assert pinned in needs.BUILDS["KNOWN_BUILDS"]
 
 
 def test_only_tests_of_the_simulated_device_are_skipped_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    reason = needs.BUILDS["why_unknown"](needs.BUILDS["KNOWN_TORCH"][0], is_for_gpus=True)
+    reason = needs.BUILDS["why_unknown"]("2.13.0", build="CUDA")
     monkeypatch.setattr(needs, "why_no_device", lambda: reason)
     monkeypatch.delenv("REAL_GPUS", raising=False)
     tests = ("device/test_new.py::test_new", "e2e/gpu/test_device_new.py::test_new", "e2e/test_new.py::test_new")

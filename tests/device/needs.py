@@ -24,4 +24,4 @@ def why_skipped(test: str) -> str:
 @cache
 def why_no_device() -> str:
     torch = runpy.run_path(str(Path(find_spec("torch").origin).with_name("version.py")))  # an import takes seconds
-    return BUILDS["why_unknown"](torch["__version__"], is_for_gpus=bool(torch["cuda"] or torch["hip"]))
+    return BUILDS["why_unknown"](torch["__version__"], build=BUILDS["build_of"](torch))

@@ -1,10 +1,11 @@
-"""The simulated NCCL behaves as torch's ``ProcessGroupNCCL`` does, and shows the bugs that a real one would."""
+"""The simulated NCCL behaves as the installed torch's backend does, and shows the bugs that a real one would."""
 
 import signal
 from subprocess import CompletedProcess
 
 import pytest
 
+from lmres.scout.evidence import ABORT_TYPE, abort_message, classify_exception
 from tests.device import kit
 from tests.support.messages import mentions
 
@@ -17,7 +18,8 @@ CASES = (
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory: pytest.TempPathFactory) -> list[CompletedProcess[str]]:
     store = str(tmp_path_factory.mktemp("nccl") / "store")
-    return kit.run_ranks(kit.PROGRAMS / "nccl_cases.py", 2, store, *CASES, "dead_peer", check=False)
+    env = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0"}
+    return kit.run_ranks(kit.PROGRAMS / "nccl_cases.py", 2, store, *CASES, "dead_peer", env=env, check=False)
 
 
 def test_two_ranks_pass_all_cases(ranks: list[CompletedProcess[str]]) -> None:
@@ -27,4 +29,6 @@ def test_two_ranks_pass_all_cases(ranks: list[CompletedProcess[str]]) -> None:
 
 def test_a_dead_peer_is_noticed_only_by_the_watchdog(ranks: list[CompletedProcess[str]]) -> None:
     assert ranks[0].returncode == -signal.SIGABRT
-    assert mentions(ranks[0].stderr, "Watchdog caught collective operation timeout", "OpType=ALLREDUCE")
+    message = abort_message(ranks[0].stderr)
+    assert mentions(message, "timeout"), ranks[0].stderr
+    assert classify_exception(type_name=ABORT_TYPE, message=message).weight == "secondary"

@@ -6,7 +6,7 @@ from tests.device import kit
 
 PROGRAM = """
     import os, threading, time
-    from fakecuda.nccl.group import ProcessGroupNCCL as Simulated
+    from fakecuda.nccl.communicator import Communicator as Simulated, backends
     from lmres import quorum
     from lmres.quorum.collectives.nccl import NcclGroup, NcclAvailability
     from lmres.quorum.collectives.gloo import allreduce_options
@@ -14,7 +14,8 @@ PROGRAM = """
     launches, launch = [], Simulated.launch
 
     def noting(self, operations, *arguments, **settings):
-        launches.append((operations[0].inputs[0].numel(), getattr(self.options.config, "blocking", None)))
+        (config,) = (each.options.config for each in backends if each.communicator is self)
+        launches.append((operations[0].inputs[0].numel(), 0 if getattr(config, "blocking", 1) == 0 else None))
         return launch(self, operations, *arguments, **settings)
 
     def settings():

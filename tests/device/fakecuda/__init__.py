@@ -1,4 +1,4 @@
-"""A simulated CUDA device for torch's CPU wheel. Importing this package installs it; its first use initializes it.
+"""A simulated CUDA device. Importing this package installs it; its first use initializes it.
 
 ``tests/device/README.md`` says what it models, and has the map of these modules.
 """
@@ -8,13 +8,13 @@ import torch._dynamo  # its import must see torch as it is
 from . import api, cuda_build, graphs, guard, nccl, operators, pinned, tables
 from .copies import hold_copies
 from .counters import host_syncs, registrations, stats, syncs
-from .faults import busy, device_assert, hang, limit_memory, slow_down
+from .faults import busy, cut_link, device_assert, hang, limit_memory, slow_down
 from .streams import Event, Stream, current_stream, default, launch, settle, stream
 from .tensors import host
 
 __all__ = [
-    "Event", "Stream", "busy", "current_stream", "default", "device_assert", "hang", "hold_copies", "host",
-    "host_syncs", "launch", "limit_memory", "registrations", "settle", "slow_down", "stats", "stream", "syncs",
+    "Event", "Stream", "busy", "current_stream", "cut_link", "default", "device_assert", "hang", "hold_copies",
+    "host", "host_syncs", "launch", "limit_memory", "registrations", "settle", "slow_down", "stats", "stream", "syncs",
 ]  # fmt: skip
 
 tables.install()

@@ -78,6 +78,7 @@ def install() -> None:
         "init": context.open_driver,
         "getDeviceCount": _device_count,
         "getDevice": lambda: 0,
+        "getCurrentStream": lambda index: (_current_stream().stream_id, 0, 1),
         "setDevice": _use_device,
         "hasPrimaryContext": lambda index: torch.cuda.is_initialized(),
         "getArchFlags": lambda: "sm_90",
@@ -115,6 +116,7 @@ def install() -> None:
     # torch's own would return a stream that cannot take an ``Event`` of ours.
     torch.accelerator.current_stream = partial(_current_stream)
     torch._dynamo.trace_rules.add(__package__)  # the compiler must not take the device for a part of the program
+    torch._C._CudaEventBase = streams.Event
     torch.Generator = generators.Generator
     torch.Tensor.record_stream = tensors.record_stream
     torch.UntypedStorage.__new__ = staticmethod(_new_storage)

@@ -3,33 +3,24 @@
 from __future__ import annotations
 
 import platform
+from collections.abc import Mapping
 
-KNOWN_TORCH = ("2.13",)
-"""The releases whose C++ tables ``tables`` knows."""
-KNOWN_CUDA_TORCH = ("2.16",)
-"""The releases whose build for CUDA it can use too (``cuda_build``), because TorchTitan 0.4 needs them. The rest of the
-tests do not run with these."""
+KNOWN_BUILDS = {"2.13": "CPU", "2.16": "CUDA"}
+"""The releases whose C++ tables (``tables``) and NCCL backend (``nccl``) the simulator knows, and the build of each."""
 
 
-def is_known_cuda_build(version: str, *, is_for_cuda: bool) -> bool:
-    return is_for_cuda and _release(version) in KNOWN_CUDA_TORCH and _machine() == "Linux x86_64"
+def build_of(version_module: Mapping[str, object]) -> str:
+    """Return the kind of a build, given the variables of ``torch/version.py``."""
+    return "ROCm" if version_module["hip"] else "CUDA" if version_module["cuda"] else "CPU"
 
 
-def why_unknown(version: str, *, is_for_gpus: bool) -> str:
-    """Return why the simulated device is not fully supported with this torch on this machine; "" if it can."""
-    machine = _machine()
-    if _release(version) in KNOWN_TORCH and not is_for_gpus and machine == "Linux x86_64":
+def why_unknown(version: str, *, build: str) -> str:
+    """Return why the simulated device cannot run with this torch on this machine; "" if it can."""
+    machine = f"{platform.system()} {platform.machine()}"
+    if KNOWN_BUILDS.get(".".join(version.split(".")[:2])) == build and machine == "Linux x86_64":
         return ""
+    known = " or ".join(f"the {kind} wheel of torch {release}" for release, kind in KNOWN_BUILDS.items())
     return (
-        f"fakecuda changes C++ tables of torch, and does not know those of torch {version} "
-        f"{'for GPUs ' if is_for_gpus else ''}on {machine}. It needs the CPU wheel of torch {' or '.join(KNOWN_TORCH)} "
-        "on Linux x86_64. Install that, or extend tests/device/fakecuda/tables.py."
+        f"fakecuda changes C++ tables of torch, and does not know those of torch {version} for {build} on {machine}. "
+        f"It needs {known} on Linux x86_64. Install that, or extend tests/device/fakecuda/tables.py."
     )
-
-
-def _release(version: str) -> str:
-    return ".".join(version.split(".")[:2])
-
-
-def _machine() -> str:
-    return f"{platform.system()} {platform.machine()}"

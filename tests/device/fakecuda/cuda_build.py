@@ -1,7 +1,7 @@
 """Hide the CUDA code of a torch that was built for GPUs, so that the build behaves as the CPU wheel does.
 
 The other modules replace the device guard, the hooks and the functions of ``torch.cuda`` in any build. What remains are
-the kernels that are registered for CUDA, and cuDNN.
+the kernels that are registered for CUDA, cuDNN, and DDP's timer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch._ops import OpOverload
 
-from . import operators
+from . import operators, tables
 
 _NO_KERNELS = torch._C.DispatchKeySet(torch._C.DispatchKey.IPU)
 """A backend without kernels of its own. Dispatching to it selects an operator's composite kernel."""
@@ -44,4 +44,5 @@ def install() -> None:
             _libraries[namespace].impl(op, kernel, "CUDA", allow_override=True)
             if full_name in implicit:  # autograd must see the parts, because the fused backward exists only for CUDA
                 _libraries[namespace].impl(op, partial(op._op_dk, _IMPLICIT), "AutogradCUDA", allow_override=True)
+    tables.remove_ddp_timer()
     torch.backends.cudnn.enabled = False

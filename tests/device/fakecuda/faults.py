@@ -8,6 +8,7 @@ import time
 
 from . import context, streams
 from .allocator import allocator
+from .nccl import links
 
 CLOCK_HZ = 1e9
 """For ``torch.cuda._sleep``."""
@@ -41,6 +42,14 @@ def device_assert() -> None:
         context.break_device(context.ASSERT)
 
     streams.launch(fail)
+
+
+def cut_link(*, is_reported: bool) -> None:
+    """Drop all of this rank's NCCL traffic, once the current stream gets here.
+
+    With ``is_reported``, NCCL has an asynchronous error as soon as this rank sends something.
+    """
+    streams.launch(lambda: links.cut(is_reported=is_reported))
 
 
 def limit_memory(nbytes: int) -> None:

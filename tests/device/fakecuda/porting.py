@@ -29,7 +29,7 @@ from torch.distributed import device_mesh
 from torch.utils._pytree import tree_leaves, tree_map
 
 from . import context, operators
-from .nccl.dispatch import _nccl_of
+from .nccl.communicator import nccl_of
 
 # lmres treats the frames of libraries as a part of the program. These wrappers must count as torch's own.
 __name__ = "torch.fakecuda_porting"
@@ -129,7 +129,7 @@ def _init_process_group(original: Function, /, *args: Any, **kwargs: Any) -> Non
     kwargs["backend"] = os.environ.get("FAKECUDA_BACKEND", "nccl")
     original(**dict(zip(("init_method", "timeout", "world_size", "rank"), args[1:], strict=False)), **kwargs)
     # The simulated NCCL connects with Python's sockets, which lmres refuses in a warm-up iteration. So connect now.
-    if type(dist.group.WORLD) is dist.ProcessGroup and (backend := _nccl_of(dist.group.WORLD)) is not None:
+    if type(dist.group.WORLD) is dist.ProcessGroup and (backend := nccl_of(dist.group.WORLD)) is not None:
         backend.eager_connect_single_device(context.DEVICE)
 
 

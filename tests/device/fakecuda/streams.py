@@ -47,10 +47,14 @@ class Stream(torch.Stream):
     """``launched`` and ``completed`` count its operations. ``lag_s`` may be changed at any time. While ``capture`` is
     set, launches go there and nothing is queued."""
 
-    def __new__(cls, *_: Any, **__: Any) -> Stream:
+    def __new__(cls, *_: Any, stream_id: int | None = None, **__: Any) -> Stream:
+        if stream_id is not None:
+            return by_id[stream_id]
         return super().__new__(cls, stream_id=next(_ids), device_index=0, device_type=_CUDA)
 
-    def __init__(self, device: Any = None, priority: int = 0, lag_s: float = LAG_S) -> None:
+    def __init__(self, device: Any = None, priority: int = 0, lag_s: float = LAG_S, **existing: int) -> None:
+        if existing:
+            return
         self.cuda_stream = self.stream_id
         if self.stream_id:  # the default stream exists before CUDA is initialized
             context.enter()

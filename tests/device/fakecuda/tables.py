@@ -5,8 +5,8 @@
 - The virtual table of the CUDA hooks says that there is a device, and names the allocator of pinned memory.
 
 A wrong place would crash the process, so ``check`` comes first. To accept another version of torch, compare
-``AcceleratorHooksInterface.h``, ``Allocator.h``, ``DeviceGuardImplInterface.h``, ``StorageImpl.h``,
-``Backend.hpp`` and ``DeviceType.h`` with the numbers here, and add it to ``builds``.
+``AcceleratorHooksInterface.h``, ``Allocator.h``, ``DeviceGuardImplInterface.h``, ``StorageImpl.h`` and
+``DeviceType.h`` with the numbers here, and add it to ``builds``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from .builds import is_known_cuda_build, why_unknown
+from .builds import build_of, why_unknown
 
 GUARDS, CUDA_GUARD, PRIVATE_GUARD = 21, 1, 20
 IS_BUILT, IS_AVAILABLE, HAS_PRIMARY_CONTEXT, INIT, PINNED_ALLOCATOR = 2, 3, 4, 5, 12
@@ -37,15 +37,12 @@ ALLOCATE = 2
 """A place in that of ``c10::Allocator``."""
 STORAGE_ADDRESS, STORAGE_SIZE = 16, 48
 """Offsets in ``c10::StorageImpl``."""
-BACKEND_RANK = 16
-"""The offset of the rank in ``c10d::Backend``. The size follows it."""
 _HEADER, _COPIED = 2, 97
 """A virtual table has two words before its functions. None of these tables is longer than the copy."""
 
 
 def check(version: str = torch.__version__) -> None:
-    why = why_unknown(version, is_for_gpus=torch.backends.cuda.is_built())
-    if why and not is_known_cuda_build(version, is_for_cuda=bool(torch.version.cuda)):
+    if why := why_unknown(version, build=build_of(vars(torch.version))):
         raise ImportError(why)
     probe = torch.UntypedStorage(123)
     words = [c_int64.from_address(probe._cdata + offset).value for offset in (STORAGE_ADDRESS, STORAGE_SIZE)]
@@ -77,13 +74,17 @@ def set_pinned_allocator(allocate: Callable[[int], tuple[int, int, int]]) -> Non
     _override(_hooks(), {PINNED_ALLOCATOR: CFUNCTYPE(c_void_p)(lambda: address)})
 
 
-def set_backend_rank(backend: Any, rank: int, size: int) -> None:
-    """Change the rank and the size that C++ sees in a backend which was constructed for a single rank."""
-    target = c_void_p.from_address(id(backend) + object.__basicsize__).value
-    fields = (ctypes.c_int32 * 2).from_address(target + BACKEND_RANK)
-    if list(fields) != [0, 1]:
-        raise RuntimeError(f"fakecuda does not know the layout of backends in torch {torch.__version__}.")
-    fields[:] = rank, size
+def remove_ddp_timer() -> None:
+    """Let DDP's reducer find no timer for CUDA, as in the CPU wheel. The registry begins with a ``std::unordered_map``.
+    Each of its nodes has the address of the next one, and then the key, a ``DeviceType``."""
+    word = ctypes.sizeof(c_void_p)
+    registry = _function("libtorch_cpu.so", "_ZN4c10d13TimerRegistryEv")()
+    node = c_void_p.from_address(registry + 2 * word).value
+    while node:
+        key = ctypes.c_int8.from_address(node + word)
+        if key.value == CUDA_GUARD:
+            key.value = -1
+        node = c_void_p.from_address(node).value
 
 
 def override_guard(**methods: Any) -> None:

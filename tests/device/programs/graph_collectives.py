@@ -1,7 +1,6 @@
 """What two ranks check of collectives in CUDA graphs: ``graph_collectives.py CASE...``. It prints those that pass."""
 
 import os
-import pickle
 import sys
 from datetime import timedelta
 
@@ -9,6 +8,7 @@ import fakecuda  # noqa: F401
 import torch
 import torch.distributed as dist
 from graph_rules import captured, failing_capture, small_model
+from recorder import entries
 from semantics import ones, raises
 from torch import cuda
 from torch.distributed.fsdp import fully_shard
@@ -17,7 +17,7 @@ RANK = int(os.environ["RANK"])
 
 
 def recorded_collectives():
-    return len(pickle.loads(torch._C._distributed_c10d._dump_nccl_trace())["entries"])
+    return len(entries())
 
 
 def train(wrap, *, is_graphed):

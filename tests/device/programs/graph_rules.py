@@ -242,9 +242,10 @@ def the_methods_of_a_graph_have_an_order():
     graph, x = cuda.CUDAGraph(), ones(1)
     with raises(RuntimeError, "non-default stream"):
         graph.capture_begin()
-    for method in (graph.replay, graph.pool):
-        with raises(RuntimeError, "without a preceding successful capture"):
-            method()
+    with raises(RuntimeError, "capture"):  # the words depend on the version
+        graph.replay()
+    with raises(RuntimeError, "without a preceding successful capture"):
+        graph.pool()
     with cuda.Stream():
         graph.capture_begin()
         with cuda.Stream(), raises(RuntimeError, "same stream"):
@@ -399,9 +400,10 @@ def a_capture_can_rewind_a_generator_but_not_reseed_it():
 def another_generator_must_be_registered():
     own, graph = torch.Generator("cuda").manual_seed(3), cuda.CUDAGraph()
     twin, x = own.clone_state(), ones(4)
-    with cuda.graph(cuda.CUDAGraph()), raises(RuntimeError, "not registered"):
-        x.add_(1).normal_(generator=own)
-    graph.register_generator_state(own)
+    if torch.__version__ < "2.14":  # later versions register it at its first use
+        with cuda.graph(cuda.CUDAGraph()), raises(RuntimeError, "not registered"):
+            x.add_(1).normal_(generator=own)
+        graph.register_generator_state(own)
     with cuda.graph(graph):
         x.normal_(generator=own.graphsafe_get_state())
     graph.replay()

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import os
-import pickle
 import sys
 import threading
+import time
+from collections.abc import Callable
 from datetime import timedelta
 
 import fakecuda
 import torch
 import torch.distributed as dist
+from recorder import IS_NCCL2, dump, entries
 from torch.distributed import _functional_collectives as functional
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
@@ -30,8 +31,11 @@ def late_rank(key: str) -> None:
         fakecuda.current_stream().launch(lambda: dist.FileStore(sys.argv[1], -1).wait([key], BOUND))
 
 
-def entries() -> list[dict]:
-    return pickle.loads(torch._C._distributed_c10d._dump_nccl_trace())["entries"]
+def wait_for(condition: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + BOUND.total_seconds()
+    while not condition():
+        assert time.monotonic() < deadline_s, entries()[-3:]
+        time.sleep(0.01)
 
 
 def results() -> None:
@@ -67,6 +71,13 @@ def sends() -> None:
     for work in dist.batch_isend_irecv([dist.P2POp(dist.isend, mine(), 1 - RANK), dist.P2POp(dist.irecv, x, 1 - RANK)]):
         work.wait()
     assert x.tolist() == [2 - RANK] * 2
+    wait_for(lambda: entries()[-1]["state"] == "completed")
+    batch = [(each["profiling_name"].split()[0], each["is_p2p"], each["state"]) for each in entries()[-3:]]
+    if IS_NCCL2:
+        assert batch[1:] == [("nccl2:send", True, "completed"), ("nccl2:recv", True, "completed")]
+    else:
+        members = [("nccl:send", True, "scheduled"), ("nccl:recv", True, "scheduled")]
+        assert batch == [*members, ("nccl:coalesced", False, "completed")]
 
 
 def read_without_wait() -> None:
@@ -101,12 +112,13 @@ def synchronous() -> None:
     options, x = dist.AllreduceOptions(), mine()
     options.asyncOp = False
     late_rank("synchronous")
-    assert dist.group.WORLD.allreduce([x], options) is None
+    assert (dist.group.WORLD.allreduce([x], options) is not None) == IS_NCCL2
     if RANK == 0:
         assert not torch.cuda.current_stream().record_event().query()
         assert entries()[-1]["state"] != "completed"
         STORE.set("synchronous", "")
-    assert x.tolist() == [3, 3] and entries()[-1]["state"] == "completed"
+    assert x.tolist() == [3, 3]
+    wait_for(lambda: entries()[-1]["state"] == "completed")
 
 
 def future() -> None:
@@ -142,17 +154,15 @@ def start_and_completion() -> None:
     late_rank("seen")
     for _ in range(2):
         dist.all_reduce(mine(), group=group)
-    while RANK == 0 and entries()[-2]["state"] != "started":
-        threading.Event().wait(0.01)
-    assert [each["state"] for each in entries()[-2:]] == [["started", "scheduled"], ["scheduled"] * 2][RANK]
-    status = json.loads(torch._C._distributed_c10d._dump_nccl_trace_json(False))["pg_status"][
-        str(entries()[-1]["pg_id"])
-    ]
-    assert [status[f"last_{each}_collective"] for each in ("enqueued", "started", "completed")] == [
-        "3",
-        str(2 - RANK),
-        "1",
-    ]
+    is_started = RANK == 0 and not IS_NCCL2
+    expected = ["2", "-1", "0"] if IS_NCCL2 else ["3", str(2 - RANK), "1"]  # nccl2 numbers its operations from 0
+
+    def status() -> list[str]:
+        numbers = dump()["pg_status"][str(entries()[-1]["pg_id"])]
+        return [numbers[f"last_{each}_collective"] for each in ("enqueued", "started", "completed")]
+
+    wait_for(lambda: status() == expected)
+    assert [each["state"] for each in entries()[-2:]] == ["started" if is_started else "scheduled", "scheduled"]
     if STORE.add("looked", 1) == 2:
         STORE.set("seen", "")
     torch.cuda.synchronize()
@@ -164,12 +174,17 @@ def abort_and_begin_again() -> None:
     if RANK == 0:
         work = dist.all_reduce(x, group=group, async_op=True)  # rank 1 never comes
         group.abort()
-        work.wait()
         assert x.isnan().all()
         try:
-            dist.all_reduce(x, group=group)
+            work.wait()
         except dist.DistBackendError as error:
-            assert "aborted" in str(error)
+            assert IS_NCCL2 and "NCCL operation failed" in str(error)
+        else:
+            assert not IS_NCCL2
+        try:
+            dist.all_reduce(x, group=group)
+        except RuntimeError as error:
+            assert "aborted" in str(error) and isinstance(error, dist.DistBackendError) != IS_NCCL2
         else:
             raise AssertionError("an aborted group has run a collective")
     dist.destroy_process_group()
@@ -193,7 +208,7 @@ def dead_peer() -> None:
     if RANK == 1:
         STORE.wait(["passed 0"], BOUND)
         os._exit(0)
-    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.3))
+    (dist.set_timeout if IS_NCCL2 else dist.distributed_c10d._set_pg_timeout)(timedelta(seconds=0.3))
     dist.all_reduce(x := mine())
     x.tolist()
 

@@ -38,6 +38,17 @@ TESTS = (
     "e2e/quorum/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
     "stories/test_groups.py::test_a_manager_loses_one_replica_and_then_all",
 )
+DEVICE_TESTS = {
+    "simulator": ("device", "--ignore=tests/device/test_torchtitan.py"),
+    "hangs": tuple(f"e2e/hangs/test_{name}.py" for name in ("device_backends", "device_hangs", "late_hangs", "stuck")),
+    "recovery": (
+        *(f"e2e/gpu/test_device_{name}.py" for name in ("errors", "recovery", "timing")),
+        "e2e/gpu/test_gpu_script.py::test_parts_for_cuda_include_assumptions_that_the_simulated_device_meets",
+        "e2e/stragglers/test_device_stragglers.py",
+    ),
+    "quorum": ("e2e/quorum/test_device_quorum.py",),
+}
+"""The tests of the simulated device. The other parts run them with the pinned torch."""
 RUN_S = 3000
 
 
@@ -54,12 +65,24 @@ def test_a_killed_worker_is_recovered(tmp_path: Path, name: str) -> None:
     assert_pass_in(name, tmp_path, [test for test in TESTS if test.startswith("unit/") or "really_start" in test])
 
 
-def assert_pass_in(name: str, folder: Path, tests: Sequence[str]) -> None:
+@pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
+@pytest.mark.parametrize("name", ["newest"])
+@pytest.mark.parametrize("topic", DEVICE_TESTS)
+def test_the_simulated_device_with_the_default_nccl_backend(tmp_path: Path, topic: str, name: str) -> None:
+    """This fails if the simulator does not know the newest torch, because its tests would then be skipped."""
+    assert_pass_in(
+        name, tmp_path, DEVICE_TESTS[topic], check="from tests.device import needs; exit(needs.why_no_device() or 0)"
+    )
+
+
+def assert_pass_in(name: str, folder: Path, tests: Sequence[str], *, check: str = "") -> None:
+    """``check``: Python code that must succeed in the environment first."""
     try:
         python = environments.build(name)
     except environments.Missing as error:
         pytest.skip(str(error))
+    subprocess.run([python, "-c", check], cwd=environments.ROOT, timeout=60, check=True)
     options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={folder}/t")
-    command = [python, "-m", "pytest", *options, *(f"tests/{test}" for test in tests)]
+    command = [python, "-m", "pytest", *options, *(test if test.startswith("-") else f"tests/{test}" for test in tests)]
     done = subprocess.run(command, cwd=environments.ROOT, capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]

@@ -5,16 +5,19 @@ ranks gets a process group. Checks assert the order of events, never a duration.
 """
 
 import os
+import signal
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 
 import torch
 import torch.distributed as dist
 
-from tests.gpu.assumptions import collectives, errors, kernels, launch_queue, streams
+from lmres.scout.evidence import ABORT_TYPE, abort_message, classify_exception
+from tests.gpu.assumptions import collectives, errors, failures, kernels, launch_queue, recorder, streams
 from tests.gpu.part import Options, count_gpus, device_of, options, row
 
 TIMEOUT_S = 120.0
@@ -22,12 +25,17 @@ TIMEOUT_S = 120.0
 
 @dataclass(frozen=True)
 class Check:
-    """``run`` raises if its assumption is false. With NCCL, each rank needs a GPU of its own."""
+    """``run`` raises if its assumption is false. With NCCL, each rank needs a GPU of its own.
+
+    With ``aborts``, rank 0 must be aborted, with a message that points to another rank or to the network.
+    """
 
     run: Callable[[], None]
     ranks: int = 1
     backend: str = "nccl"
     needs_real_gpu: bool = False
+    env: Mapping[str, str] = field(default_factory=dict)
+    aborts: bool = False
 
 
 CHECKS = (
@@ -40,6 +48,20 @@ CHECKS = (
     Check(collectives.collective_returns_before_peer_joins, ranks=2),
     Check(collectives.event_after_collective_waits_for_peer, ranks=2),
     Check(collectives.fsdp2_writes_shards_on_current_stream, ranks=2),
+    Check(recorder.recorder_completes_entries_without_further_launches, ranks=2),
+    Check(recorder.batch_of_sends_is_pending_and_no_collective, ranks=2),
+    Check(recorder.only_the_waiting_gpu_has_started, ranks=2),
+    Check(recorder.launch_marks_run_no_python_and_allow_graphs, ranks=2),
+    Check(failures.abort_after_timeout_blames_no_reporter, ranks=2, env=failures.SHORT_DUMP, aborts=True),
+    Check(
+        failures.abort_after_network_error_blames_no_reporter,
+        ranks=2,
+        needs_real_gpu=True,
+        env=failures.OVER_SOCKETS,
+        aborts=True,
+    ),
+    Check(failures.error_is_published_before_kernels_are_aborted, ranks=2, env=failures.ONLY_ABORTS_KERNELS),
+    Check(failures.replicas_connect_at_first_launch_and_can_abort, ranks=2),
     Check(kernels.backward_runs_in_autograd_thread),
     Check(kernels.overwritten_graph_output_raises, needs_real_gpu=True),
     Check(kernels.cudnn_benchmark_outputs_are_near, ranks=2, backend="gloo", needs_real_gpu=True),
@@ -63,17 +85,32 @@ def run_rank(given: Options, name: str, rank: int) -> None:
 
 def run_check(check: Check) -> str:
     """Return why the check has failed, or "" if it has passed. Tracebacks go to stderr."""
+    if not check.aborts:
+        return run_ranks(check, None, expected_code=0)
+    with tempfile.TemporaryFile("w+", errors="replace") as log:
+        problem = run_ranks(check, log.fileno(), expected_code=-signal.SIGABRT)
+        log.seek(0)
+        output = log.read()
+    message = abort_message(output)
+    if problem or not message or classify_exception(type_name=ABORT_TYPE, message=message).weight != "secondary":
+        sys.stderr.write(output)
+        return problem or f"the message of the abort was read as {message!r}"
+    return ""
+
+
+def run_ranks(check: Check, stderr: int | None, *, expected_code: int) -> str:
+    """Return what went wrong, or "". If ``expected_code`` is not 0, the check is over when rank 0 ends with it."""
     command = [sys.executable, "-m", __package__, sys.argv[1], check.run.__name__]
-    env = {**os.environ, "NCCL_SOCKET_IFNAME": "lo", "GLOO_SOCKET_IFNAME": "lo"}
-    processes = [subprocess.Popen([*command, str(rank)], env=env) for rank in range(check.ranks)]
+    env = {**os.environ, "NCCL_SOCKET_IFNAME": "lo", "GLOO_SOCKET_IFNAME": "lo", **check.env}
+    processes = [subprocess.Popen([*command, str(rank)], env=env, stderr=stderr) for rank in range(check.ranks)]
     deadline_s = time.monotonic() + TIMEOUT_S
     try:
         while time.monotonic() < deadline_s:
             exit_codes = [process.poll() for process in processes]
-            if any(exit_codes):
-                return f"the exit codes of the ranks are {exit_codes}"
-            if None not in exit_codes:
+            if exit_codes[0] == expected_code and (expected_code or set(exit_codes) == {0}):
                 return ""
+            if any(exit_codes) or None not in exit_codes:
+                return f"the exit codes of the ranks are {exit_codes}"
             time.sleep(0.1)
         return f"no result within {TIMEOUT_S:g} s"
     finally:

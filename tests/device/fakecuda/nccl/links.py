@@ -1,4 +1,7 @@
-"""The connections of one communicator, over loopback. A dead peer is not reported: its messages never come."""
+"""The connections of one communicator, over loopback. A dead peer is not reported: its messages never come.
+
+That is how NVLink and InfiniBand behave. ``cut`` plants a failure of the network, which NCCL may or may not notice.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,21 @@ from typing import Any
 import torch.distributed as dist
 
 _HOST = "127.0.0.1"
+REMOTE_ERROR = "remote process exited or there was a network error"
+"""``ncclGetErrorString(ncclRemoteError)``, in NCCL's ``src/init.cc``."""
+_COMPLETION_ERROR = "NET/IB: Got completion from peer 10.0.0.2<41000> with status=12 opcode=0 len=0 vendor err 129"
+"""What NCCL's ``src/transport/net_ib.cc`` logs when InfiniBand's retries are exhausted."""
+_cut: bool | None = None
+"""None while the network works. Afterwards, whether NCCL notices the failure."""
+
+
+def cut(*, is_reported: bool) -> None:
+    global _cut
+    _cut = is_reported
+
+
+class Unreachable(Exception):
+    """A peer has ended before the connection was made. Each backend has its own exception for that."""
 
 
 class Aborted(dist.DistBackendError):
@@ -24,6 +42,8 @@ class Links:
 
     def __init__(self, store: dist.Store, rank: int, size: int) -> None:
         self.rank, self.size, self.is_aborted = rank, size, False
+        self.async_error = ""
+        """``ncclGetLastError``, once ``ncclCommGetAsyncError`` returns ``ncclRemoteError``."""
         self._store, self._key = store, ""
         self._changed, self._connecting = threading.Condition(), threading.Lock()
         self._inbox: dict[tuple[int, str], collections.deque[Any]] = collections.defaultdict(collections.deque)
@@ -40,11 +60,9 @@ class Links:
                 try:
                     link = socket.create_connection((_HOST, port))
                 except OSError as error:
-                    raise dist.DistBackendError(
-                        "NCCL error: remote process exited or there was a network error\nncclRemoteError: A call failed"
-                        " possibly due to a network error or a remote process exiting prematurely.\nLast error:\n"
-                        f"socketStartConnect: Connect to {_HOST}<{port}> failed : {error.strerror}"
-                    ) from error
+                    # ``socketStartConnect`` in NCCL's ``src/misc/socket.cc``
+                    message = f"socketStartConnect: Connect to {_HOST}<{port}> failed : {error.strerror}"
+                    raise Unreachable(message) from error
                 link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._sockets.append(link)
                 self._outgoing[peer] = link, threading.Lock()
@@ -71,7 +89,9 @@ class Links:
     def _read(self, link: socket.socket) -> None:
         with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), link.makefile("rb") as file:
             while True:
-                self._deliver(*pickle.load(file))
+                message = pickle.load(file)
+                if _cut is None:
+                    self._deliver(*message)
 
     def _deliver(self, sender: int, channel: str, message: Any) -> None:
         with self._changed:
@@ -84,6 +104,9 @@ class Links:
             raise Aborted
         if peer == self.rank:
             self._deliver(peer, channel, message)
+            return
+        if _cut is not None:
+            self.async_error = _COMPLETION_ERROR if _cut else ""
             return
         link, lock = self._outgoing[peer]
         with lock, contextlib.suppress(OSError):  # the peer is dead

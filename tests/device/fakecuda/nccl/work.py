@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
@@ -33,11 +35,8 @@ class Kernel:
     created_ns: int = field(default_factory=time.time_ns)
     started_ns: int | None = None
     completed_ns: int | None = None
+    is_retired: bool = False
     ended: threading.Event = field(default_factory=threading.Event)
-
-    @property
-    def is_p2p(self) -> bool:
-        return self.kind in ("SEND", "RECV")
 
     @property
     def timeout_ms(self) -> int:
@@ -48,6 +47,7 @@ class Kernel:
         return (time.time_ns() - self.created_ns) // 1_000_000
 
     def __str__(self) -> str:
+        """``operator<<`` of ``WorkNCCL`` in ``ProcessGroupNCCL.cpp``."""
         read, written = (sum(torch.Size(shape).numel() for shape, _ in each) for each in (self.inputs, self.outputs))
         return (
             f"WorkNCCL(SeqNum={self.number}, OpType={self.kind}, NumelIn={read}, NumelOut={written},"
@@ -63,7 +63,7 @@ class WorkNCCL(dist.Work):
         super().__init__()
         self.kernel, self.blocks_host = kernel, False
         self._outputs, self._used, self._end = outputs, used, current_stream().record_event()
-        self._future = torch.futures.Future(devices=list({tensor.device for tensor in used}))
+        self._future = torch.futures.Future(devices=list({tensor.device for tensor in (*outputs, *used)}))
         self._future.set_result(outputs)
         release_works()
         with _lock:
@@ -126,6 +126,19 @@ def release_works() -> None:
 
 
 allocator.before_allocating = release_works  # torch frees their tensors at once, not when the watchdog comes by
+
+
+_exiting = threading.Lock()
+atexit.register(_exiting.acquire, timeout=5)
+
+
+def in_background(function: Callable[[], object]) -> None:
+    """Call a function that enters torch, unless the interpreter ends. A thread would then abort the process."""
+    if _exiting.acquire(timeout=1):
+        try:
+            function()
+        finally:
+            _exiting.release()
 
 
 def boxed(work: dist.Work | None) -> Any:

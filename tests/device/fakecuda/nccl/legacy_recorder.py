@@ -1,7 +1,9 @@
-"""torch's Flight Recorder for NCCL (``FlightRecorderDetail.hpp``), without stack traces.
+"""The Flight Recorder of ``ProcessGroupNCCL``, without stack traces. ``legacy`` says who records which entry.
 
-It keeps the last ``TORCH_FR_BUFFER_SIZE`` kernels. One is ``started`` only if its group records the start of kernels
-(``TORCH_NCCL_ENABLE_TIMING``). Else it is ``scheduled`` until it is ``completed``.
+The keys and states are those of ``getCollectiveTrace`` and ``dump_json`` in ``FlightRecorderDetail.hpp``. It keeps the
+last ``TORCH_FR_BUFFER_SIZE`` entries. A dump queries their events (``update_state``). An entry is ``started`` only if
+its group records the start of kernels (``TORCH_NCCL_ENABLE_TIMING``). Else it is ``scheduled`` until it is
+``completed``. The watchdog retires it later, and keeps the status of the group.
 """
 
 from __future__ import annotations
@@ -16,29 +18,33 @@ from typing import Any, NamedTuple
 
 import torch
 
+from .legacy_watchdog import Status
 from .work import Kernel
 
 _TYPES = {"float32": "Float", "float64": "Double", "float16": "Half", "bfloat16": "BFloat16", "int64": "Long"}
 _TYPES |= {"int32": "Int", "int16": "Short", "int8": "Char", "uint8": "Byte", "bool": "Bool"}
 
 
-class GroupName(NamedTuple):
+class Group(NamedTuple):
     """``number`` counts the groups of this process. ``ranks``: those in the default group."""
 
     number: int
     name: str
     description: str
     ranks: tuple[int, ...]
+    status: Status
 
 
 class _Entry(NamedTuple):
     number: int
-    group: GroupName
-    counts: tuple[int, int]
+    group: Group
+    counts: tuple[int, int, int]
     kernel: Kernel
+    is_p2p: bool
 
 
 _numbers = itertools.count()
+_groups: dict[int, Group] = {}
 
 
 @functools.cache
@@ -47,9 +53,11 @@ def _entries() -> collections.deque[_Entry]:
     return collections.deque(maxlen=int(size))
 
 
-def record(group: GroupName, counts: tuple[int, int], kernel: Kernel) -> None:
-    """``counts``: the collectives of the group so far, and its sends and receives."""
-    _entries().append(_Entry(next(_numbers), group, counts, kernel))
+def record(group: Group, counts: tuple[int, int, int], kernel: Kernel, *, is_p2p: bool) -> None:
+    """``counts``: ``seqCollective_``, ``seqP2P_`` and ``op_id_`` of the group."""
+    if _entries().maxlen:
+        _groups[group.number] = group
+        _entries().append(_Entry(next(_numbers), group, counts, kernel, is_p2p))
 
 
 def _state(kernel: Kernel) -> str:
@@ -71,7 +79,7 @@ def _described(entry: _Entry) -> dict[str, Any]:
         "process_group": (entry.group.name, entry.group.description),
         "collective_seq_id": entry.counts[0],
         "p2p_seq_id": entry.counts[1],
-        "op_id": sum(entry.counts),
+        "op_id": entry.counts[2],
         "profiling_name": f"nccl:{kernel.name}",
         "time_created_ns": kernel.created_ns,
         "input_sizes": [shape for shape, _ in kernel.inputs],
@@ -81,33 +89,28 @@ def _described(entry: _Entry) -> dict[str, Any]:
         "state": state,
         "time_discovered_started_ns": kernel.started_ns if kernel.is_timed else None,
         "time_discovered_completed_ns": kernel.completed_ns,
-        "retired": state == "completed",
+        "retired": kernel.is_retired,
         "timeout_ms": kernel.timeout_ms,
-        "is_p2p": kernel.is_p2p,
+        "is_p2p": entry.is_p2p,
     }
 
 
-def _status(kernels: list[Kernel]) -> dict[str, int]:
-    def last(*states: str) -> int:
-        return next((kernel.number for kernel in reversed(kernels) if _state(kernel) in states), -1)
-
-    return {
-        "last_enqueued_collective": kernels[-1].number,
-        "last_started_collective": last("started", "completed") if kernels[-1].is_timed else -1,
-        "last_completed_collective": last("completed"),
-    }
+def _status(status: Status) -> dict[str, int]:
+    """``getPgStatus``."""
+    return {f"last_{name}_collective": number for name, number in vars(status).items()}
 
 
 def _trace(*, has_entries: bool, only_active: bool) -> dict[str, Any]:
     entries = list(_entries())
-    groups = {entry.group for entry in entries}
+    groups = list(_groups.values())
     trace: dict[str, Any] = {
         "version": "2.10",
         "pg_config": {g.name: {"name": g.name, "desc": g.description, "ranks": str(list(g.ranks))} for g in groups},
-        "pg_status": {str(g.number): _status([each.kernel for each in entries if each.group == g]) for g in groups},
+        "pg_status": {str(g.number): _status(g.status) for g in groups},
     }
     if has_entries:
-        trace["entries"] = [each for each in map(_described, entries) if not (only_active and each["retired"])]
+        described = map(_described, entries)
+        trace["entries"] = [each for each in described if not (only_active and each["state"] == "completed")]
     return trace
 
 

@@ -1,0 +1,90 @@
+"""How torch's NCCL backend fails: its timeouts, errors and aborts. Each check has two ranks."""
+
+import os
+import time
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+
+from lmres.adapters.runtime.nccl_errors import failed_group
+from lmres.quorum.collectives.nccl import Communicator
+from lmres.scout.evidence import classify_exception
+from tests.gpu.assumptions.collectives import PEER_TIMEOUT
+
+SHORT_DUMP = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
+ONLY_ABORTS_KERNELS = {**SHORT_DUMP, "TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
+OVER_SOCKETS = {**SHORT_DUMP, "NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
+
+
+def abort_after_timeout_blames_no_reporter() -> None:
+    group = _short_lived_group()
+    if dist.get_rank() == 0:
+        dist.all_reduce(torch.ones(4, device="cuda"), group=group)
+    time.sleep(3600)
+
+
+def abort_after_network_error_blames_no_reporter() -> None:
+    """Over sockets, NCCL notices that its peer has ended."""
+    values = torch.ones(1024, device="cuda")
+    dist.all_reduce(values)
+    torch.cuda.synchronize()
+    if dist.get_rank() == 1:
+        time.sleep(1)
+        os._exit(0)
+    dist.all_reduce(values, async_op=True)
+    time.sleep(3600)
+
+
+def error_is_published_before_kernels_are_aborted() -> None:
+    """A snapshot that contains the result of an aborted collective can therefore be recognized."""
+    group = _short_lived_group()
+    store = dist.distributed_c10d._get_default_store()
+    assert failed_group() is None
+    if dist.get_rank() == 0:
+        dist.all_reduce(torch.ones(4, device="cuda"), group=group)
+        torch.cuda.synchronize()
+        assert failed_group() == group.group_name
+        store.set("aborted", "yes")
+    store.wait(["aborted"], PEER_TIMEOUT)
+    os._exit(0)
+
+
+def replicas_connect_at_first_launch_and_can_abort() -> None:
+    """The ranks are reversed, so that a backend which derives its GPU from the rank takes the wrong one."""
+    store = dist.distributed_c10d._get_default_store()
+    device = torch.device("cuda", torch.cuda.current_device())
+    if dist.get_rank() == 1:
+        store.wait(["constructed"], PEER_TIMEOUT)
+    communicator = Communicator(dist.PrefixStore("replicas", store), 1 - dist.get_rank(), 2, device)
+    store.set("constructed", "yes")
+    values = torch.ones(4, device=device)
+    communicator.all_reduce(values, dist.ReduceOp.SUM)
+    torch.cuda.synchronize()
+    assert values[0].item() == 2
+
+    if dist.get_rank() == 0:
+        is_completed = communicator.all_reduce(values, dist.ReduceOp.SUM)
+        assert not is_completed()
+        communicator.abort()
+        torch.cuda.synchronize()
+        try:
+            communicator.all_reduce(values, dist.ReduceOp.SUM)
+        except RuntimeError as error:
+            assert "NCCL" in str(error), error
+            assert classify_exception(type_name=type(error).__name__, message=str(error)).weight == "secondary", error
+        else:
+            raise AssertionError("an aborted communicator has launched a collective")
+        store.set("aborted", "yes")
+    else:
+        store.wait(["aborted"], PEER_TIMEOUT)
+        communicator.abort()
+
+
+def _short_lived_group() -> dist.ProcessGroup:
+    group = dist.new_group()
+    dist.all_reduce(torch.ones(4, device="cuda"), group=group)
+    torch.cuda.synchronize()
+    set_timeout = getattr(dist, "set_timeout", None) or dist.distributed_c10d._set_pg_timeout
+    set_timeout(timedelta(seconds=1), group)
+    return group
