@@ -1,9 +1,10 @@
-"""Prefault and release the pages of a memory mapping.
+"""Map the memory that holds snapshots, and prefault and release its pages.
 
 This module calls the C library's ``madvise`` instead of ``mmap.madvise``, because the calls are slow and must not hold
 the GIL.
 """
 
+import contextlib
 import ctypes
 import errno
 import mmap
@@ -18,6 +19,18 @@ DONTNEED = mmap.MADV_DONTNEED
 REMOVE = mmap.MADV_REMOVE
 """Free the memory for all processes that have it mapped. The contents are lost."""
 _CHUNK_BYTES = 32 << 20
+
+
+def map_snapshot_memory(fd: int, length: int, *, is_writable: bool = True) -> mmap.mmap:
+    """Map shared memory, and exclude it from core dumps.
+
+    A crashed process cannot exit until its dump is written, which would take minutes with the snapshots in it.
+    """
+    protection = mmap.PROT_READ | (mmap.PROT_WRITE if is_writable else 0)
+    mapping = mmap.mmap(fd, length, mmap.MAP_SHARED, protection)
+    with contextlib.suppress(OSError):  # a sandbox may lack the advice, and snapshots work without it
+        mapping.madvise(mmap.MADV_DONTDUMP)
+    return mapping
 
 
 def advise(view: memoryview, advice: int) -> bool:

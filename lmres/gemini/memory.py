@@ -23,7 +23,7 @@ from dataclasses import dataclass
 import xxhash
 
 from lmres.errors import VaultError
-from lmres.gemini.madvise import DONTNEED, POPULATE_WRITE, REMOVE, advise
+from lmres.gemini.madvise import DONTNEED, POPULATE_WRITE, REMOVE, advise, map_snapshot_memory
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.system import cgroups, linux
@@ -164,7 +164,7 @@ class Segment:
         """Return a writable view of a byte range. Release the view (use ``with``) before closing the segment."""
         with self._lock:
             if self._map is None:
-                self._map = mmap.mmap(self.fd, self.capacity, mmap.MAP_SHARED)
+                self._map = map_snapshot_memory(self.fd, self.capacity)
             with memoryview(self._map) as full_view:
                 return full_view[start:end]
 

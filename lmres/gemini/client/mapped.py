@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-import mmap
 import os
 import threading
 import time
@@ -17,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from lmres.gemini.madvise import DONTNEED, POPULATE_READ, POPULATE_WRITE, REMOVE, advise
+from lmres.gemini.madvise import DONTNEED, POPULATE_READ, POPULATE_WRITE, REMOVE, advise, map_snapshot_memory
 from lmres.gemini.protocol import messages
 
 if TYPE_CHECKING:
@@ -240,7 +239,7 @@ class GuardedFd:
 
 def map_writable(fd: int, length: int, *, prefault: bool = True) -> memoryview:
     """Map shared memory for writing. With ``prefault``, populate the page tables to speed up the first write."""
-    view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED))
+    view = memoryview(map_snapshot_memory(fd, max(length, 1)))
     if prefault:
         with contextlib.suppress(OSError):  # a failure only slows down the first capture
             advise(view, POPULATE_WRITE)
@@ -252,7 +251,7 @@ def map_readonly(fd: int, length: int) -> memoryview:
 
     Page faults take almost as long as copying the data, so a background thread prefaults large parts.
     """
-    view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))
+    view = memoryview(map_snapshot_memory(fd, max(length, 1), is_writable=False))
 
     def read_ahead() -> None:
         with contextlib.suppress(OSError):  # a failure only slows down the restore

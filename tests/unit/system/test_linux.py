@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import lmres
+from lmres.gemini.client import mapped
 from lmres.gemini.memory import Segment
 from lmres.quorum.membership import heartbeat_main
 from lmres.rendezvous.workers import proctree
@@ -101,3 +102,11 @@ def test_a_heartbeat_ends_with_its_process_on_a_kernel_without_pidfds() -> None:
             assert watcher.recv(1) == heartbeat_main.HEARTBEAT_BYTE
             watched.kill()
             assert any(not watcher.recv(100) for _ in range(int(BOUND_S / heartbeat_main.INTERVAL_S)))
+
+
+def test_no_mapping_of_a_segment_is_part_of_a_core_dump() -> None:
+    segment = Segment(100, name="undumped")
+    with segment.view(), mapped.map_writable(segment.fd, 100), mapped._map_readonly(segment.fd, 100):
+        flags = re.findall(r"memfd:undumped.*?VmFlags:([^\n]*)", Path("/proc/self/smaps").read_text(), re.DOTALL)
+    segment.close()
+    assert ["dd" in each.split() for each in flags] == [True] * 3
