@@ -35,6 +35,7 @@ DEFAULT_HOLD_S = 60.0
 _SEND_TIMEOUT_MS = 200
 _ATTACH_TIMEOUT_S = 60.0
 _FD_STRUCT = struct.Struct("i")
+_PEER_CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
 _S_IFMT = 0o170000
 _S_IFSOCK = 0o140000
 
@@ -273,7 +274,8 @@ def request_attach(socket_name: str) -> list[int]:
         empty if the agent refuses.
 
     Raises:
-        OSError: If the agent cannot be reached.
+        OSError: If the agent cannot be reached, or another user owns the socket. Any user can bind an abstract name
+            once the agent has released it.
     """
     global _agent_pid
     _agent_pid = int(socket_name.split("-")[1])
@@ -281,6 +283,13 @@ def request_attach(socket_name: str) -> list[int]:
     try:
         sock.settimeout(_ATTACH_TIMEOUT_S)
         sock.connect("\0" + socket_name)
+        credentials = sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+        _, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
+        if uid != os.geteuid():
+            raise PermissionError(
+                f"the agent's socket belongs to uid {uid}, expected {os.geteuid()}; run the agent and the training as"
+                " the same user"
+            )
         sock.send(b"%d" % os.getpid(), _socket.MSG_NOSIGNAL)
         _, ancillary_data, _, _ = sock.recvmsg(1, _socket.CMSG_SPACE(3 * _FD_STRUCT.size), _socket.MSG_CMSG_CLOEXEC)
     finally:

@@ -15,8 +15,10 @@ from typing import Any
 
 import pytest
 
+from lmres.adapters.runtime import agent_link
 from lmres.link.environment import BOOTSTRAP_DIR, bootstrap_env
 from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.wrapped import AttachListener
 from tests.contract.rendezvous.workers_kit import Watched, read_when_there
 from tests.support.waiting import BOUND_S, until
 
@@ -476,3 +478,16 @@ def test_a_python_without_lmres_says_so_and_does_not_begin_again(workers: Attach
     env = {"PYTHONPATH": str(workers.path / "other"), "LMRES_RESUME_STEP": step}
     out, err = workers.output(workers.script("import torch\nprint('trained')", env=env), status)
     assert out == printed and "runs without protection" in err and "ImportError('broken')" in err
+
+
+def test_a_worker_sends_nothing_to_a_socket_of_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    listener = AttachListener()
+    owner = os.geteuid()
+    monkeypatch.setattr(agent_link, "_agent_pid", 0)
+    monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
+    with listener.socket:
+        with pytest.raises(PermissionError, match=f"belongs to uid {owner}, expected {owner + 1}"):
+            agent_link.request_attach(listener.name)
+        connection, _ = listener.socket.accept()
+        with connection:
+            assert connection.recv(100) == b""
