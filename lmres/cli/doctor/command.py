@@ -62,7 +62,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--total-state-gib",
         metavar="GIB",
         type=number_in_range(float, 0.001, 1e6),
-        help="total size of the model's parameters and optimizer state, to estimate the host memory for snapshots",
+        help=(
+            "total size of the model's parameters and optimizer state, to estimate the host memory for snapshots; "
+            "with --gpu, to time the pinning of that memory and the exit of the workers"
+        ),
     )
     parser.add_argument(
         "--sharded-over",
@@ -137,24 +140,27 @@ def _list_patches(output: CommandOutput) -> None:
 
 
 def _run_gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
-    for option in ("policy", "hosts", "total_state_gib", "sharded_over", "patches", "rdzv_endpoint", "rdzv_id"):
+    for option in ("policy", "hosts", "patches", "rdzv_endpoint", "rdzv_id"):
         if getattr(arguments, option):
             raise ConfigError(f"--{option.replace('_', '-')}: has no effect with --gpu; run lmres doctor once for each")
     if arguments.trial_limit == 0:
         raise ConfigError("--trial-limit: found 0, which would skip all trials of --gpu; give a positive time limit")
     exit_on_signals()
-    return gpu.run_gpu_checks(arguments.trial_limit or gpu.DEFAULT_TIMEOUT_S)
+    pinned_bytes = None
+    if arguments.total_state_gib is not None:
+        pinned_bytes = memory.pinned_bytes(arguments.total_state_gib, arguments.sharded_over or 1)
+    return gpu.run_gpu_checks(arguments.trial_limit or gpu.DEFAULT_TIMEOUT_S, pinned_bytes)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     """Run ``lmres doctor``, and return exit code 1 if any check failed, else 0."""
+    if arguments.sharded_over and arguments.total_state_gib is None and not arguments.patches:
+        raise ConfigError("--sharded-over: requires the size of the training state; give --total-state-gib too")
     if arguments.gpu:
         return _emit(_run_gpu_trials(arguments), output)
     if arguments.patches:
         _list_patches(output)
         return 0
-    if arguments.sharded_over and arguments.total_state_gib is None:
-        raise ConfigError("--sharded-over: requires the size of the training state; give --total-state-gib too")
 
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     if endpoint and resolve_run_id(arguments, os.environ):

@@ -12,16 +12,25 @@ from lmres import __version__
 from lmres.cli.doctor import gpu_checks, host, launch
 from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.drill.cluster import ClusterError, Node
-from lmres.drill.gpu.trial import STRATEGIES, GpuTrial, TrialTimeout, Workload, probe_machine
+from lmres.drill.gpu.trial import STRATEGIES, GpuTrial, TrialTimeout, Workload, probe_machine, time_pinning
+from lmres.gemini.memory import measure_headroom
+from lmres.policy.schema import Policy
 from lmres.system.formatting import pluralize
 
 DEFAULT_TIMEOUT_S = 285.0
 """Default time limit of the GPU trials, chosen so that the command ends within five minutes including cleanup."""
 WORKLOAD = Workload()
+SAMPLE_BYTES = 256 << 20
+"""How much memory is pinned for each GPU if the size of the job is unknown."""
 
 
-def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
-    """Check the installation and the GPUs, and run the trials if those checks pass. Progress goes to stderr."""
+def run_gpu_checks(limit_s: float, pinned_bytes: int | None = None) -> dict[str, CheckResult]:
+    """Check the installation and the GPUs, and run the trials if those checks pass. Progress goes to stderr.
+
+    Args:
+        limit_s: The time limit of the trials. Pinning ``pinned_bytes`` has a separate limit of the same length.
+        pinned_bytes: The host memory that the job's workers pin on one host, if known.
+    """
     deadline_s = time.monotonic() + limit_s
     versions = f"lmres {__version__}, Python {platform.python_version()}, {platform.platform()}"
     results = {"versions": CheckResult("ok", versions)}
@@ -47,7 +56,32 @@ def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
             print(f"lmres: trying a recovery with {description} on {pluralize(ranks, 'GPU')}", file=sys.stderr)
             trial = GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
             results |= run_checks({f"{strategy}_resume": partial(check_strategy, trial)})
+
+        print("lmres: timing the pinning of host memory, and the exit of killed workers", file=sys.stderr)
+        if pinned_bytes is not None:
+            deadline_s = time.monotonic() + limit_s
+        results |= run_checks({"pinning": partial(_check_pinning, folder, ranks, pinned_bytes, deadline_s)})
     return results
+
+
+def _check_pinning(folder: Path, ranks: int, job_bytes: int | None, deadline_s: float) -> dict[str, CheckResult]:
+    """Time the pinning and the exit, with no more memory than a vault would be allowed.
+
+    Args:
+        folder: The folder for logs.
+        ranks: The number of GPUs.
+        job_bytes: The host memory that the job's workers pin on one host, or None to use a sample.
+        deadline_s: The deadline, on the monotonic clock.
+    """
+    limit = measure_headroom(0, Policy().checkpoint.memory_limit_fraction).limit
+    total_bytes = min(job_bytes or ranks * SAMPLE_BYTES, limit)
+    if total_bytes <= 0:
+        return {"pinning": CheckResult("skip", "this host has no free memory for snapshots")}
+    try:
+        times = time_pinning(folder, ranks, total_bytes, deadline_s)
+    except ClusterError as error:
+        return {"pinning": _failure("pinning host memory", error, gpu_checks.BUG_REPORT_ADVICE)}
+    return gpu_checks.check_pinning(times, job_bytes)
 
 
 def check_strategy(trial: GpuTrial, before_kill: Callable[[Node], None] | None = None) -> dict[str, CheckResult]:

@@ -9,7 +9,7 @@ from collections import Counter
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.text import format_bytes, format_seconds
 from lmres.drill.gpu.reports import FinalState, Machine
-from lmres.drill.gpu.trial import RunResult
+from lmres.drill.gpu.trial import PinningTimes, RunResult
 
 MIN_FREE_BYTES = 2 << 30
 """Free GPU memory that a trial needs for its model and for the NCCL and cuBLAS buffers."""
@@ -20,6 +20,7 @@ WEIGHT_TOLERANCE = 1e-4
 MEMORY_WARN_SHARE = 0.02
 MEMORY_FAIL_SHARE = 0.25
 OVERHEAD_WARN_SHARE = 0.05
+EXIT_WARN_S = 30.0
 BUG_REPORT_ADVICE = "report this as a bug, with this whole table"
 _SELECT_IDLE = "select idle GPUs with CUDA_VISIBLE_DEVICES"
 
@@ -125,3 +126,30 @@ def check_overhead(baseline: RunResult, protected: RunResult) -> CheckResult:
     if share > OVERHEAD_WARN_SHARE:
         return CheckResult("warn", summary, f"if the result is the same on an idle host, {BUG_REPORT_ADVICE}")
     return CheckResult("ok", summary)
+
+
+def check_pinning(times: PinningTimes, job_bytes: int | None) -> dict[str, CheckResult]:
+    """Report the times of pinning and of the exit, extrapolated to ``job_bytes`` if the host had room for less."""
+    size = format_bytes(times.total_bytes)
+    pinning = f"pinning {size} of snapshot buffers takes {format_seconds(times.pin_s)} s after each start"
+    exiting = f"killed workers with {size} of pinned memory exit in {format_seconds(times.exit_s)} s"
+    scale = 1.0
+    if job_bytes is None:
+        exiting += "\nfor your job's size, give --total-state-gib and --sharded-over"
+    elif job_bytes > times.total_bytes:
+        scale = job_bytes / times.total_bytes
+        full_size = f"the job's {format_bytes(job_bytes)} do not fit now, and would take about"
+        pinning += f"\n{full_size} {format_seconds(scale * times.pin_s)} s"
+        exiting += f"\n{full_size} {format_seconds(scale * times.exit_s)} s"
+
+    results = {"pinning": CheckResult("ok", pinning), "worker_exit": CheckResult("ok", exiting)}
+    if times.failed_chunks:
+        results["pinning"] = CheckResult(
+            "warn",
+            f"the driver has refused to pin a part of {size}, so training would wait for each snapshot",
+            "check the kernel log, and the limit on locked memory (ulimit -l)",
+        )
+    if scale * times.exit_s > EXIT_WARN_S:
+        advice = "every restart takes that much longer; shard the state over more hosts to shorten it"
+        results["worker_exit"] = CheckResult("warn", exiting, advice)
+    return results

@@ -56,6 +56,12 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
     return CheckResult("ok", summary)
 
 
+def pinned_bytes(state_gib: float, shards: int) -> int:
+    """Return how much memory a host's workers pin with the default policy: the buffers of their own snapshots."""
+    factor = memory_factor(shards=shards, replicas=1, replay=Policy().keeps_older_snapshots, files=False)
+    return round(factor * state_gib * 2**30 / shards)
+
+
 def _factors(policy: Policy, shards: int) -> list[int]:
     """Return the cumulative memory needed for each entry of ``_MEMORY_USES``, as a multiple of one host's state."""
     replicas = policy.checkpoint.replicas

@@ -1,8 +1,16 @@
-"""A script that prints a ``reports.Machine``: the GPUs that torch can use, and the versions of their software."""
+"""A script that probes the GPU driver in a process of its own, and prints a report.
+
+Without arguments, it prints a ``reports.Machine``: the GPUs that torch can use, and the versions of their software.
+With ``DEVICE PATH``, it pins that file as a worker pins its snapshot buffers, prints a ``reports.Pinned``, and waits to
+be killed.
+"""
 
 import json
 import os
+import signal
 import subprocess
+import sys
+import time
 
 import torch
 import torch.distributed as dist
@@ -49,5 +57,26 @@ def describe_machine() -> dict[str, object]:
     return {**machine, "gpus": [describe_gpu(index) for index in range(torch._C._cuda_getDeviceCount())]}
 
 
+def pin_until_killed(index: int, path: str) -> None:
+    from lmres.adapters.capture.pinning import MemoryPinner
+    from lmres.gemini.client.mapped import map_writable
+
+    device = torch.device("cuda", index)
+    torch.cuda.set_device(device)
+    torch.zeros(1, device=device)  # creates the context, which is not part of the time
+    fd = os.open(path, os.O_RDWR)
+    buffer = map_writable(fd, os.fstat(fd).st_size)
+    pinner = MemoryPinner(device)
+    start_s = time.monotonic()
+    pinner.add([buffer])
+    pinner.wait()
+    report = {"pin_s": time.monotonic() - start_s, "failed_chunks": pinner.failed_chunks}
+    print("report Pinned", json.dumps(report), flush=True)
+    signal.pause()
+
+
 if __name__ == "__main__":
-    print("report Machine", json.dumps(describe_machine()), flush=True)
+    if len(sys.argv) > 1:
+        pin_until_killed(int(sys.argv[1]), sys.argv[2])
+    else:
+        print("report Machine", json.dumps(describe_machine()), flush=True)

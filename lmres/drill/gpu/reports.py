@@ -60,6 +60,14 @@ class FinalState(RankReport):
     weights: tuple[float, ...]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pinned:
+    """How long one process has needed to pin its buffer, and how many chunks of it the driver has refused."""
+
+    pin_s: float
+    failed_chunks: int
+
+
 def parse_reports(lines: Iterable[str], kind: type[Report]) -> list[Report]:
     """Return the reports of one class in a log. An unfinished line of another process may precede a report."""
     marker = f"report {kind.__name__} "

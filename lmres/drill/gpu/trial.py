@@ -3,6 +3,7 @@
 This module only measures. ``lmres.cli.doctor.gpu_checks`` decides whether the results are acceptable.
 """
 
+import contextlib
 import json
 import os
 import shutil
@@ -16,7 +17,8 @@ from typing import TypeVar
 
 from lmres.drill.bench import WARM_TIMEOUT_S
 from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
-from lmres.drill.gpu.reports import FinalState, Machine, RankReport, Timing, parse_reports
+from lmres.drill.gpu.reports import FinalState, Machine, Pinned, RankReport, Timing, parse_reports
+from lmres.gemini.memory import Segment
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import EventFields
 
@@ -76,6 +78,58 @@ def probe_machine(folder: Path, deadline_s: float) -> Machine:
         node = cluster.run("probe", [sys.executable, str(PROBE)])
         _wait(node, "the list of GPUs", lambda: node.process.poll() == 0, deadline_s)
         return parse_reports(node.log_lines(), Machine)[0]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PinningTimes:
+    """How long one process per GPU needs to pin ``total_bytes`` between them, and to exit after SIGKILL."""
+
+    total_bytes: int
+    pin_s: float
+    exit_s: float
+    failed_chunks: int
+
+
+def time_pinning(folder: Path, ranks: int, total_bytes: int, deadline_s: float) -> PinningTimes:
+    """Pin shared memory in one process per GPU, and kill these processes. Raises ClusterError.
+
+    This process keeps the memory, as a vault does, so an exit has to unpin it but not to free it.
+
+    Args:
+        folder: The folder for logs.
+        ranks: The number of GPUs.
+        total_bytes: The size of all buffers together.
+        deadline_s: The deadline, on the monotonic clock.
+    """
+    with contextlib.ExitStack() as stack:
+        segments = [stack.enter_context(contextlib.closing(Segment(total_bytes // ranks))) for _ in range(ranks)]
+        cluster = stack.enter_context(Cluster(folder / "pinning"))
+        nodes = [
+            cluster.run(f"gpu{index}", [sys.executable, str(PROBE), str(index), f"/proc/{os.getpid()}/fd/{segment.fd}"])
+            for index, segment in enumerate(segments)
+        ]
+        reports = [_wait_for_pinning(node, deadline_s) for node in nodes]
+
+        killed_s = time.monotonic()
+        for node in nodes:
+            node.process.kill()
+        for node in nodes:
+            _wait_for_exit(node, deadline_s)
+        return PinningTimes(
+            total_bytes=total_bytes,
+            pin_s=max(report.pin_s for report in reports),
+            exit_s=time.monotonic() - killed_s,
+            failed_chunks=sum(report.failed_chunks for report in reports),
+        )
+
+
+def _wait_for_pinning(node: Node, deadline_s: float) -> Pinned:
+    _wait(node, "the pinning of host memory", lambda: bool(parse_reports(node.log_lines(), Pinned)), deadline_s)
+    return parse_reports(node.log_lines(), Pinned)[0]
+
+
+def _wait_for_exit(node: Node, deadline_s: float) -> None:
+    _wait(node, "the exit of a killed process", lambda: node.process.poll() is not None, deadline_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,13 +34,13 @@ if os.environ["LMRES_GENERATION"] == "2":
 
 
 @contextmanager
-def doctor(folder: Path, planted: str = "") -> Iterator[subprocess.Popen[str]]:
+def doctor(folder: Path, planted: str = "", *options: str) -> Iterator[subprocess.Popen[str]]:
     """Start the command, and check afterwards that it has left no process and no file behind."""
     temporary = folder / "tmp"
     temporary.mkdir()
     env = {**os.environ, "TMPDIR": str(temporary), "PLANTED": planted, "TEST_MARK": str(folder)}
     command = [sys.executable, "-m", "tests.gpu.simulated_doctor", str(folder), "--json", f"--trial-limit={TIMEOUT_S}"]
-    with subprocess.Popen(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([*command, *options], cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
@@ -58,9 +58,11 @@ def read_checks(process: subprocess.Popen[str]) -> dict[str, dict[str, str]]:
 
 
 def test_each_strategy_recovers(tmp_path: Path) -> None:
-    with doctor(tmp_path) as process:
+    with doctor(tmp_path, "", "--total-state-gib=0.25", "--sharded-over=4") as process:
         checks = read_checks(process)
     assert process.returncode == 0
+    for name in ("pinning", "worker_exit"):
+        assert checks[name]["status"] == "ok" and "256" in checks[name]["found"]
     assert checks["gpus"]["found"].startswith("2 x ")
     for strategy in ("ddp", "fsdp2", "graph"):
         assert checks[f"{strategy}_resume"]["status"] == "ok"

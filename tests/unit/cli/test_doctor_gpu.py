@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lmres.cli.doctor.gpu_checks import check_device_memory, check_gpus, check_overhead, check_resume
+from lmres.cli.doctor.gpu_checks import check_device_memory, check_gpus, check_overhead, check_pinning, check_resume
 from lmres.cli.main import main
 from lmres.drill.gpu import trial
 from lmres.drill.gpu.reports import FinalState, Gpu, Machine, Timing, parse_reports
@@ -86,7 +86,19 @@ def test_a_driver_that_hangs_runs_into_the_time_limit(tmp_path: Path, monkeypatc
         trial.probe_machine(tmp_path, deadline_s=time.monotonic())
 
 
-@pytest.mark.parametrize("option", ["--hosts=2", "--policy=policy.yaml", "--patches", "--trial-limit=0"])
+@pytest.mark.parametrize(
+    "option", ["--hosts=2", "--policy=policy.yaml", "--patches", "--trial-limit=0", "--sharded-over=2"]
+)
 def test_an_option_that_would_be_ignored_is_refused(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--gpu", option]) == 64
     assert option.partition("=")[0] in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("job_gib", "status", "words"), [(None, "ok", "--total-state-gib"), (100, "ok", "20"), (400, "warn", "about 80")]
+)
+def test_the_exit_is_rated_at_the_size_of_the_job(job_gib: int | None, status: str, words: str) -> None:
+    times = trial.PinningTimes(total_bytes=100 * GIB, pin_s=10.0, exit_s=20.0, failed_chunks=0)
+    result = check_pinning(times, job_gib and job_gib * GIB)["worker_exit"]
+    assert result.status == status and words in result.found
+    assert check_pinning(replace(times, failed_chunks=1), None)["pinning"].status == "warn"
