@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Trains on 4 of 5 nodes; the other is a standby, which takes over at once when a node is lost. README.md explains it.
-# The arguments of this script go to train.py.
+# The arguments of this script go to train.py. With pyxis, set CONTAINER_IMAGE; lmres need only exist in that image.
 #
 #SBATCH --job-name=train --output=%x-%j.log --open-mode=append
 #SBATCH --nodes=5 --ntasks-per-node=1 --exclusive
@@ -18,9 +18,20 @@ export PET_RDZV_ENDPOINT=$FIRST:29400
 # replace the next line with: export SLURM_STDOUTMODE=%x-%j-%N.log SLURM_OPEN_MODE=append
 export PET_RDZV_CONF=store_type=tcp
 export PET_MAX_RESTARTS=100 # also restart after a failure before the first snapshot
+if [[ ${CONTAINER_IMAGE:-} ]]; then # containers share no home, so the secret is in this directory
+    [[ -s secret ]] || (umask 077 && head -c 32 /dev/urandom | base64 >secret)
+    export PET_RDZV_CONF=${PET_RDZV_CONF:+$PET_RDZV_CONF,}secret_file=$PWD/secret
+fi
+
+with_lmres() { # srun, in the image if there is one; CONTAINER_MOUNTS adds mounts such as /data:/data:ro,/logs:/logs
+    local mounts=$PWD:$PWD${CONTAINER_MOUNTS:+,$CONTAINER_MOUNTS}
+    [[ ! ${CONTAINER_IMAGE:-} ]] ||
+        set -- --container-image="$CONTAINER_IMAGE" --container-mounts="$mounts" --container-workdir="$PWD" "$@"
+    exec srun --overlap "$@"
+}
 
 # shellcheck disable=SC2317 # srun calls it
-agent() { # runs on every node
+agent() { # runs on every node, where lmres is; an image need not have Slurm's commands
     local code ending=
     trap 'ending=yes' USR1 TERM # the signal is for lmres; this shell still has to write down the exit code
     while
@@ -33,8 +44,14 @@ agent() { # runs on every node
         [[ ! $ending ]] || break
     done
     echo "$code" >"$ENDED/$SLURMD_NODENAME"
+}
+
+# shellcheck disable=SC2317 # srun calls it
+after_agent() { # runs on every node, outside of any container
+    until [[ -s $ENDED/$SLURMD_NODENAME ]]; do sleep 1; done
     # If you may drain nodes:
-    # ((code != 69)) || scontrol update NodeName="$SLURMD_NODENAME" State=DRAIN Reason="lmres: workers failed here"
+    # (($(<"$ENDED/$SLURMD_NODENAME") != 69)) ||
+    #     scontrol update NodeName="$SLURMD_NODENAME" State=DRAIN Reason="lmres: workers failed here"
 
     # The rest of this script runs on the first node. If that is lost, Slurm keeps the job, so others have to end it.
     case $(LC_ALL=C timeout 10 bash -c "</dev/tcp/$FIRST/29400 && echo open" 2>&1) in
@@ -49,9 +66,12 @@ is_stuck() { # returns 0 if the saved steps are the same as at the start of the 
     (($(grep -lxF "$(saved_steps)" "${ENDED%/*}"/*.started | wc -l) >= IDLE_JOBS))
 }
 
-saved_steps() { # prints a digest of the steps in the policy's checkpoint directory
-    lmres checkpoints list "$(lmres policy show policy.yaml | sed -n 's/^ *directory: //p')" --json | grep '"step"' | cksum
-}
+saved_steps() ( # prints a digest of the steps in the policy's checkpoint directory; fails if lmres does not run
+    # shellcheck disable=SC2016 # the task expands it
+    with_lmres --nodes=1 --ntasks=1 --nodelist="$SLURMD_NODENAME" --input=none --output=all bash -c '
+        policy=$(lmres policy show policy.yaml) || exit
+        lmres checkpoints list "$(sed -n "s/^ *directory: //p" <<<"$policy")" --json | grep \"step\" | cksum'
+)
 
 finish() { # decides by the exit codes of the agents; returns 0 if the run succeeded
     local sick
@@ -76,11 +96,21 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
 
 ENDED=$PWD/ended/$SLURM_JOB_ID/${SLURM_RESTART_COUNT:-0} # one file for each node, with the exit code of its agent
 mkdir -p "$ENDED"
-saved_steps >"$ENDED.started"
+if ! saved_steps >"$ENDED.started"; then
+    echo "not started: lmres could not read policy.yaml (see above). Is its environment active, or CONTAINER_IMAGE set?"
+    exit 1
+fi
 export STANDBYS IDLE_JOBS FIRST ENDED
-export -f agent ended is_stuck saved_steps finish
-srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" bash -c 'agent "$@"' agent "$@" &
+functions=$(declare -f with_lmres agent after_agent ended is_stuck saved_steps finish)
+options=(--no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
+task='agent "$@"; after_agent'
+if [[ ${CONTAINER_IMAGE:-} ]]; then
+    task='agent "$@"'
+    srun --overlap "${options[@]}" bash -c "$functions; after_agent" &
+fi
+with_lmres "${options[@]}" bash -c "$functions; $task" agent "$@" &
 step=$!
 trap 'warned=yes; kill -USR1 "$step"' USR1 # srun passes it on to the agents, which save the state and end
 while kill -0 "$step" 2>/dev/null; do wait "$step"; done
+[[ ! ${CONTAINER_IMAGE:-} ]] || sleep 2 # lets after_agent end
 finish

@@ -89,6 +89,8 @@ NEEDS = {
     "e2e/quorum/test_quorum_resume.py::test_a_trainer_comes_back_with_its_own_data": "frameworks",
     "e2e/recipes/test_recipes.py": "namespaces",
     "e2e/recipes/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
+    "e2e/recipes/test_recipes.py::test_slurm_with_lmres_only_in_the_image": "slurm",
+    "e2e/recipes/test_recipes.py::test_slurm_requeues_a_job_that_has_lost_its_first_node": "slurm",
     "e2e/recipes/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one": "slurm",
     "e2e/resizing/test_resizing.py::test_a_trainer_continues_on_fewer_ranks": "frameworks",
     "e2e/resizing/test_resizing_position.py::test_a_trainer_completes_its_epochs_on_more_ranks": "frameworks",

@@ -224,6 +224,95 @@ def test_slurm_requeues_a_job_that_can_continue(tmp_path: Path) -> None:
         assert "Restarts=0" in cluster.ask("scontrol", "show", "job", hopeless)
 
 
+PYXIS = """#!/bin/bash
+# srun with a stand-in for pyxis. A container has lmres and its own home, but none of Slurm's commands.
+options=()
+container=()
+for word; do
+    case $word in
+        --container-image=train.sqsh) container=({image}/enter) ;;
+        --container-mounts="$PWD:$PWD" | --container-workdir="$PWD") ;;
+        --*) options+=("$word") ;;
+        *) break ;;
+    esac
+    shift
+done
+exec {srun} "${{options[@]}}" "${{container[@]}}" "$@"
+"""
+ENTER = """#!/bin/bash
+# Enroot's hook for PyTorch sets the ranks.
+unset XDG_STATE_HOME
+export HOME=$(mktemp -d) PATH={image} RANK=$SLURM_PROCID LOCAL_RANK=0 WORLD_SIZE=$SLURM_NTASKS MASTER_PORT=61000
+exec "$@"
+"""
+
+
+def install_pyxis(folder: Path) -> str:
+    """Return a PATH without lmres, whose srun has an image with lmres."""
+    image = folder / "image"
+    image.mkdir(parents=True)
+    for name in ("bash", "sed", "grep", "cksum", "sleep"):
+        (image / name).symlink_to(shutil.which(name) or name)
+    scripts = {
+        folder / "srun": PYXIS.format(image=image, srun=shutil.which("srun")),
+        image / "enter": ENTER.format(image=image),
+        image / "python": f'#!/bin/sh\nexec {sys.executable} "$@"\n',
+        image / "lmres": f'#!/bin/sh\nexec {Path(sys.executable).with_name("lmres")} "$@"\n',
+    }
+    for path, text in scripts.items():
+        path.write_text(text)
+        path.chmod(0o755)
+    return f"{folder}:/usr/bin:/bin"
+
+
+def test_slurm_with_lmres_only_in_the_image(tmp_path: Path) -> None:
+    folder, no_image = project(tmp_path / "trains", "slurm"), project(tmp_path / "no_image", "slurm")
+    with (folder / "policy.yaml").open("a") as policy:
+        policy.write(FORKED)
+    guide = (ROOT / "docs" / "guides" / "slurm.md").read_text()
+    (on,) = re.findall(r"^inside\(\) .*?^}$", guide, re.MULTILINE | re.DOTALL)
+
+    def log() -> str:
+        text = (folder / "log").read_text(errors="replace") if (folder / "log").exists() else ""
+        assert "not requeued" not in text and "command not found" not in text, text
+        return text
+
+    with slurm(tmp_path / "slurm", "h1", "h2") as cluster:
+        env = {"PATH": install_pyxis(tmp_path / "pyxis"), "CONTAINER_IMAGE": "train.sqsh"}
+        refused = submit(cluster, no_image, "--nodes=1", PATH=env["PATH"])
+        job = submit(cluster, folder, "--nodes=2", **env)
+        wait_until("three steps", lambda: steps(log())[2:], START_S)
+        assert cluster.state(refused) == "FAILED" and "CONTAINER_IMAGE" in (no_image / "log").read_text()
+        command = f"job={job}\n{on}\ninside lmres status --json"
+        status = cluster.ask("bash", "-c", command, folder=folder, env=env | {"TMPDIR": str(folder)})
+        assert json.loads(status)["state"] == "running"
+
+        cluster.ask("scancel", "--batch", "--signal=USR1", job)
+        wait_until("the job is requeued", lambda: "\nrequeued" in log())
+        before = log()
+        wait_until("the job continues", lambda: steps(log()[len(before) :]), START_S)
+        assert steps(log()[len(before) :])[0] == steps(before)[-1] + 1
+        saved_steps = {path.read_text() for path in (folder / "ended" / job).glob("*.started")}
+        assert len(saved_steps) == 2, "the second job would count as idle"
+
+
+@pytest.mark.parametrize("image", ["", "train.sqsh"], ids=["host", "container"])
+def test_slurm_requeues_a_job_that_has_lost_its_first_node(tmp_path: Path, image: str) -> None:
+    folder = project(tmp_path / "project", "slurm")
+    shutil.copy(PROGRAMS / "clock.py", folder / "train.py")
+    (folder / "policy.yaml").write_text(f"schema_version: 1\n{WITHOUT_TORCH}")
+    script = (folder / "train.sbatch").read_text()
+    (folder / "train.sbatch").write_text(script.replace("store_type=tcp", "store_type=tcp,read_timeout=5"))
+    with slurm(tmp_path / "slurm", "h1", "h2") as cluster:
+        env = {"PATH": install_pyxis(tmp_path / "pyxis"), "CONTAINER_IMAGE": image} if image else {}
+        job = submit(cluster, folder, "--nodes=2", **env)
+        wait_until("workers on both nodes", lambda: len(workers(folder)) == 2, START_S)
+        cluster.hosts.cut("h1")
+        cluster.hosts.kill("h1")
+        wait_until("the requeue", lambda: "Restarts=1" in cluster.ask("scontrol", "show", "job", job), START_S)
+        assert (folder / "ended" / job / "0" / "h2").read_text() == "75\n"
+
+
 @pytest.mark.parametrize("command", ["with_transformers.py", "with_lightning.py --requeue"])
 def test_three_jobs_with_a_time_limit_end_like_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
