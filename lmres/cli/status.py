@@ -3,6 +3,7 @@
 import argparse
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import msgspec
 
@@ -31,6 +32,7 @@ from lmres.observer.run import TERMINAL_STATES, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
 HELP = "show the state of a run and of each node"
@@ -82,6 +84,8 @@ def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
 
     rejections = [f"{node.node_id} on host {node.host}: {node.reason}" for node in status.refused]
     findings = [f"{finding.failure_class}: {finding.detail}" for finding in status.findings]
+    if status.state not in TERMINAL_STATES:
+        lines += bullet_section("hang timeouts", _hang_timeout_lines(status.nodes), width)
     lines += bullet_section("workers", _worker_details(status.nodes), width)
     lines += bullet_section("could not join", rejections, width)
     lines += bullet_section("reported", findings, width)
@@ -90,6 +94,21 @@ def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
         lines += bullet_section("not covered", coverage_gaps, width)
     lines += unreadable_lines(status.unreadable, width)
     return "\n".join(lines)
+
+
+def _hang_timeout_lines(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Describe the hang timeouts. Nodes are grouped by their reasons, and each group shows its longest timeouts."""
+    groups: dict[tuple[str, str], dict[str, HangTimeouts]] = {}
+    for node in nodes:
+        if (timeouts := node.hang_timeouts) is not None:
+            groups.setdefault((timeouts.short_reason, timeouts.long_reason), {})[node.node_id] = timeouts
+
+    lines = []
+    for by_node in groups.values():
+        longest = max(by_node.values(), key=lambda timeouts: timeouts.long_s)
+        text = replace(longest, short_s=max(timeouts.short_s for timeouts in by_node.values())).describe()
+        lines.append(text if len(groups) == 1 else f"{format_names(list(by_node))}: {text}")
+    return lines
 
 
 def _worker_details(nodes: Sequence[NodeStatus]) -> list[str]:

@@ -38,6 +38,7 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import find_vacancies, fingerprint_differences
 from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView
+from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.system.option_names import OptionNames
 
 Health = Literal["ok", "warning", "stopped", "failed"]
@@ -80,6 +81,8 @@ class NodeStatus:
         unprotected: Why the node's workers train without restorable snapshots. Empty if they are protected.
         differences: How the node's packages, GPU driver and RDMA ports differ from those of most active nodes.
         facts: Details that the node's workers reported about themselves, by name.
+        hang_timeouts: The hang timeouts of the node's workers, and their reasons.
+        is_exiting: Whether the node's killed workers are still releasing their memory.
     """
 
     node_id: str
@@ -113,6 +116,8 @@ class NodeStatus:
     replica_state: ReplicaState | None = None
     differences: tuple[str, ...] = ()
     facts: dict[str, str] = field(default_factory=dict)
+    hang_timeouts: HangTimeouts | None = None
+    is_exiting: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -526,6 +531,8 @@ def _node_problems(node: NodeStatus, late_s: float) -> Iterator[str]:
         yield node.reason
     if node.heartbeat_age_s is not None and node.heartbeat_age_s >= late_s:
         yield "the heartbeat is late"
+    if node.is_exiting:
+        yield "the killed workers are still releasing their memory"
     if node.restarts_left == 0 and node.role == "active":
         yield "no restarts left (--max-restarts): the agent exits at the next worker crash on this node"
 
@@ -686,6 +693,8 @@ def _node_status(
         replica=group_records.group,
         differences=fingerprint_differences(view).get(member.node_id, ()),
         facts=facts,
+        hang_timeouts=lease.hang_timeouts if lease is not None and role.name == "active" else None,
+        is_exiting=lease is not None and role.name != "gone" and bool(lease.is_exiting),
     )
 
 

@@ -1,6 +1,7 @@
 """Read memory usage from ``/proc``. All sizes are 0 for a process that has exited or is inaccessible."""
 
 import contextlib
+import mmap
 from pathlib import Path
 
 from lmres.system.linux import read_kernel_file
@@ -24,6 +25,27 @@ def below_peak_bytes(pid: int) -> int:
     """Return the difference between a process's peak and current resident memory."""
     peak, resident = _read_sizes(f"/proc/{pid}/status", b"VmHWM", b"VmRSS")
     return max(0, peak - resident)
+
+
+def host_pinned_bytes() -> int:
+    """Return the memory that drivers have pinned for devices. It is 0 before Linux 5.7, which does not count it."""
+    try:
+        counters = dict(line.split() for line in read_kernel_file("/proc/vmstat").splitlines())
+    except OSError:
+        return 0
+    pages = int(counters.get(b"nr_foll_pin_acquired", 0)) - int(counters.get(b"nr_foll_pin_released", 0))
+    return pages * mmap.PAGESIZE
+
+
+def host_mapped_bytes() -> int:
+    """Return the memory that the host's processes have mapped, including shared memory."""
+    return sum(_read_sizes("/proc/meminfo", b"AnonPages", b"Mapped"))
+
+
+def resident_bytes(pid: int) -> int:
+    """Return a process's resident memory. It is 0 as soon as the kernel begins to release that of an exiting one."""
+    (resident,) = _read_sizes(f"/proc/{pid}/status", b"VmRSS")
+    return resident
 
 
 def anonymous_bytes(pid: int) -> int:

@@ -1,4 +1,4 @@
-"""Publish the longest timeout that the program has given a process group, which is the least that the agent waits."""
+"""Publish the longest timeout that the program has given a process group, which extends the long hang timeout."""
 
 from collections.abc import Callable
 from datetime import timedelta

@@ -54,6 +54,7 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol import control_cycle
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, FreezeVault
+from lmres.rendezvous.protocol.exiting import are_peers_exiting
 from lmres.rendezvous.protocol.leases import with_losses, with_progress_point
 from lmres.rendezvous.protocol.peer_loss import is_undisturbed
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
@@ -186,6 +187,7 @@ class ControlLoop:
         self._vault_plan: VaultPlan | None = None  # Derived from the plan in ``outcome``.
         self._control_thread = threading.Thread()
         self._lease_timeout_ms: int | None = None
+        self._workers_plan: Plan | None = None
         self._last_step: int | None = None
         self._last_step_s = time.monotonic()
         self._guardian_closed = threading.Event()
@@ -288,6 +290,7 @@ class ControlLoop:
             plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin
         )
         self._detectors.begin_generation(plan, slot)
+        self._workers_plan = plan
         self._lifecycle.enter(AgentState.RUNNING)
 
     def _unresolved_error(self, plan: Plan) -> ExceptionInfo | None:
@@ -476,6 +479,8 @@ class ControlLoop:
                 facts=workers.status_facts or None,
                 worker_pids=tuple(worker.pid for worker in workers.current) or None,
                 timeout_ms=self._lease_timeout_ms,
+                hang_timeouts=detectors.hang_timeouts,
+                is_exiting=workers.is_exiting or None,
             ),
             reports=(
                 *workers.reports,
@@ -533,6 +538,8 @@ class ControlLoop:
         if outcome.plan is not None:
             self._code.follow(outcome.plan, outcome.slot, agent.view.open_trial())
         self._detectors.on_cycle(outcome)
+        if workers.is_exiting and self._workers_plan is not None:
+            workers.are_peers_exiting = are_peers_exiting(agent.cache, self._workers_plan)
         self._site.on_cycle(agent)
         self._peers.set_members(agent.me, agent.cache.peers())
         vault_summary = self._vault.summary if self._vault is not None else None

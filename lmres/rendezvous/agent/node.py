@@ -34,6 +34,7 @@ from lmres.rendezvous.protocol.planner.preemption import preempted_nodes
 from lmres.rendezvous.protocol.records import Formed
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.rendezvous.torch_agent import WorkerSpec, completed_barrier_store
+from lmres.rendezvous.workers.slow_exit import ExitOutcome
 from lmres.rendezvous.workers.standard_input import StandardInput
 from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE, ROLE_VARIABLE
 from lmres.system.addresses import default_node_id, gloo_interface, interface_of, is_loopback_host
@@ -250,6 +251,12 @@ class AgentNode:
         outcome = self._loop.outcome
         if workers.unkillable:
             pids = ", ".join(map(str, workers.unkillable))
+            if workers.exit_outcome is ExitOutcome.STUCK_LIKE_PEERS:
+                reason = (
+                    f"killed workers do not exit on this node (pid {pids}), nor on most other nodes; check what the"
+                    " nodes share, such as a network file system"
+                )
+                return AgentExit(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)
             reason = f"worker processes on this node cannot be killed (pid {pids}), so the node is unhealthy"
             generation = None
             if outcome is not None and outcome.plan is not None:

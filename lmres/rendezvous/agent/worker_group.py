@@ -44,7 +44,8 @@ from lmres.rendezvous.workers.error_handlers import FINAL_TIMEOUT_S, NoRestore, 
 from lmres.rendezvous.workers.fork_safety import is_from_torchrun
 from lmres.rendezvous.workers.monitor import PrepareLaunch, WorkerMonitor, install, unchanged_launch, uninstall
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import read_process, wait_for_exits
+from lmres.rendezvous.workers.proctree import read_process, still_alive
+from lmres.rendezvous.workers.slow_exit import ExitOutcome, await_exits
 from lmres.rendezvous.workers.stop import KILL_TIMEOUT_S, StopReport, await_saves, stop_workers
 from lmres.rendezvous.workers.warm_start import ForkServer
 
@@ -53,8 +54,9 @@ log = logging.getLogger("lmres")
 TRACEBACK_TIMEOUT_S = 1.0
 """How long a failed worker may take to print its traceback before it is stopped."""
 UNKILLABLE_AFTER_S = 30.0
+"""How long killed processes may exist without releasing any memory."""
 GPU_RELEASE_TIMEOUT_S = 30.0
-"""Maximum time that a restart waits for killed processes to exit and release their GPU memory."""
+"""How long a restart waits for the GPU memory of terminated workers, while none of it is being freed."""
 
 
 class GroupState(IntEnum):
@@ -82,8 +84,9 @@ class _StopState:
     thread: threading.Thread | None = None
     stopped_pids: set[int] = field(default_factory=set)
     """The pids of the workers for which the stop procedure has finished."""
-    killed_s: float | None = None
-    """When a worker was first found to have survived SIGKILL."""
+    is_exiting: bool = False
+    """Whether the stop is waiting for killed workers to release their memory."""
+    exit_outcome: ExitOutcome = ExitOutcome.EXITED
     ended_ms: int | None = None
 
 
@@ -146,6 +149,8 @@ class WorkerGroup:
         """Whether the workers are wrappers, which is known once a descendant of a worker has completed a step."""
         self.succeeded_generation = 0
         """The latest generation in which all local workers succeeded, or 0."""
+        self.are_peers_exiting = False
+        """Whether the other nodes' workers exit as slowly. The control thread updates it while ``is_exiting``."""
         self.monitor = WorkerMonitor(
             token=token,
             on_exit=self._on_worker_exit,
@@ -363,12 +368,13 @@ class WorkerGroup:
             for worker in workers:
                 self._record_last_output(worker)  # Must happen before torch renames the log files.
             self._user_checkpoints.move_torn(workers)
-            self._wait_for_gpu_release(generation, report)
+            self._await_release(generation, workers, report)
         except BaseException as error:
             self._on_error(error)
 
         generation.stop.stopped_pids |= {worker.pid for worker in workers}
         generation.stop.ended_ms = now_ms()
+        generation.stop.is_exiting = False
         generation.stop.thread = None
         # Torch may have started another worker in the meantime.
         self.stop(generation=generation.number, skip_grace=skip_grace)
@@ -434,33 +440,54 @@ class WorkerGroup:
                 self._stop_signal.name,
                 report.killed,
             )
-        if report.unkillable:
-            log.error(
-                "workers are still running after SIGKILL: pids %s; waiting for up to %.0f s",
-                report.unkillable,
-                UNKILLABLE_AFTER_S,
-            )
-            if stop.killed_s is None:
-                stop.killed_s = time.monotonic()
         return report
 
-    def _wait_for_gpu_release(self, generation: _GenerationState, report: StopReport) -> None:
-        """Wait until the GPUs are free for the next workers. A killed training process may outlive its wrapper."""
+    def _await_release(
+        self, generation: _GenerationState, workers: tuple[WorkerProcess, ...], report: StopReport
+    ) -> None:
+        """Wait until the killed processes are gone and the GPUs are free. A training process may outlive its wrapper.
+
+        Args:
+            generation: The generation that is being stopped.
+            workers: The workers that were stopped.
+            report: The result of stopping them.
+        """
+        stop = generation.stop
 
         def may_restart() -> bool:
             return self._final_save_deadline_s == math.inf and not generation.has_run_succeeded
 
-        deadline_s = time.monotonic() + GPU_RELEASE_TIMEOUT_S
-        remaining = [process for process in map(read_process, report.unkillable) if process is not None]
-        while remaining and may_restart() and time.monotonic() < deadline_s:
-            remaining = wait_for_exits(remaining, 0.1)
-        self._device_memory.await_free(max(0.0, deadline_s - time.monotonic()), may_restart)
+        def remaining_pids() -> list[int]:
+            pids = {worker.pid for worker in workers if worker.exit_status() is None}
+            if may_restart():
+                pids.update(process.pid for process in killed if still_alive(process))
+            return sorted(pids)
+
+        def on_slow_release() -> None:
+            stop.is_exiting = True
+
+        if report.unkillable:
+            killed = [process for process in map(read_process, report.unkillable) if process is not None]
+            self.are_peers_exiting = False
+            stop.is_exiting = True
+            stop.exit_outcome = await_exits(remaining_pids, UNKILLABLE_AFTER_S, lambda: self.are_peers_exiting)
+        if not self.unkillable:
+            self._device_memory.await_free(GPU_RELEASE_TIMEOUT_S, may_restart, on_slow_release)
+
+    @property
+    def is_exiting(self) -> bool:
+        """Whether killed workers are slow to release their memory, and the agent is still waiting for that."""
+        return self._generation.stop.is_exiting
+
+    @property
+    def exit_outcome(self) -> ExitOutcome:
+        """How the wait for the killed workers has ended."""
+        return self._generation.stop.exit_outcome
 
     @property
     def unkillable(self) -> tuple[int, ...]:
-        """The pids of workers that still run long after SIGKILL. A large process may need many seconds to exit."""
-        killed_s = self._generation.stop.killed_s
-        if killed_s is None or time.monotonic() - killed_s < UNKILLABLE_AFTER_S:
+        """The pids of the workers that still exist although the agent has given up waiting for their exit."""
+        if self.exit_outcome is ExitOutcome.EXITED:
             return ()
         return tuple(worker.pid for worker in self.monitor.workers() if worker.exit_status() is None)
 

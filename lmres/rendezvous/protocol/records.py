@@ -30,6 +30,7 @@ from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.link.messages import Participation
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.scout.hangs.report import HangReport, RankTiming
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import ROOT
@@ -733,6 +734,9 @@ class Lease:
     losses: LossCurve | None = None
     timeout_ms: int | None = None
     """How long the other agents wait for the next heartbeat. Set only while the workers have no snapshot."""
+    hang_timeouts: HangTimeouts | None = None
+    is_exiting: bool | None = None
+    """True while killed workers are still releasing their memory (see ``lmres.rendezvous.workers.slow_exit``)."""
 
 
 @store_record("reg/gone/{node_id}")

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.control_cycle import AgentSettings
+from lmres.rendezvous.protocol.exiting import is_exiting
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import pause_timeout_ms
 from lmres.rendezvous.protocol.plan import Outage, Plan
@@ -58,6 +59,7 @@ class _GenerationTimers:
         inspection_requested_ms: When each pending ``HangReport`` was requested, by node id.
         staging_ms: When the nodes could begin to stage the pending update, by the number of the request.
         update_wait_ms: When this agent first saw that the run waits for an update.
+        exiting_ms: When an active node last reported that its old workers are still releasing their memory.
     """
 
     generation: int
@@ -75,6 +77,7 @@ class _GenerationTimers:
     inspection_requested_ms: dict[str, int] = field(default_factory=dict)
     staging_ms: dict[int, int] = field(default_factory=dict)
     update_wait_ms: int | None = None
+    exiting_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -276,13 +279,19 @@ class DecisionTimers:
         return {node_id: online_ms - self._standbys_seen_ms[key] for node_id, key in key_by_node.items()}
 
     def _late_nodes(self, online_ms: int) -> frozenset[str]:
-        """Return the active nodes that were not ready in time, for example because old workers cannot be killed."""
+        """Return the active nodes that were not ready in time, for example because old workers cannot be killed.
+
+        The time does not run while old workers are exiting. Their own agent limits that wait.
+        """
         view = self.view
         plan = view.newest_plan()
         if plan is None or plan.action == "stop" or view.formed(plan.generation) is not None:
             return frozenset()
+        timers = self._timers
+        if any(is_exiting(self.cache, node) for node in plan.active):
+            timers.exiting_ms = online_ms
         delay_ms = network.HOST_CHECK_TIMEOUT_MS if plan.checks_hosts else plan.pause_ms
-        if online_ms - self._timers.plan_ms < self.settings.form_timeout_ms + delay_ms:
+        if online_ms - max(timers.plan_ms, timers.exiting_ms) < self.settings.form_timeout_ms + delay_ms:
             return frozenset()
         ready = view.by_node(Ready, plan.generation)
         return frozenset(node.node_id for node in plan.active if node.node_id not in ready)

@@ -10,6 +10,7 @@ code from torch until a recovery plan has decided what to do.
 - ``wrapped`` and ``admission`` attach to a training process that runs under a wrapper, such as a shell script.
 - ``task_variables`` and ``standard_input`` prepare a worker's environment variables and stdin.
 - ``stop`` sends SIGTERM, waits for the grace period, and then kills the whole process tree.
+- ``slow_exit`` waits for killed processes while their memory shrinks, or while other nodes are equally slow.
 - ``device_memory`` waits until the driver has freed the GPU memory of stopped workers.
 - ``guardian`` and ``guardian_main`` run a small process that kills the workers if the agent dies or freezes.
 - ``proctree`` finds and kills a worker's descendants without affecting other processes.

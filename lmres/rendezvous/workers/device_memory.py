@@ -4,11 +4,13 @@ The driver may need seconds for this after a worker's last thread exits. A forke
 would run out of memory. Inside a container, NVML reports the host's pids, so the workers cannot be looked up by pid.
 Instead, this module waits until the memory that no *other* process accounts for is back at its level without workers.
 
-NVML can block forever on a broken GPU, so a separate thread makes all NVML calls, and the caller waits with a timeout.
+NVML is silent while the driver pins or unpins host memory, and forever on a broken GPU. A separate thread therefore
+makes all NVML calls, and the caller waits with a timeout.
 If NVML is unavailable, there is no wait.
 """
 
 import logging
+import math
 import queue
 import threading
 import time
@@ -24,7 +26,8 @@ log = logging.getLogger("lmres")
 
 TOLERANCE_BYTES = 256 << 20
 """Increases up to this size are ignored, because the driver's own memory usage fluctuates."""
-NVML_TIMEOUT_S = 5.0
+NVML_TIMEOUT_S = 120.0
+"""How long one reading may take. If it takes longer, later restarts do not wait for it again."""
 _LOG_AFTER_S = 1.0
 _POLL_S = 0.05
 
@@ -65,56 +68,88 @@ class DeviceMemory:
         self._requests: queue.SimpleQueue[futures.Future[MemoryByGpu] | None] = queue.SimpleQueue()
         self._idle_reading = self._request_reading()
         self._last_reading = self._idle_reading
+        self._is_nvml_stuck = False
         threading.Thread(target=self._serve, name="lmres-gpu-memory", daemon=True).start()
 
     def close(self) -> None:
         self._requests.put(None)
 
-    def await_free(self, timeout_s: float, should_wait: Callable[[], bool] = lambda: True) -> dict[int, int]:
+    def await_free(
+        self,
+        timeout_s: float,
+        should_wait: Callable[[], bool] = lambda: True,
+        on_slow: Callable[[], None] = lambda: None,
+    ) -> dict[int, int]:
         """Block until the GPU memory of terminated workers has been freed.
 
         Args:
-            timeout_s: The maximum wait. A stuck NVML call can add up to ``NVML_TIMEOUT_S``.
+            timeout_s: How long to wait while no memory is being freed. Each NVML call can add ``NVML_TIMEOUT_S``.
             should_wait: Polled during the wait, which is cancelled if this returns False.
+            on_slow: Called when the wait turns out to be long.
 
         Returns:
             The bytes still held at the timeout, by GPU index. Empty if the wait ended for any other reason.
         """
-        if not self._last_reading.done() or not self._idle_reading.result():  # NVML is stuck or unavailable
+        if self._is_nvml_stuck and not self._last_reading.done():
+            return {}
+        if not self._await_reading(should_wait, on_slow) or not self._idle_reading.result():  # NVML is unavailable
             return {}
 
         start_s = time.monotonic()
+        shrunk_s = start_s
+        lowest_bytes = math.inf
         is_logged = False
         while should_wait():
             self._last_reading = self._request_reading()
-            if not futures.wait([self._last_reading], NVML_TIMEOUT_S).done:
-                log.warning(
-                    "NVML did not respond within %g s; continuing without waiting for free GPU memory", NVML_TIMEOUT_S
-                )
+            if not self._await_reading(should_wait, on_slow):
                 break
 
             unreleased = unreleased_bytes(self._idle_reading.result(), self._last_reading.result(), _is_running)
-            waited_s = time.monotonic() - start_s
-            if not unreleased or waited_s >= timeout_s:
+            now_s = time.monotonic()
+            if sum(unreleased.values()) <= lowest_bytes - TOLERANCE_BYTES:
+                lowest_bytes = sum(unreleased.values())
+                shrunk_s = now_s
+            if not unreleased or now_s - shrunk_s >= timeout_s:
                 if unreleased:
                     log.warning(
                         "%s after %.0f s; starting the new workers anyway, which may run out of memory",
                         _describe_unreleased(unreleased),
-                        waited_s,
+                        now_s - start_s,
                     )
                 if self._last_reading.result():
                     self._idle_reading = self._last_reading
                 return unreleased
 
-            if waited_s >= _LOG_AFTER_S and not is_logged:
-                log.info(
-                    "%s; waiting for up to %.0f s for the driver to free it",
-                    _describe_unreleased(unreleased),
-                    timeout_s,
-                )
+            if now_s - start_s >= _LOG_AFTER_S and not is_logged:
+                log.info("%s; waiting for the driver to free it", _describe_unreleased(unreleased))
+                on_slow()
                 is_logged = True
             time.sleep(_POLL_S)
         return {}
+
+    def _await_reading(self, should_wait: Callable[[], bool], on_slow: Callable[[], None]) -> bool:
+        """Wait for the latest reading, and return whether NVML has answered."""
+        start_s = time.monotonic()
+        is_logged = False
+        while not futures.wait([self._last_reading], _POLL_S).done:
+            waited_s = time.monotonic() - start_s
+            if waited_s >= NVML_TIMEOUT_S:
+                log.warning(
+                    "NVML did not respond within %g s; continuing without waiting for free GPU memory", NVML_TIMEOUT_S
+                )
+                self._is_nvml_stuck = True
+                return False
+            if not should_wait():
+                return False
+            if waited_s >= _LOG_AFTER_S and not is_logged:
+                log.info(
+                    "the GPU driver is busy; waiting for up to %g s to learn whether the GPU memory is free",
+                    NVML_TIMEOUT_S,
+                )
+                on_slow()
+                is_logged = True
+        self._is_nvml_stuck = False
+        return True
 
     def _request_reading(self) -> futures.Future[MemoryByGpu]:
         reading: futures.Future[MemoryByGpu] = futures.Future()

@@ -10,8 +10,8 @@
 4. Send SIGKILL to the remaining processes, including descendants of a worker that exited normally. Repeat until none is
    found, for at most ``KILL_TIMEOUT_S``.
 
-No process is reaped here, so torch still sees each worker's exit. The result lists any processes that could not be
-killed, for example because they are in uninterruptible sleep. Their node is then unfit for training.
+No process is reaped here, so torch still sees each worker's exit. The result lists any processes that still exist,
+because they are releasing their memory or are in uninterruptible sleep. ``slow_exit`` tells these cases apart.
 
 Before the stop, ``await_saves`` lets workers finish writing a user checkpoint, because a partial file would break every
 later start. The agent infers this from the progress page and the open files. A worker is *writing* in either case:

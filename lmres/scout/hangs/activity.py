@@ -9,6 +9,10 @@ A lack of progress events alone is not a hang. A worker looks stuck in only two 
 Two other waits are treated like such a lock. A sleep that outlasts the long timeout would end as a hang anyway,
 wherever it occurs. A host that waits for its GPU spins, so CPU time alone proves nothing on a line that every step
 runs.
+
+A compiled kernel's launch holds the GIL, and blocks once a stalled GPU's queue is full. The worker can then report
+neither its stacks nor its GPU's progress. It looks stuck if it may be launching kernels, and the kernel's counters show
+no work (``is_working_natively``).
 """
 
 import re
@@ -119,7 +123,7 @@ def detect_activity(
         for thread in after.others
         if not _is_lmres_thread(thread)
     ]
-    busy_ms = max(20, (after.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
+    busy_ms = _busy_ms(before, after)
     busy_threads = [new for old, new in sample_pairs if _is_busy(old, new, busy_ms, uses_gpu=after.uses_gpu)]
     if waits_in_collective(after, phase):
         # Only backend threads can advance a collective. Native code started them, so they have no Python name.
@@ -134,6 +138,27 @@ def detect_activity(
     if after.children_cpu_ms - before.children_cpu_ms >= busy_ms:
         return Activity.CHILD_WORKS
     return None
+
+
+def is_working_natively(before: WorkerSample, after: WorkerSample) -> bool:
+    """Return whether a worker without stacks has allocated memory, moved data or kept its child processes busy.
+
+    A compiler or a serializer that holds the GIL does so. A blocked launch uses CPU time at most.
+    """
+    previous_by_id = {thread.thread_id: thread for thread in (before.main, *before.others)}
+    page_faults = 0
+    io_bytes = 0
+    for thread in (after.main, *after.others):
+        previous = previous_by_id.get(thread.thread_id, ThreadSample(thread_id=thread.thread_id))
+        page_faults += thread.page_faults - previous.page_faults
+        io_bytes += thread.io_bytes - previous.io_bytes
+    has_busy_child = after.children_cpu_ms - before.children_cpu_ms >= _busy_ms(before, after)
+    return page_faults >= ALLOCATING_FAULTS or io_bytes >= BULK_BYTES or has_busy_child
+
+
+def _busy_ms(before: WorkerSample, after: WorkerSample) -> int:
+    """Return the least CPU time between two samples that counts as computation."""
+    return max(20, (after.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
 
 
 def waits_in_collective(sample: WorkerSample, phase: str) -> bool:

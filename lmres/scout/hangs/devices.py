@@ -17,7 +17,7 @@ member has missed, while that member neither waits nor is ahead of any other ran
 from dataclasses import replace
 
 from lmres.scout.hangs.activity import Activity
-from lmres.scout.hangs.report import HangReport, WorkerObservation
+from lmres.scout.hangs.report import DeviceObservation, HangReport, WorkerObservation
 from lmres.scout.hangs.wait_graph import (
     GroupProgress,
     ObservedRank,
@@ -47,6 +47,16 @@ def device_state(rank: ObservedRank) -> str:
     if is_current and device.state in _STATE_TEXTS:
         return device.state
     return "unknown"
+
+
+def may_be_blocked_in_launch(phase: str, device: DeviceObservation | None) -> bool:
+    """Return whether a worker whose GPU poller gets no GIL may be in a kernel launch.
+
+    A compiled function hides its forward pass, so the program's own code counts too if the GPU had unfinished work.
+    """
+    if device is None or device.age_ms <= MAX_OBSERVATION_AGE_MS:
+        return False
+    return phase in _LAUNCHING_PHASES or (phase == "user" and device.state != "idle")
 
 
 def with_blocked_hosts(reports: list[HangReport]) -> list[HangReport]:
@@ -184,10 +194,14 @@ class DeviceGraph:
         is_any_missing = self._graph.silent_nodes or any(rank.observation.blind for rank in self.unblocked)
         if may_wait_unrecorded or ("unknown" in states and is_any_missing):
             return False
-        return all(
-            self.group_waiting_for(rank.number) is not None and not (rank.makes_progress and rank.has_auto_timeout)
-            for rank in roots
-        )
+        return all(self._is_awaited(rank) and not (rank.makes_progress and rank.has_auto_timeout) for rank in roots)
+
+    def _is_awaited(self, root: ObservedRank) -> bool:
+        """Return whether a root is known to have missed a collective, or to hold up the other ranks' receives."""
+        if self.group_waiting_for(root.number) is not None:
+            return True
+        device = root.observation.device
+        return root.has_timed_out and (device is None or device.age_ms <= MAX_OBSERVATION_AGE_MS)
 
     def root_text(self, rank: ObservedRank) -> str:
         """Describe what a blocking rank is doing, and which ranks wait for it."""

@@ -30,6 +30,9 @@ matching rule decides:
     wait. Such a rank is at fault only if other members of its groups wait too, and is tolerated as in (c) while other
     ranks make progress. If all ranks time out in the same phase, that phase is reported without a suspect.
 
+Sends and receives have no sequence numbers, so rules (c) to (f) may remain inconclusive in a pipeline. If all ranks
+that are not waiting have timed out and share a node, they are then at fault, because no other rank can end the wait.
+
 In ``mode: quorum``, each replica is analyzed separately. A wait in a cross-replica group has no sequence number and
 counts as progress, so only a replica that blocks the quorum raises an alarm. An extra rule precedes (d): the replica's
 stalled ranks are at fault if they are not waiting while all its other ranks are.
@@ -154,6 +157,8 @@ def localize(
         or _find_stuck_collective(graph)
         or _diagnose_timed_out_ranks(graph)
     )
+    if diagnosis.verdict == "inconclusive" and diagnosis.failure_class == "hang":
+        diagnosis = _find_awaited_ranks(graph) or diagnosis
     if _wait_may_be_over(graph, diagnosis):
         return replace(diagnosis, tolerated=True)
     return _tolerate_if_working(graph, diagnosis)
@@ -571,6 +576,8 @@ def _diagnose_from_devices(graph: WaitGraph) -> HangDiagnosis:
     else:
         cause = "no rank is known to block the others"
     detail = f"{devices.states_text()}: {cause}; {no_progress_text(graph)}"
+    if unobserved := [rank for rank in timed_out if devices.states[rank.number] == "unknown"]:
+        detail += f"; {activity_text(unobserved[0])}, and may be blocked in a kernel launch"
     return _make_diagnosis(
         "inconclusive", [], detail, tolerated=_may_keep_waiting(graph, progressing), is_network=cause == _NO_SUSPECT
     )
@@ -603,6 +610,25 @@ def _find_replica_blockers(graph: WaitGraph) -> HangDiagnosis | None:
     if not stuck:
         return None
     return _make_diagnosis("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_LISTED_RANKS])))
+
+
+def _find_awaited_ranks(graph: WaitGraph) -> HangDiagnosis | None:
+    """Blame the timed-out ranks of one node if all other ranks wait, whether in a collective or in a receive."""
+    waiting = [rank for rank in graph.ranks.values() if _is_waiting(graph, rank)]
+    numbers = {rank.number for rank in waiting}
+    awaited = [rank for rank in graph.ranks.values() if rank.number not in numbers]
+    if not waiting or len({rank.node_id for rank in awaited}) != 1 or graph.silent_nodes:
+        return None
+    if any(rank.observation.blind or _progressed_recently(rank) for rank in graph.ranks.values()):
+        return None
+    if not all(rank.has_timed_out and rank.observation.state != "Z" for rank in awaited):
+        return None
+    if _find_cycle(graph.waits_for):
+        return None
+    activities = "; ".join(map(activity_text, awaited[:MAX_LISTED_RANKS]))
+    return _make_diagnosis(
+        "attributed", awaited, f"{activities}, while {waiting_ranks_text(numbers)} in a collective or a receive"
+    )
 
 
 def _find_silent_nodes(graph: WaitGraph, summary: str = "") -> HangDiagnosis | None:

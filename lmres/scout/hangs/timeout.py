@@ -9,13 +9,14 @@ default policy, ``hang_timeout_s: auto``, uses two timeouts:
 - The **long timeout** applies to any quiet worker. It is ten times the longest gap in this run, and at least ten
   minutes. It is two hours before the first forward pass, when a program may be preparing its data, and in a debugger.
 
-Neither timeout scales beyond 30 minutes, but the long one is never shorter than a timeout that the program has given a
-process group. If the policy sets a number instead, that fixed timeout applies regardless of activity. Before the first
-step and during interpreter exit, it is tripled and raised to at least ten minutes.
+Only a gap after which training has continued raises a timeout, so a hang never delays the detection of the next one.
+Neither timeout scales beyond 30 minutes, but the long one adopts a longer timeout that the program has given a process
+group, up to two hours. If the policy sets a number instead, that fixed timeout applies regardless of activity. Before
+the first step and during interpreter exit, it is tripled and raised to at least ten minutes.
 
 A pause that restarts do not remove may be part of the program. The planner's ``awaits_work_until_step`` selects an
-attempt that *awaits* it: the long timeout then counts from the worker's last sign of activity, so a worker that keeps
-working is never stopped. If the pause ends, the long timeout is from then on at least twice its length.
+attempt that *awaits* it. The short timeout is then at least ten minutes, and the long one counts from the worker's last
+sign of activity, for up to a day. If the pause ends, the long timeout is from then on at least twice its length.
 
 A resuming worker repeats the setup and a first step. If their durations are known from earlier workers on the same
 node, ``resume_timeout_ms`` replaces the short or fixed timeout until the first new step.
@@ -24,7 +25,7 @@ Time during which the agent itself was not running does not count, so a suspende
 in milliseconds on the caller's monotonic clock.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Literal
 
 from lmres.scout.hangs.report import Phase
@@ -37,6 +38,10 @@ FIRST_INSPECTION_MS = 10_000
 LONG_TIMEOUT_MIN_MS = 600_000
 """The minimum of the long timeout."""
 SETUP_TIMEOUT_MS = 7_200_000
+GROUP_TIMEOUT_MAX_MS = 7_200_000
+"""The most that is adopted from a process group's timeout. Programs use values of several years to disable it."""
+AWAITED_MAX_MS = 86_400_000
+"""How long an awaited pause may last. An infinite loop shows activity too."""
 START_FACTOR = 3
 AWAITED_FACTOR = 2
 RESUME_MIN_MS = 45_000
@@ -87,6 +92,11 @@ class StallHistory:
         self.longest_ms = max(self.longest_ms, gap_ms)
         self.stall_ms = max(self.stall_ms, min(stall_ms, gap_ms))
 
+    def merge(self, other: "StallHistory") -> None:
+        """Add the gaps of another history."""
+        for field in fields(self):
+            setattr(self, field.name, max(getattr(self, field.name), getattr(other, field.name)))
+
 
 def counts_toward_history(phase: Phase, *, stopped: bool) -> bool:
     """Return whether a gap in progress reflects the worker's own work, and so should extend the timeouts.
@@ -98,9 +108,14 @@ def counts_toward_history(phase: Phase, *, stopped: bool) -> bool:
     return phase not in _EXTERNAL_WAIT_PHASES and not stopped
 
 
-def short_timeout_ms(history: StallHistory) -> int:
+def short_timeout_ms(history: StallHistory, *, is_awaited: bool = False) -> int:
     """Return the hang timeout for a worker that looks stuck, scaled from the longest stall so far."""
-    return _scaled_ms(history.stall_ms)
+    return max(_scaled_ms(history.stall_ms), LONG_TIMEOUT_MIN_MS if is_awaited else 0)
+
+
+def awaited_timeout_ms(long_ms: int, active_ms: int) -> int:
+    """Return the long timeout in an awaited pause, given the time of the last activity since the pause began."""
+    return max(long_ms, min(active_ms + long_ms, AWAITED_MAX_MS))
 
 
 def timeout_ms(
@@ -129,7 +144,7 @@ def timeout_ms(
     """
     if setting_s == "auto":
         learned_ms = max(_scaled_ms(history.longest_ms), AWAITED_FACTOR * history.awaited_ms)
-        long_ms = max(learned_ms, LONG_TIMEOUT_MIN_MS, group_timeout_ms)
+        long_ms = max(learned_ms, LONG_TIMEOUT_MIN_MS, min(group_timeout_ms, GROUP_TIMEOUT_MAX_MS))
         is_setting_up = phase == "start" or (phase in ("loader", "checkpoint_io") and not in_loop)
         if not is_setting_up or steps > 0 or stopped:
             return long_ms

@@ -104,6 +104,31 @@ def test_a_driver_that_does_not_answer_holds_up_nothing(monkeypatch: pytest.Monk
     memory.close()
 
 
+def test_a_busy_driver_is_awaited(caplog: pytest.LogCaptureFixture) -> None:
+    """NVML is silent while the driver unpins memory, for longer than memory that does not shrink is awaited."""
+    caplog.set_level(logging.INFO, "lmres")
+    driver = Driver()
+    memory = driver.watched()
+    driver.held[2**30] = 70 * GIB
+    driver.answers.clear()
+    assert memory.await_free(0.1, on_slow=driver.answers.set) == {0: 70 * GIB}
+    assert "driver is busy" in caplog.text
+    memory.close()
+
+
+def test_gpu_memory_is_awaited_while_it_shrinks() -> None:
+    driver = Driver()
+    memory = driver.watched()
+    driver.held[2**30] = 10 * GIB
+
+    def free_some() -> bool:
+        driver.held[2**30] = max(0, driver.held[2**30] - GIB // 2)
+        return True
+
+    assert memory.await_free(0.2, free_some) == {}
+    memory.close()
+
+
 ABORTS = """
 import ctypes, os, sys
 sys.path.insert(0, sys.argv[1])

@@ -11,7 +11,7 @@ import pytest
 
 from tests.device import kit
 from tests.e2e.kit.cluster import wait_until
-from tests.e2e.kit.running import PROGRAMS
+from tests.e2e.kit.running import PROGRAMS, running
 
 IS_REAL = bool(os.environ.get("LMRES_REAL_LIMITS"))
 PAUSE_S, HANG_S = (300, 150) if IS_REAL else (5, 60)
@@ -52,3 +52,46 @@ def test_rare_work_is_left_alone_and_a_later_hang_is_found(tmp_path: Path, case:
         found = [(each["failure_class"], each["verdict"], each["suspects"]) for each in faults()]
         suspect = {"node_id": "a", "rank": ranks - 1}
         assert found == ([("hang", "attributed", [suspect])] if hang else []), run.logs()
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", ["ddp", "pipeline"])
+def test_a_host_that_deadlocks_twice_is_replaced_and_raises_no_timeout(tmp_path: Path, kind: str) -> None:
+    settings = {"nnodes": "3:4", "imported": () if IS_REAL else ("tests.e2e.kit.short_minute",)}
+    with running(tmp_path, "scout/faulty_host.py", kind, env={"STEP_S": "0.05"}, **settings) as run:
+        a, *_ = run.cluster.form("a", "b", "c", "standby")
+        wait_until("steps after the first hang", lambda: run.steps() >= 40, HANG_S + 60)
+        defaults = f"if stuck, {60 if IS_REAL else 3} s (the default); if working, 10 min (the default)"
+        assert f"hang timeouts - {defaults}" in run.cluster.status_text()
+        a.wait_exit(HANG_S + 120)
+        run.assert_bitwise()
+        hangs = a.events("fault_detected", failure_class="hang")
+        found = [(each["verdict"], [suspect["node_id"] for suspect in each["suspects"]]) for each in hangs]
+        assert found == [("attributed", ["b"])] * 2, run.logs()
+        assert all("read_batch" in each["detail"] for each in hangs)
+        assert (run.plan(3)["action"], run.plan(3)["quarantined"]) == ("replace", ["b"])
+
+
+@pytest.mark.timeout(900)
+def test_ranks_that_all_block_in_a_launch_with_the_gil_have_the_short_timeout(tmp_path: Path) -> None:
+    settings = {"nnodes": "1:1", "nproc": 2, "imported": () if IS_REAL else ("tests.e2e.kit.short_minute",)}
+    with kit.running(tmp_path, PROGRAMS / "scout/stalls.py", "cuda", env={"STALLS": "12:01:launch"}, **settings) as run:
+        (node,) = run.cluster.form("a")
+        wait_until("the step before the hang", lambda: run.steps() >= 11)
+        wait_until("a step after the hang", lambda: node.events("training_resumed", generation=2), HANG_S)
+        run.assert_bitwise()
+        (hang,) = node.events("fault_detected", failure_class="hang")
+        assert (hang["verdict"], hang["suspects"]) == ("inconclusive", [])
+        assert "block_with_the_gil" in hang["detail"]
+
+
+def test_a_group_timeout_of_years_is_limited_and_logged(tmp_path: Path) -> None:
+    env = {"STALLS": "12:1:no_input", "GROUP_TIMEOUT_S": "180000000"}
+    settings = {"nnodes": "1:1", "nproc": 2, "imported": ("tests.e2e.kit.short_group_limit",)}
+    with running(tmp_path, "scout/stalls.py", "cpu", env=env, **settings) as run:
+        (node,) = run.cluster.form("a")
+        run.assert_bitwise()
+        (hang,) = node.events("fault_detected", failure_class="hang")
+        assert hang["suspects"] == [{"node_id": "a", "rank": 1}]
+        before_hang, _, _ = node.log.partition("no progress on")
+        assert "6 s (the limit for the program's process group timeout of 2083.3 days)" in before_hang

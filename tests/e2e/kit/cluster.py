@@ -7,6 +7,7 @@ left behind.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import re
 import signal
@@ -20,6 +21,7 @@ from typing import Any
 import psutil
 import yaml
 
+from lmres.cli.main import main
 from lmres.drill import cluster as drill
 from lmres.drill.cluster import AgentProcess, Node, free_port, wait_until
 from tests.e2e.kit.forked import AGENT, IN_NETWORK, start_torchrun
@@ -108,6 +110,12 @@ class Cluster(drill.Cluster):
         if error is not None:
             print(drill.ends_of_logs(self.folder))  # pytest shows it with the failure
         super().__exit__(kind, error, trace)
+
+    def status_text(self) -> str:
+        """Return the output of ``lmres status``, with each run of white space as one space."""
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            assert main(["status", f"--rdzv-endpoint={self.endpoint}", f"--rdzv-id={self.run_id}"]) == 0
+        return " ".join(output.getvalue().split())
 
     def store_pid(self) -> int:
         pids = [pid for node in self.nodes.values() if (pid := node.store_pid()) is not None]

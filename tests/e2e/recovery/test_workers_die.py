@@ -2,9 +2,15 @@
 
 import os
 import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from tests.e2e.kit.cluster import cluster, starts
+import pytest
+
+from tests.e2e.kit import slow_exits
+from tests.e2e.kit.cluster import Cluster, cluster, starts, wait_until
 from tests.e2e.kit.endless import tell_to_stop, until_told
 
 
@@ -94,3 +100,56 @@ def test_a_node_whose_worker_can_not_be_killed_is_replaced(tmp_path: Path) -> No
         assert b.wait_exit() == 69
         assert "not be killed" in b.log
         standby.wait_event("training_resumed")
+
+
+IS_REAL = bool(os.environ.get("LMRES_REAL_LIMITS"))
+EXIT_S = 90 if IS_REAL else 12
+"""Longer than a stuck worker is awaited, and than a node may take to become ready."""
+QUICK_STOP = (
+    "checkpoint: {enabled: false}\nworkers: {warm: false, preload: false, stop_grace_s: 0.2, save_grace_s: 0}\n"
+)
+
+
+@contextmanager
+def slowly_exiting(tmp_path: Path, slow_nodes: str) -> Iterator[tuple[Cluster, list[int]]]:
+    """Start the nodes a and b and a standby, and yield the pid of one worker of each slow node."""
+    (program := tmp_path / "train.py").write_text(slow_exits.PROGRAM)
+    imported = () if IS_REAL else ("tests.e2e.kit.short_exit_limits",)
+    with cluster(tmp_path / "run", program=[str(program)], nproc=2, policy=QUICK_STOP, imported=imported) as c:
+        a, b, _ = c.form("a", "b", "standby")
+        wait_until("the workers' memory", lambda: a.log.count("mapped ") == b.log.count("mapped ") == 2)
+        yield c, [c.nodes[name].worker_pids(1)[0] for name in slow_nodes]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("slow_nodes", "shrinks", "reason"),
+    [("ab", True, "memory is shrinking"), ("b", True, "memory is shrinking"), ("ab", False, "equally slow")],
+    ids=["all-shrink", "one-shrinks", "all-stand-still"],
+)
+def test_a_slow_exit_costs_no_node(tmp_path: Path, slow_nodes: str, shrinks: bool, reason: str) -> None:
+    with slowly_exiting(tmp_path, slow_nodes) as (c, pids):
+        with slow_exits.held_at_exit(pids):
+            os.kill(c.nodes["a"].worker_pids(1)[1], signal.SIGKILL)
+            wait_until("the warning", lambda: shrinks or "the killed workers are still releasing" in c.status_text())
+            for second in range(1, EXIT_S + 1):
+                time.sleep(1)
+                for pid in pids if shrinks else ():
+                    slow_exits.free_memory(pid, second * slow_exits.BUFFER_MIB // EXIT_S)
+            assert reason in c.nodes["b"].log
+        for name in "ab":
+            c.nodes[name].wait_event("generation_started", generation=2)
+        plans = c.nodes["a"].events("plan_committed")
+        assert [(plan["action"], plan["quarantined"]) for plan in plans] == [("start", []), ("restart", [])]
+
+
+@pytest.mark.skipif(IS_REAL, reason="the real limit is 20 minutes")
+@pytest.mark.parametrize(("slow_nodes", "exit_code"), [("b", 69), ("ab", 75)])
+def test_the_wait_for_an_exit_ends_and_blames_only_a_node_that_differs(
+    tmp_path: Path, slow_nodes: str, exit_code: int
+) -> None:
+    with slowly_exiting(tmp_path, slow_nodes) as (c, pids):
+        with slow_exits.held_at_exit(pids):
+            os.kill(c.nodes["a"].worker_pids(1)[1], signal.SIGKILL)
+            wait_until("the end of the wait", lambda: all("ends with exit code" in c.nodes[n].log for n in slow_nodes))
+        assert {c.nodes[name].wait_exit() for name in slow_nodes} == {exit_code}

@@ -21,6 +21,7 @@ from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.process import ReportedState, WorkerIdentity, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
+from lmres.scout.hangs import timeout
 from lmres.scout.hangs.activity import ThreadSample, WorkerSample
 from lmres.scout.hangs.localize import localize
 from lmres.scout.hangs.places import checksums
@@ -330,24 +331,65 @@ def test_nothing_is_learned_from_a_process_that_was_stopped(monkeypatch: pytest.
     assert scene.history.longest_ms >= 5_000, "the next pause is its own again"
 
 
-@pytest.mark.parametrize("how", ["stopping", "next", "closed"])
-def test_a_false_alarm_is_learned_from_when_the_workers_are_stopped(how: str) -> None:
+@pytest.mark.parametrize("is_stopping", [False, True], ids=["peer-died", "stopped"])
+def test_a_hang_raises_no_timeout_of_the_next_generation(is_stopping: bool) -> None:
+    """An error or a signal ends the hang, and the worker records events while its stack unwinds."""
     scene = Scene(setting="auto")
     scene.go(1_000, 0, 1)
-    in_phase(scene, "collective", 0)
     scene.go(601_000)
     assert scene.hang_report.alarm
-    match how:
-        case "stopping":
-            scene.worker_group.stopping = True
-            scene.go(1_000)
-        case "next":
-            scene.worker_group.generation = 2
-            scene.go(1_000)
-        case "closed":
-            scene.hang_monitor.close()
-            scene.hang_monitor._run()
-    assert 600_000 <= scene.history.longest_ms <= 602_000, "of rank 1, in its own code; rank 0 only waited"
+    scene.worker_group.stopping = is_stopping
+    for worker in scene.workers:
+        seen = cast(PageView, worker.progress.view)
+        worker.progress.view = replace(seen, event_count=seen.event_count + 1, event_ns=scene.now_ms * MS)
+    scene.go(1_000)
+    scene.hang_monitor = scene.watch(1)
+    scene.worker_group.stopping = False
+    scene.go(1_000, 0, 1)
+    scene.go(601_000)
+    assert scene.hang_report.alarm and scene.history.longest_ms < 1_000
+
+
+@pytest.mark.parametrize(
+    ("group_timeout_s", "timeout_s", "text"),
+    [
+        (300, 600, "10 min (the default)"),
+        (1_800, 1_800, "30 min (the program's timeout for a process group)"),
+        (180_000_000, 7_200, "2 h (the limit for the program's process group timeout of 2083.3 days)"),
+    ],
+)
+def test_a_group_timeout_is_adopted_up_to_two_hours(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, group_timeout_s: int, timeout_s: int, text: str
+) -> None:
+    monkeypatch.setattr(logging.getLogger("lmres"), "propagate", True)
+    caplog.set_level(logging.INFO, "lmres")
+    scene = Scene(setting="auto")
+    for worker in scene.workers:
+        worker.progress.view = view(1, T0, phase="loader", group_timeout_ms=1000 * group_timeout_s)
+    scene.go(1_000, 0, 1)
+    assert timeouts_text(scene) == f"if stuck, 60 s (the default); if working, {text}"
+    assert caplog.text.count(text) == (timeout_s > 600)
+    scene.go(1000 * (timeout_s - 2), tick_ms=2_000)
+    assert scene.hang_monitor.alarm.report is None
+    scene.go(2_000, tick_ms=2_000)
+    assert scene.hang_report.alarm
+
+
+def timeouts_text(scene: Scene) -> str:
+    assert scene.hang_monitor.timeouts is not None
+    return scene.hang_monitor.timeouts.describe()
+
+
+def test_the_timeouts_in_force_come_with_their_reasons(scene: Scene) -> None:
+    scene.go(1_000, 0, 1)
+    assert timeouts_text(scene) == "3 s (set by detection.hang_timeout_s)"
+    scene = Scene(setting="auto")
+    scene.go(250, 0, 1)
+    assert timeouts_text(scene) == "10 min (until the first steps are complete)"
+    scene.go(1_000, 0, 1)
+    scene.go(90_000)
+    scene.go(250, 0, 1)
+    assert timeouts_text(scene).endswith("if working, 15 min (raised by an earlier pause that ended by itself)")
 
 
 def test_a_pause_without_an_alarm_is_not_recorded_at_the_end() -> None:
@@ -629,6 +671,7 @@ class Stuck(Scene):
         self.stacks: list[tuple[str, ...] | None] = []
         """What the next inspections find. The last one stays. None: the worker does not answer."""
         self.forced = 0
+        self.faults_per_s = 0
         self.workers[1].reported.step_call_sites = checksums([("train.py", 7, "main")])
         monkeypatch.setattr(WatchedWorker, "_get_stack_reader", lambda _: self)
         monkeypatch.setattr(stall_inspector, "sample_worker", self._sample)
@@ -642,7 +685,9 @@ class Stuck(Scene):
         return ()
 
     def _sample(self, pid: int, stacks: Any, at_ms: int) -> WorkerSample:
-        return WorkerSample(at_ms=at_ms, main=ThreadSample(thread_id=pid, stack=stacks.main, wait="lock"))
+        faults = self.faults_per_s * at_ms // 1000
+        main = ThreadSample(thread_id=pid, stack=stacks.main, wait="lock", page_faults=faults)
+        return WorkerSample(at_ms=at_ms, main=main)
 
     def has_alarm_in(
         self, pause_s: int, *stacks: tuple[str, ...] | None, phase: Phase = "user", device: str = ""
@@ -686,6 +731,33 @@ def test_only_a_stuck_worker_has_the_short_timeout(
     assert Stuck(monkeypatch).has_alarm_in(pause_s, *stacks, phase=phase, device=device) == has_alarm
 
 
+@pytest.mark.parametrize(
+    ("phase", "device", "faults_per_s", "timeout_s"),
+    [
+        ("forward", "idle", 0, 60),
+        ("backward", "works", 0, 60),
+        ("user", "works", 0, 60),
+        ("user", "idle", 0, 600),
+        ("loader", "works", 0, 600),
+        ("forward", "works", 1_000, 600),
+        ("forward", "", 0, 600),
+    ],
+)
+def test_a_worker_that_holds_the_gil_is_stuck_only_if_it_may_be_blocked_in_a_launch(
+    monkeypatch: pytest.MonkeyPatch, phase: Phase, device: str, faults_per_s: int, timeout_s: int
+) -> None:
+    scene = Stuck(monkeypatch)
+    scene.stacks = [None]
+    scene.faults_per_s = faults_per_s
+    scene.workers[1].progress.view = view(
+        1, T0, phase=phase, device=DeviceObservation(state=device, age_ms=10_000) if device else None
+    )
+    scene.go(1000 * (timeout_s - 2), 0, tick_ms=1000)
+    assert scene.hang_monitor.alarm.report is None
+    scene.go(4_000, 0, tick_ms=1000)
+    assert scene.hang_report.alarm
+
+
 def after_hang(monkeypatch: pytest.MonkeyPatch, streak: FailureStreak, **details: Any) -> Stuck:
     scene = Stuck(monkeypatch)
     scene.workers[1].progress.view = view(1, T0, in_loop=True)
@@ -714,6 +786,21 @@ def test_work_is_awaited_once_restarts_have_not_helped(
     has_alarm: bool,
 ) -> None:
     assert after_hang(monkeypatch, streak, **details).has_alarm_in(2_000, stack) == has_alarm
+
+
+def test_the_last_attempt_also_waits_for_a_pause_that_looks_stuck_and_learns_from_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    scene = after_hang(monkeypatch, FailureStreak(count=2), step=5)
+    assert not scene.has_alarm_in(100, USUAL)
+    assert "restarts have not removed" in timeouts_text(scene)
+    scene.go(10_000, 0, 1)
+    assert not scene.has_alarm_in(100, USUAL)
+
+
+def test_an_awaited_pause_has_a_limit_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeout, "AWAITED_MAX_MS", 1_000_000)
+    assert after_hang(monkeypatch, FailureStreak(count=2), step=5).has_alarm_in(1_002, RARE)
 
 
 def test_after_an_awaited_pause_the_timeout_is_twice_as_long_as_that_pause(monkeypatch: pytest.MonkeyPatch) -> None:

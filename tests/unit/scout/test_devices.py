@@ -103,6 +103,12 @@ def test_the_only_gpu_of_a_pipeline_that_does_not_wait_is_named() -> None:
     assert judged(*stages) == ("attributed", [1])
 
 
+@pytest.mark.parametrize(("age_ms", "verdict"), [(50, "attributed"), (QUIET_MS, "inconclusive")])
+def test_a_host_for_which_all_gpus_wait_in_receives_is_named_if_its_gpu_is_idle(age_ms: int, verdict: str) -> None:
+    stages = [gpu(0, "waits", on_gpu(4, 4)), gpu(1, "idle", on_gpu(4, 4), age_ms=age_ms), gpu(2, "waits", on_gpu(4, 4))]
+    assert judged(*stages) == (verdict, [1])
+
+
 def test_devices_that_move_and_a_host_that_evaluates_are_excused() -> None:
     waits = gpu(0, "waits", on_gpu(10, 10))
     assert judged(waits, gpu(1, "works", on_gpu(40, 9), stood_ms=100)) == ("excused", [])

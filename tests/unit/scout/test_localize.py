@@ -344,7 +344,7 @@ def test_all_have_entered_and_none_returns() -> None:
 def test_receives_after_asynchronous_operations_do_not_hide_a_sleeping_rank() -> None:
     """These operations are not known to be complete, so all ranks except one seem to be inside them."""
     found = localize(sights(waiting(0), waiting(1), worker(2, group(10, 9, ranks=ALL), phase="user"), waiting(3)))
-    assert (found.verdict, named(found)) == ("inconclusive", [("c", 2)])
+    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
     assert "program's own code" in found.detail and "network" not in found.detail
 
 
@@ -355,7 +355,7 @@ def test_a_rank_that_sleeps_is_not_hidden_by_a_group_that_seems_stuck() -> None:
     only = [worker(r, group(10, 9, ranks=(0, 1, 2))) for r in (0, 1)]
     third = replace(third, groups=(replace(third.groups[0], ranks=(0, 1, 2)), third.groups[1]))
     found = localize(sights(*only, third, fourth))
-    assert (found.verdict, named(found)) == ("inconclusive", [("d", 3)])
+    assert (found.verdict, named(found)) == ("attributed", [("d", 3)])
     assert "network" not in found.detail
 
 
@@ -428,8 +428,18 @@ def test_different_phases_without_a_collective_name_no_rank() -> None:
     check([worker(0, phase="loader"), worker(1, phase="forward")], "inconclusive", [], ["rank 0 on a", "rank 1 on b"])
 
 
-def test_a_collective_without_records_is_only_a_hint() -> None:
-    check([*(worker(r, phase="collective") for r in (0, 1, 3)), worker(2, phase="loader")], "inconclusive", [2], [])
+def test_a_rank_is_at_fault_if_all_others_wait_in_receives() -> None:
+    receiving = [worker(r, phase="collective") for r in (0, 1, 3)]
+    check([*receiving, worker(2, phase="loader")], "attributed", [2], ["data loader", "ranks 0, 1, 3 wait"])
+    assert localize(sights(*receiving, worker(2, phase="loader", quiet_ms=10))).tolerated
+    assert localize(sights(*receiving, worker(2)), unreported={"e": [4]}).verdict == "inconclusive"
+
+
+def test_several_ranks_that_do_not_wait_are_at_fault_only_if_they_share_a_node() -> None:
+    receiving = [worker(r, phase="collective") for r in (0, 1)]
+    check([*receiving, worker(2), worker(3)], "inconclusive", [2, 3], [])
+    found = localize([*sights(*receiving), report_of(worker(2), worker(3), node_id="c")])
+    assert (found.verdict, named(found)) == ("attributed", [("c", 2), ("c", 3)])
 
 
 def test_no_observations() -> None:

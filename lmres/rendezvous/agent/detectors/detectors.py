@@ -24,6 +24,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome, HostCheckStatus
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
+from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.scout.hangs.report import RankTiming
 from lmres.scout.hangs.timeout import StallHistory
 
@@ -165,6 +166,13 @@ class Detectors:
         if self._hang_monitor is None:
             return ()
         return self._hang_monitor.paces
+
+    @property
+    def hang_timeouts(self) -> HangTimeouts | None:
+        """The hang timeouts of the local workers, or None if these are not watched."""
+        if self._hang_monitor is None or self._worker_group.stopping:
+            return None
+        return self._hang_monitor.timeouts
 
     def close(self) -> None:
         self.round_trips.close()

@@ -4,7 +4,7 @@ A monitor thread reads the workers' progress pages and ``/proc``. It also inspec
 activity (``lmres.scout.hangs.activity``). The rules are:
 
 1. Only the monitor thread modifies the per-worker state. The control thread calls ``request_report`` and ``on_cycle``,
-   and reads ``alarm.report`` and ``paces``, without ever blocking.
+   and reads ``alarm.report``, ``paces`` and ``timeouts``, without ever blocking.
 2. An alarm is raised when a worker makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
    alarm repeats after each further timeout, and clears when the worker advances. The reports of all nodes together
    determine which rank hangs, if any (``lmres.scout.hangs.localize``).
@@ -36,6 +36,7 @@ from lmres.rendezvous.protocol.records import Epoch
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, send_signal
 from lmres.scout.consensus import format_ranks
+from lmres.scout.hangs.in_force import HangTimeouts, automatic_timeouts
 from lmres.scout.hangs.report import MAX_RECENT_OPS, MAX_STACK_LINES, HangReport, RankTiming, WorkerObservation
 from lmres.scout.hangs.timeout import StallHistory, timeout_ms
 from lmres.scout.hangs.wait_graph import PROCESS_STATE_TEXTS, format_seconds
@@ -103,7 +104,8 @@ class HangMonitor:
         worker_group: Provides the workers, and receives evidence.
         plan: The plan of the generation to monitor.
         slot: This node's slot. In restart mode, slot 0 also runs the straggler detection.
-        history: The program's past stalls, shared across generations.
+        history: The program's past stalls, shared across generations. A stall is added once a step has followed it,
+            because a hang also ends when a peer dies or the worker is stopped.
     """
 
     def __init__(
@@ -112,24 +114,28 @@ class HangMonitor:
         self._context = context
         self._worker_group = worker_group
         self._plan = plan
-        self._history = history
+        self._run_history = history
+        self._history = replace(history)
+        self._steps: dict[int, int] = {}
+        self._logged_group_timeout_ms = 0
         self._awaited_step = fallback.awaits_work_until_step(
             plan, limit=context.policy.recovery.no_progress_limit, has_stepped=history.has_stepped
         )
         self.generation = plan.generation
-        self.alarm = HangAlarm(context, plan.generation, history, nodes=len(plan.active))
+        self.alarm = HangAlarm(context, plan.generation, self._history, nodes=len(plan.active))
         self.paces: tuple[RankTiming, ...] = ()
         """The step timings of the local ranks, accumulated since their start."""
+        self.timeouts: HangTimeouts | None = None
+        """The hang timeouts of the local worker that has the longest, or None if no worker is watched."""
         self._stragglers: RankStragglerMonitor | None = None
         if slot == 0 and not context.is_quorum_mode:
             self._stragglers = RankStragglerMonitor(context, worker_group, plan)
-        self._stall_logger = StallLogger(plan.generation, history)
+        self._stall_logger = StallLogger(plan.generation, self._history)
         self._is_in_epoch = True
         self._has_lost_node = False
         self._frozen_timers: dict[int, SilenceTimer] = {}
         self._watched: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
-        self._has_recorded_final_stalls = False
         self._is_closed = False
         self._wake = threading.Event()
         self._thread = threading.Thread()
@@ -178,7 +184,6 @@ class HangMonitor:
             self.tick(now_ms())
             self._wake.wait(tick_s)
             self._wake.clear()
-        self._record_final_stalls()
 
     def _tick_interval_s(self) -> float:
         hang_timeout_s = self._context.policy.detection.hang_timeout_s
@@ -191,8 +196,6 @@ class HangMonitor:
     def tick(self, at_ms: int) -> None:
         """Check all workers of this node once."""
         worker_group = self._worker_group
-        if worker_group.stopping or worker_group.generation != self.generation:
-            self._record_final_stalls()
         if worker_group.generation != self.generation:
             return
 
@@ -215,6 +218,8 @@ class HangMonitor:
             watched.update_timeout(self._context.policy.detection.hang_timeout_s)
             if not watched.is_exempt:
                 worker.set_overdue(watched.overdue)
+                self._keep_history_after_step(watched)
+                self._log_group_timeout(watched)
                 if is_replica:
                     self._kill_if_frozen(worker, at_ms)
                 self._stall_logger.update(watched)
@@ -224,16 +229,28 @@ class HangMonitor:
 
         paces = [watched.pace for watched in self._watched.values() if not watched.has_exited]
         self.paces = tuple(pace for pace in paces if pace is not None)
+        setting_s = self._context.policy.detection.hang_timeout_s
+        timeouts = (watched.timeouts_in_force(setting_s) for watched in self._watched.values() if watched.is_watched)
+        self.timeouts = max(timeouts, key=lambda each: each.long_s, default=None)
         self.alarm.update(self._watched, at_ms)
         if self._stragglers is not None:
             self._stragglers.check(at_ms)
 
-    def _record_final_stalls(self) -> None:
-        """Add the stalls that are still overdue at the stop to the history: the workers may only have been slow."""
-        if not self._has_recorded_final_stalls:
-            self._has_recorded_final_stalls = True
-            for watched in self._watched.values():
-                watched.record_overdue_stall()
+    def _keep_history_after_step(self, watched: WatchedWorker) -> None:
+        """Keep this generation's stalls for later generations if the worker has completed another step."""
+        if watched.steps > self._steps.get(watched.worker.pid, 0):
+            self._steps[watched.worker.pid] = watched.steps
+            self._run_history.merge(self._history)
+
+    def _log_group_timeout(self, watched: WatchedWorker) -> None:
+        """Log the timeouts when a process group's timeout has extended them."""
+        group_timeout_ms = watched.view.group_timeout_ms if watched.view is not None else 0
+        if group_timeout_ms <= self._logged_group_timeout_ms or self._context.policy.detection.hang_timeout_s != "auto":
+            return
+        self._logged_group_timeout_ms = group_timeout_ms
+        timeouts = automatic_timeouts(self._history, group_timeout_ms=group_timeout_ms, is_awaited=False)
+        if timeouts.long_reason == "group":
+            log.info("hang timeouts: %s; detection.hang_timeout_s overrides them", timeouts.describe())
 
     def _kill_if_frozen(self, worker: WorkerProcess, at_ms: int) -> None:
         """Kill a replica's worker that has been stopped (by SIGSTOP or a debugger) for ``heartbeat.timeout_s``.

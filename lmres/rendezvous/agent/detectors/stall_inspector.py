@@ -5,7 +5,10 @@ from collections.abc import Collection
 from lmres.rendezvous.workers.stacks import StackReader
 from lmres.rendezvous.workers.threads import sample_worker
 from lmres.scout.hangs import timeout
-from lmres.scout.hangs.activity import Activity, WorkerSample, detect_activity, waits_in_collective
+from lmres.scout.hangs.activity import Activity, WorkerSample, detect_activity, is_working_natively, waits_in_collective
+from lmres.scout.hangs.thread_stacks import ThreadStack, WorkerStacks
+
+_NO_STACKS = WorkerStacks(main=ThreadStack(frames=()), uses_gpu=True)
 
 
 class StallInspector:
@@ -29,6 +32,7 @@ class StallInspector:
         self.is_stack_unchanged = False
         self.waits_for_ranks = False
         self._sample: WorkerSample | None = None
+        self._sample_without_stacks: WorkerSample | None = None
         self._due_ms = timeout.FIRST_INSPECTION_MS
 
     @property
@@ -47,6 +51,7 @@ class StallInspector:
         phase: str,
         usual_places: Collection[int] | None,
         long_timeout_ms: int,
+        may_be_launching: bool = False,
     ) -> None:
         """Inspect the worker if an inspection is due.
 
@@ -57,6 +62,7 @@ class StallInspector:
             phase: The current phase of the main thread.
             usual_places: Checksums of the code locations that normal steps visit. If None, every location is usual.
             long_timeout_ms: The hang timeout for a worker that shows activity.
+            may_be_launching: Whether a worker that does not answer may be blocked in a kernel launch.
         """
         if quiet_ms < self._due_ms:
             return
@@ -74,11 +80,14 @@ class StallInspector:
                 self.waits_for_ranks = True
                 self.is_stuck = True
                 self.activity = None
+            elif may_be_launching:
+                self._inspect_launch(pid, quiet_ms)
             else:
                 self.is_stuck = False
                 self.activity = Activity.NOT_INSPECTED
             return
 
+        self._sample_without_stacks = None
         previous_sample = self._sample or sample
         self.activity = detect_activity(
             previous_sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
@@ -90,3 +99,19 @@ class StallInspector:
         if self.activity is not None:
             self.last_activity = self.activity
             self.last_activity_ms = quiet_ms
+
+    def _inspect_launch(self, pid: int, quiet_ms: int) -> None:
+        """Tell a blocked kernel launch from native code that works, using only the kernel's counters."""
+        before = self._sample_without_stacks
+        after = sample_worker(pid, _NO_STACKS, quiet_ms)
+        self._sample_without_stacks = after
+        self.is_stuck = False
+        self.activity = Activity.NOT_INSPECTED
+        if before is None or after is None:
+            return
+        if is_working_natively(before, after):
+            self.last_activity = self.activity
+            self.last_activity_ms = quiet_ms
+        else:
+            self.is_stuck = True
+            self.activity = None

@@ -62,7 +62,7 @@ class StallLogger:
 
         outlook = f"it counts as hung after {watched.timeout_ms // 1000} s (detection.hang_timeout_s)"
         if watched.is_awaited:
-            outlook = "a restart has not helped, so the run now waits for as long as the rank is working"
+            outlook = "a restart has not helped, so the run now waits while the rank is working, for up to a day"
         log.warning(
             "rank %d has made no training progress for %d s at %s. It %s, so it keeps running; %s",
             rank,

@@ -13,6 +13,8 @@ from lmres.rendezvous.workers.stacks import MAX_WAIT_S, StackReader
 from lmres.rendezvous.workers.threads import transferred_bytes
 from lmres.scout.hangs import timeout
 from lmres.scout.hangs.activity import BULK_BYTES, Activity
+from lmres.scout.hangs.devices import may_be_blocked_in_launch
+from lmres.scout.hangs.in_force import HangTimeouts, automatic_timeouts, single_timeout
 from lmres.scout.hangs.report import (
     EMPTY_PAGE_REASON,
     MAX_STACK_LINES,
@@ -26,6 +28,7 @@ from lmres.scout.hangs.timeout import (
     SETUP_TIMEOUT_MS,
     InactivityTimer,
     StallHistory,
+    awaited_timeout_ms,
     counts_toward_history,
     resume_timeout_ms,
     short_timeout_ms,
@@ -78,7 +81,7 @@ class WatchedWorker:
         restores: Whether the worker starts from a snapshot or from another replica's state.
         is_replica: Whether the run is in quorum mode. The resume timeout then excludes the setup, which blocks no other
             replica but may wait for one without visible activity.
-        awaited_step: The step up to which the long timeout spares a worker that shows activity, if any.
+        awaited_step: The step up to which a pause is awaited, because restarts have not removed it, if any.
 
     Attributes:
         quiet: Measures the time since the worker last made progress.
@@ -188,33 +191,27 @@ class WatchedWorker:
             self._first_step_view = view
             self._history.has_stepped = True
 
-    def record_overdue_stall(self) -> None:
-        """Add the ongoing stall to the history if it has exceeded the timeout."""
-        if self.overdue:
-            self._record_stall(self.quiet.quiet_ms, is_alarm=True)
-
-    def _record_stall(self, quiet_ms: int, *, is_alarm: bool = False) -> None:
+    def _record_stall(self, quiet_ms: int) -> None:
         view = self.view
         if view is None:
             return
-        if self.is_awaited and view.in_loop and not is_alarm and not self._was_stopped:
+        if self.is_awaited and view.in_loop and not self._was_stopped:
             self._history.awaited_ms = max(self._history.awaited_ms, quiet_ms)
         if self._first_step_view is not None:
             if counts_toward_history(view.phase, stopped=self._was_stopped):
-                self._history.record(quiet_ms, self._stuck_ms(view, quiet_ms, is_alarm=is_alarm))
+                self._history.record(quiet_ms, self._stuck_ms(view, quiet_ms))
         elif not self._was_stopped:
             self._history.record_startup(quiet_ms, phase=view.phase, in_loop=view.in_loop)
 
-    def _stuck_ms(self, view: PageView, quiet_ms: int, *, is_alarm: bool) -> int:
+    def _stuck_ms(self, view: PageView, quiet_ms: int) -> int:
         """Return for how many milliseconds of a stall the worker appeared stuck.
 
-        Waits for other ranks do not count, because those ranks may be evaluating. A wait on the device does count if it
-        raised an alarm, so that a false alarm is not repeated.
+        Waits for other ranks do not count, because those ranks may be evaluating.
         """
         if self.steps < timeout.SETTLED_STEPS - 1:  # The second step may still be compiling.
             return 0
         device = view.device
-        if device is not None and (device.state == "works" or (is_alarm and device.state == "waits")):
+        if device is not None and device.state == "works":
             return device.quiet_ms
         has_waited_for_device = device is not None and 2 * device.stall_ms >= quiet_ms
         if has_waited_for_device or self.stall.waits_for_ranks or self.stall.activity is not None:
@@ -261,12 +258,16 @@ class WatchedWorker:
                 phase=phase,
                 usual_places=usual_places,
                 long_timeout_ms=limit_ms,
+                may_be_launching=view is not None and may_be_blocked_in_launch(phase, view.device),
             )
 
         is_before_hang = view is not None and self._awaited_step is not None and view.step <= self._awaited_step
         self.is_awaited = setting_s == "auto" and is_before_hang and not self.is_stopped
         if self.is_awaited:
-            limit_ms += self.stall.last_activity_ms if self.stall.activity is None else self.quiet.quiet_ms
+            active_ms = self.stall.last_activity_ms if self.stall.activity is None else self.quiet.quiet_ms
+            limit_ms = awaited_timeout_ms(limit_ms, active_ms)
+        if is_before_hang and not self.is_stopped:
+            resume_ms = None  # this resume may be slower than the start that has set the timeout
         if setting_s == "auto":
             self.timeout_ms = self._automatic_timeout_ms(limit_ms, resume_ms) + restore_ms
         else:
@@ -281,7 +282,7 @@ class WatchedWorker:
         if resume_ms is not None:
             short_ms = resume_ms
         elif self.steps >= timeout.SETTLED_STEPS:
-            short_ms = short_timeout_ms(self._history)
+            short_ms = short_timeout_ms(self._history, is_awaited=self.is_awaited)
             device = self.view.device if self.view is not None else None
             is_device_stuck = device is not None and device.state != "idle" and device.quiet_ms >= short_ms
             if is_device_stuck or self.is_stopped:
@@ -291,6 +292,16 @@ class WatchedWorker:
         if self.stall.is_stuck:
             return min(long_ms, self.stall.last_activity_ms + short_ms)
         return long_ms
+
+    def timeouts_in_force(self, setting_s: float | Literal["auto"]) -> HangTimeouts:
+        """Describe the timeouts that ``update_timeout`` chooses from."""
+        if self.view is None or self.steps < (timeout.SETTLED_STEPS if setting_s == "auto" else 1):
+            return single_timeout(self.timeout_ms, "start")
+        if setting_s != "auto":
+            return single_timeout(timeout_ms(setting_s, self._history), "policy")
+        return automatic_timeouts(
+            self._history, group_timeout_ms=self.view.group_timeout_ms, is_awaited=self.is_awaited
+        )
 
     @property
     def activity(self) -> Activity | None:

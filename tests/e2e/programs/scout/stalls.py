@@ -1,14 +1,16 @@
 """DDP training whose first workers stand still: ``stalls.py cpu|cuda``.
 
 ``STALLS`` has words ``STEP:RANKS:HOW``. An evaluation, a pause, a spin or the input takes ``PAUSE_S``; the others never
-end. The loss is read every ``LOG_EVERY`` steps.
+end. The loss is read every ``LOG_EVERY`` steps. ``GROUP_TIMEOUT_S`` is the timeout of the process group.
 """
 
+import ctypes
 import os
 import socket
 import sys
 import threading
 import time
+from datetime import timedelta
 
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "..", "state"))
 
@@ -80,9 +82,19 @@ def callbacks(model, step):
         evaluate(model)
 
 
+def block_with_the_gil():
+    """Like the launch of a compiled kernel into a full queue, which no signal interrupts either."""
+    mutex = ctypes.create_string_buffer(64)
+    libc = ctypes.PyDLL(None)
+    libc.pthread_mutex_lock(mutex)
+    libc.pthread_mutex_lock(mutex)
+
+
 def batches():
     for step in range(1, STEPS + 1):
         time.sleep(PAUSE_S if is_due("input", step) else 0)
+        if is_due("no input", step):
+            os.read(os.pipe()[0], 1)
         yield step, torch.full((4, 8), (step + dist.get_rank()) / STEPS).to(DEVICE, non_blocking=True)
 
 
@@ -92,11 +104,15 @@ class Net(nn.Linear):
             threading.Event().wait()
         if is_due("device", step):
             fakecuda.hang()
+        if is_due("launch", step):
+            fakecuda.hang()
+            block_with_the_gil()
         return super().forward(x)
 
 
 def main():
-    dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+    timeout = timedelta(seconds=int(os.environ["GROUP_TIMEOUT_S"])) if "GROUP_TIMEOUT_S" in os.environ else None
+    dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo", timeout=timeout)
     for target in (take_locks_in_the_other_order, poll_for_ever):
         threading.Thread(target=target, daemon=True).start()
     torch.manual_seed(0)
