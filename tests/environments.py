@@ -77,10 +77,15 @@ class Missing(Exception):
     """This machine lacks a program without which the environment cannot be built."""
 
 
+def name_in(test: str) -> str:
+    """Return the environment of a test of the matrix, which is the last parameter in its id."""
+    return re.split(r"[-[]", test)[-1].rstrip("]")
+
+
 def prepare(parts_by_test: Mapping[str, str]) -> None:
     """Install what these tests need, so that their durations do not include the installation."""
     add_layers(set(parts_by_test.values()))
-    names = {re.split(r"[-[]", test)[-1].rstrip("]") for test, part in parts_by_test.items() if part == "matrix"}
+    names = {name_in(test) for test, part in parts_by_test.items() if part == "matrix"}
     for name in sorted((names & ENVIRONMENTS.keys()) | (OTHERS.keys() & parts_by_test.values())):
         print(f"updating the environment {name}", flush=True)
         try:

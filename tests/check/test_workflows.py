@@ -54,7 +54,7 @@ def test_the_nightly_shards_have_each_test_once(tmp_path):
     for part, found in shards_by_part.items():
         assert found == [Shard(number, len(found)) for number in range(1, len(found) + 1)], part
     versions = [words[0] for words in calls if words[0] != "--all"]
-    assert {test.rpartition("[")[2] for test in versions} == {f"{name}]" for name in environments.ENVIRONMENTS}
+    assert {environments.name_in(test) for test in versions} == set(environments.ENVIRONMENTS)
     assert 0 < len(nightly_calls(tmp_path, "schedule")) <= len(calls) // NIGHTS + 1
 
 

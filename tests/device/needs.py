@@ -8,6 +8,7 @@ import runpy
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 BUILDS = runpy.run_path(str(Path(__file__).parent / "fakecuda" / "builds.py"))
 _TESTS = re.compile(
@@ -21,7 +22,15 @@ def why_skipped(test: str) -> str:
     return why_no_device() if _TESTS.match(test) and "REAL_GPUS" not in os.environ else ""
 
 
-@cache
 def why_no_device() -> str:
-    torch = runpy.run_path(str(Path(find_spec("torch").origin).with_name("version.py")))  # an import takes seconds
-    return BUILDS["why_unknown"](torch["__version__"], build=BUILDS["build_of"](torch))
+    return BUILDS["why_unknown"](_torch_version()["__version__"], build=build())
+
+
+def build() -> str:
+    """Return the kind of the installed torch, such as ``CPU`` or ``CUDA``."""
+    return BUILDS["build_of"](_torch_version())
+
+
+@cache
+def _torch_version() -> dict[str, Any]:
+    return runpy.run_path(str(Path(find_spec("torch").origin).with_name("version.py")))  # an import takes seconds

@@ -82,6 +82,16 @@ def until(condition, what):
         time.sleep(0.002)
 
 
+@case
+def a_copy_after_an_error_of_nccl_is_not_used():
+    torch.distributed.init_process_group("nccl", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    slot = Slot(TrainingState(roots=(holder(torch.ones(8).cuda()),)))
+    assert not slot.start().finish().torn_reason
+    pending = slot.start()
+    fakecuda.nccl.communicator.nccl_of(torch.distributed.group.WORLD)._watchdog.error = "COMM_ERROR"
+    assert "NCCL has failed" in pending.finish().torn_reason
+
+
 def of_many_pieces():
     """Return a state whose tensors lie across the borders of the pinned pieces, in each way that they are copied."""
     transfer.PIN_BYTES = fakecuda.pinned.MOST_BYTES = PIECE

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.device import kit
+from tests.device import kit, needs
 from tests.e2e.hangs.test_device_hangs import assert_named
 from tests.e2e.hangs.test_hangs import false_alarms
 from tests.e2e.kit.running import Run
@@ -19,6 +19,8 @@ STEPS_PER_FAULT = 110
 def running(tmp_path: Path, kind: str, ranks: int, faults: list[str], **env: str) -> AbstractContextManager[Run]:
     env |= {"FAULTS": " ".join(faults), "FAKECUDA_DEPTH": "64", "UNHOOKED": "1"}
     env.setdefault("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "400")
+    if needs.build() == "CPU":  # only with a GPU build do workers keep the message of an abort without a log file
+        env |= {"PET_TEE": "2", "PET_LOG_DIR": str(tmp_path / "logs")}
     program = (kit.PROGRAMS / "hangs.py", kind, str(STEPS_PER_FAULT * len(faults)), "metrics")
     return kit.running(tmp_path, *program, nnodes="2:2", nproc=ranks // 2, policy=POLICY, env=env, max_restarts=20)
 

@@ -128,5 +128,6 @@ class Watchdog:
         fatal = f"{self._prefix()} Process group watchdog thread terminated with exception: {error}"
         _log(fatal)
         write("terminate called after throwing an instance of 'c10::DistBackendError'\n")
-        write(f"  what():  {fatal}")
+        write(f"  what():  {fatal}\nException raised from run at ProcessGroupNCCL.cpp:0 (most recent call first):\n")
+        write("\n")
         os.abort()
