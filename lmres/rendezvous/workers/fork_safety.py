@@ -48,6 +48,7 @@ LAUNCH_VARIABLES = frozenset(
         "LMRES_CODE",
         "LMRES_GENERATION",
         "LMRES_NODE_ID",
+        "LMRES_QUORUM_HEAL_ADDRESSES",
         "LMRES_QUORUM_VERSION",
         "LMRES_REPLICA",
         "LMRES_RESTART_CONTEXT",

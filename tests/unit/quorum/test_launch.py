@@ -11,6 +11,7 @@ from lmres.quorum.launch import replica_env, replica_rdzv_conf
 from lmres.rendezvous.options import AgentOptions, split_conf
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.vacancies import empty_slot
+from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES
 from tests.unit.rendezvous.options_kit import options
 
 
@@ -29,5 +30,7 @@ def test_unchanged_workers_get_the_policy_without_its_secret() -> None:
     policy = parse_policy(text + "observe: {webhook: 'https://chat.example/token'}", source="test")
     plan = Plan(generation=1, from_generation=0, action="start", active=(empty_slot(0),), reason="", group=0)
     options = parsed("store_type=etcd")
-    _, _, encoded = replica_env(options, policy, options.store, "host", plan)[REPLICA_VARIABLE].partition(" ")
+    env = replica_env(options, policy, options.store, "host", plan)
+    assert env.keys() <= LAUNCH_VARIABLES, "or a worker could not start warm"
+    _, _, encoded = env[REPLICA_VARIABLE].partition(" ")
     assert msgspec.json.decode(encoded, type=ReplicaSettings).policy == parse_policy(text, source="test")
