@@ -154,9 +154,16 @@ class LossMonitor:
         elif detector.should_report(anomaly):
             if anomaly.kind == "shift":
                 detail += ". It jumped once and has been falling since, which suggests a change in the data"
-            last_bad_step = fault.until if anomaly.kind == "spike" else "the last step of the bad data"
-            advice = (
-                "To undo it: lmres rollback STEP --skip N,"
-                f" with a STEP up to {last_good_step} and STEP + N = {last_bad_step}"
-            )
+            advice = self._advice_to_undo(fault)
             self._reporter.send(NumericalFaultDetected(fault, f"{detail}. Training continues. {advice}"))
+
+    def _advice_to_undo(self, fault: NumericalFault) -> str:
+        if self._engine.is_followed:  # quorum mode has no rollback
+            return (
+                f"To undo it, stop the job, move the checkpoints after step {fault.since} out of every replica's"
+                " folder, and start the job again without the bad data"
+            )
+        last_bad_step = fault.until if fault.kind == "spike" else "the last step of the bad data"
+        return (
+            f"To undo it: lmres rollback STEP --skip N, with a STEP up to {fault.since} and STEP + N = {last_bad_step}"
+        )

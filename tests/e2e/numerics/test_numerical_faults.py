@@ -170,6 +170,21 @@ def test_a_spike_is_undone_although_a_worker_dies_in_it_and_the_program_has_save
         assert float(ends(run.folder)[0]) < 1.02 * float(clean_end(POISONED[:1], 2)[0]), run.logs()
 
 
+@pytest.mark.parametrize(
+    ("program", "advice"),
+    [
+        pytest.param((*POISONED, "--steps", "200"), "out of every replica's folder", id="spike"),
+        pytest.param((PROGRAM, "--nan", "17"), "fix the cause, then restart the job", id="nan"),
+    ],
+)
+def test_quorum_mode_advises_no_rollback(tmp_path: Path, program: tuple[str, ...], advice: str) -> None:
+    policy = "mode: quorum\nrecovery: {on_nonfinite: report}\n"
+    with running(tmp_path, *program, policy=policy, **{**QUICK, "env": {"STEP_S": "0"}}) as run:
+        for node in run.cluster.form("a", "b"):
+            node.wait_exit()
+        assert advice in run.logs() and "lmres rollback" not in run.logs(), run.logs()
+
+
 def test_by_default_a_spike_is_reported_once(tmp_path: Path) -> None:
     with running(tmp_path, *POISONED, "--steps", "200", **{**QUICK, "env": {"STEP_S": "0"}}) as run:
         run.cluster.form("a", "b")

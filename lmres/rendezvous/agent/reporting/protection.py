@@ -35,8 +35,10 @@ DISABLED_REASON = (
 )
 NONFINITE_REASON = (
     "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training"
-    " continues, but only the last finite state is kept: fix the cause, then roll back with lmres rollback STEP (lmres"
-    " checkpoints list shows the steps; --from-disk applies your edits), or restart the job"
+    " continues, but only the last finite state is kept: fix the cause, then {rollback}restart the job"
+)
+_ROLLBACK_ADVICE = (
+    "roll back with lmres rollback STEP (lmres checkpoints list shows the steps; --from-disk applies your edits), or "
 )
 TEMPORARILY_NONFINITE_REASON = (
     "no snapshot is taken while the model has NaN or infinite values (since step {step}). The last finite state is"
@@ -113,7 +115,8 @@ class ProtectionReporter:
                     finite_clause = ""
                     if 0 < last_finite_step < step:
                         finite_clause = f", where step {last_finite_step} was finite"
-                    reason = NONFINITE_REASON.format(step=step, rank=rank, finite=finite_clause)
+                    rollback = "" if self._context.is_quorum_mode else _ROLLBACK_ADVICE
+                    reason = NONFINITE_REASON.format(step=step, rank=rank, finite=finite_clause, rollback=rollback)
                     self._report(monitor.mark_unprotected(reason, step), prefix="")
                 case ProtectionLost():
                     monitor.mark_unprotected(f"rank {rank}: {message.reason}")
