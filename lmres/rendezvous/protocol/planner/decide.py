@@ -936,7 +936,9 @@ def _with_strikes(
         may_charge: Whether this failure may cost its node a restart and a strike.
     """
     charged = None
-    if may_charge:
+    exit_status = case.cause.exit_status if case.cause is not None else None
+    is_planned_exit = exit_status == ExitCode.INFRASTRUCTURE_LOST and rules.do_all_groups_restart
+    if may_charge and not is_planned_exit:
         lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
         charged = blame.charged_node(case.first_fault, newest, lost)
     node_to_strike = charged if case.is_conclusive else None

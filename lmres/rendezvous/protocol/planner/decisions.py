@@ -194,6 +194,11 @@ class PlannerContext:
         """Whether another replica group is training, or has a snapshot from which this group can be healed."""
         return False
 
+    @property
+    def do_all_groups_restart(self) -> bool:
+        """Whether the replica groups have decided to restart together, for example because they need a missing one."""
+        return False
+
     def wait_for_other_groups(self) -> Wait | None:
         """Return a ``Wait`` if another replica group has also failed and has not reported its inventories yet."""
         return None

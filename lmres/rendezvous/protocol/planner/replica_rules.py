@@ -123,6 +123,11 @@ class GroupRules(RecoveryRules):
             other.reports.index.copies or newest_plan(other.view).recovery_step for other in self._other_groups()
         )
 
+    @property
+    def do_all_groups_restart(self) -> bool:
+        started = self.run.view.get(TrainingStarted)
+        return started is not None and not started.has_begun
+
     def wait_for_other_groups(self) -> Wait | None:
         failed = (other for other in self._other_groups() if other.view.failures(other.view.generation))
         if any(other.wait_for_inventories(other.observed.silent) for other in failed):
