@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import os
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from lmres.adapters.runtime import agent_link
 
@@ -47,6 +47,25 @@ class Session:
             return False
         return attachment.engine.is_protected and not attachment.checkpointer.retry.reason
 
+    @property
+    def live_replicas(self) -> int | None:
+        """The number of live replicas in quorum mode, or None in any other mode.
+
+        Right after a collective, it is the number of replicas that contributed to the result.
+        """
+        replicas = _quorum_session()
+        if replicas is None:
+            return None
+        return max(1, len(replicas.contributors.slots))
+
+    @property
+    def total_replicas(self) -> int | None:
+        """The number of replicas in a complete quorum. None outside quorum mode, and with ``quorum.world: dynamic``."""
+        replicas = _quorum_session()
+        if replicas is None or not replicas.config.has_fixed_size:
+            return None
+        return int(replicas.config.num_slots)
+
     def mark_progress(self) -> None:
         """Report progress during long work without optimizer steps, so that the work is not mistaken for a hang."""
         self._inner.mark_progress()
@@ -76,6 +95,11 @@ class Session:
         attachment = self._inner.attachment
         if attachment is not None:
             attachment.checkpointer.capture_soon()
+
+
+def _quorum_session() -> Any:
+    worker_session = agent_link.current()
+    return worker_session.replicas if worker_session is not None else None
 
 
 def validate_state(name: str, obj: object) -> None:

@@ -31,6 +31,7 @@ from lmres.observer.last_resume import LastResume
 from lmres.observer.run import TERMINAL_STATES, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.rendezvous.protocol.plan import format_names
+from lmres.rendezvous.protocol.quorum_history import describe_steps
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
@@ -205,7 +206,7 @@ def format_mode(status: RunStatus) -> str:
     if status.epoch is not None:
         text += f", epoch {status.epoch}"
     if status.untrained_share is not None:
-        text += f"; {status.untrained_share:.1%} of the batches were not trained ({status.untrained_batches})"
+        text += f"; {describe_steps(status.steps_by_replicas, status.untrained_share)} ({status.untrained_batches})"
     return text
 
 

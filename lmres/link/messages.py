@@ -368,34 +368,39 @@ class ProgramBegan(LinkMessage, frozen=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Participation:
-    """The quorum's membership and batch counts, as of a replica's last reconciliation.
+    """A replica's part in its last reconciliation.
 
     Attributes:
-        step: The last step before the reconciliation.
-        replicas: The total number of replica groups. Every later step has one batch for each group.
-        absent: The number of groups outside the quorum, whose batches are not trained on.
-        batches: The total number of batches up to ``step``.
-        missed: How many of those batches were not trained on.
         sender: The donor that is healing this replica or has healed it, if any.
     """
 
-    step: int = 0
-    replicas: int = 0
-    absent: int = 0
-    batches: int = 0
-    missed: int = 0
     sender: int | None = None
-
-    def batch_counts_at(self, step: int) -> tuple[int, int]:
-        """Extrapolate ``batches`` and ``missed`` to a later step, assuming that the quorum does not change."""
-        steps = max(0, step - self.step)
-        return self.batches + steps * self.replicas, self.missed + steps * self.absent
 
 
 class ReplicasReconciled(LinkMessage, frozen=True, tag="replicas_met"):
     """The worker has completed a reconciliation with the other replicas."""
 
     participation: Participation
+
+
+class CollectiveEstimated(LinkMessage, frozen=True):
+    """The result of a reduction or gather of the program lacks a replica. The fields become an event.
+
+    Attributes:
+        source: The source line that called the collective.
+        result: What the collective computes, such as ``sum``, ``maximum`` or ``gather``.
+        step: The number of completed steps, or 0 during the setup.
+        live: The number of replicas that contributed.
+        replicas: The number of replicas in a complete quorum.
+        follows_evaluation: Whether the program has evaluated a model since its last step.
+    """
+
+    source: Text
+    result: Text
+    step: Count
+    live: Count
+    replicas: Count
+    follows_evaluation: bool = False
 
 
 class ReplicasDiverged(LinkMessage, frozen=True, tag="difference"):

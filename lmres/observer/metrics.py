@@ -16,6 +16,7 @@ from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.control_cycle import AgentStatus, CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
+from lmres.rendezvous.protocol.quorum_history import count_steps
 from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, VaultSummary
 from lmres.scout.failures import FAILURE_CLASSES, failure_traits
 
@@ -308,6 +309,8 @@ class MetricsAggregator:
             gauges |= _unlabeled(lmres_generation=plan.generation, lmres_skipped_steps=skipped_steps)
             gauges |= _unlabeled(lmres_code_version=plan.code_version.number)
             gauges |= _replica_gauges(plan, inputs)
+        if has_slot and (step_counts := count_steps(outcome.quorum_history, lease.step)):
+            gauges |= _unlabeled(lmres_quorum_untrained_ratio=step_counts.untrained_share)
         self._gauges = gauges
 
     def values(self, now_ms: int) -> MetricValues:
@@ -361,10 +364,6 @@ def _replica_gauges(plan: Plan, inputs: CycleInputs) -> MetricValues:
     has_stepped = any(isinstance(report, Stepped) and report.generation == plan.generation for report in inputs.reports)
     if not has_stepped:
         gauges |= _unlabeled(lmres_quorum_heals_from=participation.sender)
-
-    batches, missed_batches = participation.batch_counts_at(inputs.lease.step or 0)
-    if batches and participation.replicas > 1:
-        gauges |= _unlabeled(lmres_quorum_untrained_ratio=missed_batches / batches)
     return gauges
 
 

@@ -36,7 +36,8 @@ from lmres.rendezvous.protocol.planner.corruption import comparison_disabled_rea
 from lmres.rendezvous.protocol.planner.preemption import slow_write_warning
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import find_vacancies, fingerprint_differences
-from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.quorum_history import count_final_steps, count_steps
+from lmres.rendezvous.protocol.records import Epoch, Member, QuorumHistory, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.system.option_names import OptionNames
@@ -167,6 +168,7 @@ class RunStatus:
         way_back: The outcome of the last resume.
         lag: The worst snapshot lag among the active nodes, or None until a snapshot is safe.
         epoch: The membership epoch, in quorum mode.
+        steps_by_replicas: The number of steps that each number of replicas has trained, in quorum mode.
         untrained_batches: The number of batches that were skipped while their replica was missing, or None if the
             number of replicas is not fixed.
         untrained_share: The skipped batches as a fraction of all batches.
@@ -208,6 +210,7 @@ class RunStatus:
     mode: str = "restart"
     replicas: tuple[ReplicaStatus, ...] = ()
     epoch: int | None = None
+    steps_by_replicas: dict[int, int] = field(default_factory=dict)
     untrained_batches: int | None = None
     untrained_share: float | None = None
     replayed_share: float | None = None
@@ -281,7 +284,7 @@ def build_status(
 
     active = [node for node in nodes if node.role == "active"]
     participation = _participation_by_replica(snapshot, active)
-    untrained_batches, untrained_share = _untrained_batches(participation, step or 0)
+    step_counts = count_final_steps(view) or count_steps(view.get(QuorumHistory), step)
     vaults = [node.state for node in active if node.state is not None]
     replayed_shares = (vault.replayed_share for vault in vaults if vault.replayed_share is not None)
     verified_ages_s = (vault.certified_age_s for vault in vaults if vault.certified_age_s is not None)
@@ -318,8 +321,9 @@ def build_status(
         mode=mode,
         replicas=_replica_statuses(view, replica_states, nodes, participation),
         epoch=epoch.number if epoch is not None else None,
-        untrained_batches=untrained_batches,
-        untrained_share=untrained_share,
+        steps_by_replicas=step_counts.steps_by_replicas if step_counts is not None else {},
+        untrained_batches=step_counts.untrained_batches if step_counts is not None else None,
+        untrained_share=step_counts.untrained_share if step_counts is not None else None,
         replayed_share=min(replayed_shares, default=None),
         verified_age_s=min(verified_ages_s, default=None),
         cost_share=total_fraction(cost_parts) if cost_parts else None,
@@ -370,16 +374,6 @@ def _participation_by_replica(snapshot: RunSnapshot, active: Sequence[NodeStatus
         if entry is not None and entry.lease is not None and entry.lease.participation:
             by_replica[node.replica] = entry.lease.participation
     return by_replica
-
-
-def _untrained_batches(participation: Mapping[int | None, Participation], step: int) -> tuple[int | None, float | None]:
-    """Return the number and the fraction of the batches whose replica was missing, or None for both if unknown."""
-    newest = max(participation.values(), key=lambda report: report.step, default=Participation())
-    if newest.replicas > 1:
-        batches, missed_batches = newest.batch_counts_at(step)
-        if batches:
-            return missed_batches, missed_batches / batches
-    return None, None
 
 
 def _findings(groups: Sequence[StoreView]) -> tuple[Finding, ...]:

@@ -382,6 +382,11 @@ class Quorum(Section):
         "ddp: average the gradients of each step. Others: train locally, and average the parameters periodically.",
     )
     sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
+    on_missing: Literal["estimate", "wait"] = setting(
+        "estimate",
+        "A reduction or gather outside a training step, such as in an evaluation, while a replica is missing. estimate:"
+        " use the live replicas, and log the source line; wait: wait for the slot, and repeat from a snapshot.",
+    )
     backend: Literal["gloo", "nccl"] = setting(
         "nccl", "Backend that reduces GPU tensors between replicas. With gloo they go through host memory."
     )

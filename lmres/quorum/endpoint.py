@@ -198,7 +198,7 @@ def create_quorum_session(
     def open_store(prefix: str) -> RunStore:
         return RunStore(store.clone(), groups_prefix + prefix)
 
-    return QuorumSession(
+    replicas = QuorumSession(
         membership,
         open_store,
         replace(quorum_config, heal_addresses=_heal_addresses(address, ports)),
@@ -206,6 +206,9 @@ def create_quorum_session(
         secret=read_secret(secret_file),
         heartbeat=heartbeat,
     )
+    if session is not None:
+        session.set_replicas(replicas)
+    return replicas
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -134,7 +134,7 @@ def eviction_timeout_s(*, has_state: bool, is_reachable: bool, has_other_donor: 
 
 
 def members_by_slot(slots: Sequence[int], num_slots: int) -> tuple[int, ...]:
-    """Return, for each slot, the index of the member that provides its values in a collective.
+    """Return, for each slot, the index of the member that provides its values in a gather or a broadcast.
 
     The next live member in the ring substitutes for a missing slot.
 
@@ -190,8 +190,6 @@ class MemberProgress:
         variables_only: Whether the member is a joining replica that requests only the program's variables.
         compare_interval: The interval of the corruption check. A joining replica adopts its donor's value.
         donor_timeout_ms: The timeout that the member proposes for the donor (see ``donor_timeout_s``).
-        batches: The number of batches that the run has trained. A joining replica continues from its donor's count.
-        missed_batches: The number of batches that were not trained because their replica was missing.
         finished_units: The number of finished collective units in each of the program's process groups.
     """
 
@@ -202,8 +200,6 @@ class MemberProgress:
     variables_only: bool = False
     compare_interval: int = 1
     donor_timeout_ms: int = 0
-    batches: int = 0
-    missed_batches: int = 0
     finished_units: tuple[int, ...]
 
     def to_row(self) -> list[int]:

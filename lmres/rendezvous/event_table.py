@@ -142,6 +142,18 @@ AGENT_EVENTS = {
         "quorum mode: replicas joined, left or are reconnecting",
         {"quorum_id": "the membership epoch", "members": "the replica numbers", "reason": ""},
     ),
+    "collective_estimated": EventDescription(
+        "quorum mode: a reduction or gather of the program lacked a replica; once for each source line",
+        {
+            "source": "the source line, with its callers and the library code that it called",
+            "result": "what was estimated, such as `sum`, `maximum` or `gather`",
+            "step": "the number of completed steps",
+            "live": "the number of replicas that contributed",
+            "replicas": "the number of replicas in a complete quorum",
+            "follows_evaluation": "whether the program had evaluated a model since its last step",
+            "rank": "",
+        },
+    ),
     "output_dropped": EventDescription(
         "the agent dropped lines because nothing was reading its output",
         {"stream": "", "lines": "the number of dropped lines"},
@@ -152,6 +164,8 @@ AGENT_EVENTS = {
             "outcome": "`succeeded` for exit code 0, otherwise `failed`, even if the run was stopped",
             "reason": "",
             "stopped": "whether `lmres stop` or a signal ended the run, although nothing failed",
+            "steps_by_replicas": 'quorum mode: the steps by their number of replicas, such as `{"3": 90, "2": 10}`',
+            "untrained_share": "quorum mode: the fraction of the batches that missing replicas did not train on",
         },
     ),
 }

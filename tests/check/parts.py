@@ -85,6 +85,7 @@ NEEDS = {
     "e2e/launch/test_prefix.py::test_accelerate_keeps_its_configuration": "frameworks",
     "e2e/launch/test_prefix.py::test_slurm_loses_its_first_node": "slurm",
     "e2e/quorum/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
+    "e2e/quorum/test_quorum_estimates.py::test_the_metric_of_a_trainer_is_true_or_named": "frameworks",
     "e2e/quorum/test_quorum_meshes.py::test_torchtitan_goes_on_without_a_replica": "frameworks",
     "e2e/quorum/test_quorum_resume.py::test_a_trainer_comes_back_with_its_own_data": "frameworks",
     "e2e/recipes/test_recipes.py": "namespaces",

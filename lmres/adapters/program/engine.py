@@ -210,6 +210,7 @@ class EngineStepState(MultiOptimizerCounter):
         "attempts",
         "eval_is_training",
         "has_forward",
+        "is_evaluating",
         "last_optimizer",
         "started_at",
         "steps_since_forward",
@@ -225,6 +226,8 @@ class EngineStepState(MultiOptimizerCounter):
         """The number of the last optimizer that stepped, or None once the following boundary is handled."""
         self.has_forward = False
         """Whether a training forward has started since the last optimizer step."""
+        self.is_evaluating = False
+        """In quorum mode, whether a model was evaluated since the last step boundary or training forward."""
         self.steps_since_forward = 1
         """The number of steps since the last visible training forward. The start of the process counts as a step."""
 
@@ -437,6 +440,7 @@ class ProgramEngine(ReleasedEngine):
             return
         state = self.step_state
         state.steps_since_forward = 0
+        state.is_evaluating = False
         frame = sys._getframe(1)
         checkpointer = self.checkpointer
         if (
@@ -590,6 +594,7 @@ class ProgramEngine(ReleasedEngine):
 
     def _notify_replica(self, frame: FrameType, arguments: ForwardArguments | None) -> None:
         if self.replica is not None:
+            self.step_state.is_evaluating = False
             with self.ours:
                 self.replica.on_boundary(self.steps, frame, arguments)
 

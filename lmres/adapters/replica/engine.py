@@ -136,6 +136,16 @@ class ReplicaEngine:
         return 0
 
     @property
+    def is_seeking(self) -> bool:
+        """Whether the program has finished its setup, and is being moved to the step from which it continues."""
+        return self._engine.phase == "seek"
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether the program has called a trainable model between two steps, without training it."""
+        return self._engine.step_state.is_evaluating
+
+    @property
     def has_stepped(self) -> bool:
         """Whether an optimizer has stepped in this process."""
         return self._engine.attempts > 0

@@ -65,6 +65,8 @@ class WorkerSession:
         self.attachment: Any = None
         self.manager_handoff: Any = None
         """The ``ResumeSettings`` and the ``StepCounter``, until a ``lmres.quorum.Manager`` takes them."""
+        self.replicas: Any = None
+        """The ``QuorumSession`` of a worker in quorum mode."""
         self.requested_modules: list[str] = []
         """The lmres modules that this worker imported at its agent's request."""
         self.watch: Any = None
@@ -113,6 +115,9 @@ class WorkerSession:
     def set_manager_handoff(self, handoff: object) -> None:
         """Store the objects that a quorum ``Manager`` needs, or None once a manager has taken them."""
         self.manager_handoff = handoff
+
+    def set_replicas(self, replicas: object) -> None:
+        self.replicas = replicas
 
     def set_watch(self, watch: object, sampler: object) -> None:
         self.watch = watch

@@ -27,7 +27,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.quorum.collectives.device import make_restore_fn
-from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.reductions import Reduction, ReductionBatch, local_shard, no_scaling
 from lmres.quorum.collectives.works import LaterWork
@@ -39,6 +38,7 @@ class GradientGroup(ProgramGroup):
     """The process group of one DDP module, which averages gradients over the live replicas."""
 
     has_equal_values = True
+    serves_program = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -53,8 +53,7 @@ class GradientGroup(ProgramGroup):
         0 if ``_refill_bucket`` cannot refill them. Each bucket is then a separate unit, and is backed up first.
         """
         self._elements_left = 0
-        self._last_weight = 1.0
-        self._pinned_weight = 1.0
+        self._active_ranks = 1.0
 
     def bind_module(self, ddp: DistributedDataParallel) -> None:
         """Attach the fully constructed DDP module whose gradients this group reduces."""
@@ -77,6 +76,8 @@ class GradientGroup(ProgramGroup):
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
         """Add a bucket to the backward pass's unit, or run a blocking all-reduce if batching is not possible."""
         is_unit_per_bucket = not self._total_elements or self.ddp._comm_hooks or self.replicas.config.uses_local_steps
+        if is_in_backward() and self.ddp._join_config.enable:
+            self._undo_truncation(tensors)
         # Once ``join()`` has been used, a rank that is out of data shadows each bucket with a separate all-reduce.
         if not is_in_backward() or is_unit_per_bucket or self.ddp._join_config.enable:
             return super().allreduce(tensors, opts)
@@ -120,18 +121,21 @@ class GradientGroup(ProgramGroup):
             )
         )
 
-    def pin_weight(self) -> None:
-        """Reuse this member's weight from the last sum for the gradients of the next backward pass.
+    def set_active_ranks(self, count: float) -> None:
+        """Note the sum by which ``join()`` has counted the ranks that take part in the next backward pass."""
+        self._active_ranks = count
 
-        Under ``join()``, that sum counts the active ranks, and the reducer divides the gradients by it.
+    def _undo_truncation(self, tensors: list[torch.Tensor]) -> None:
+        """Correct gradients that the reducer has divided by the number of active ranks under ``join()``.
+
+        While a replica is missing, that number is an estimate such as 1.5, of which the reducer takes the whole part.
         """
-        self._pinned_weight = self._last_weight
-
-    def _sum_weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
-        if is_in_backward() and self.ddp._join_config.enable and not self.ddp._divide_by_initial_world_size:
-            return self._pinned_weight
-        self._last_weight = super()._sum_weight(group, tensor)
-        return self._last_weight
+        count = self._active_ranks
+        if count.is_integer() or self.ddp._divide_by_initial_world_size or self.ddp._comm_hooks:
+            return
+        for tensor in tensors:
+            if tensor.is_floating_point():  # not the map of used parameters
+                tensor.mul_(int(count) / count)
 
     def _gradient_scale(self, num_replicas: int) -> float:
         """Return the factor that turns DDP's division by all replicas into a mean over the live replicas."""

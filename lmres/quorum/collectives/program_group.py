@@ -1,17 +1,20 @@
 """The fault-tolerant process group that replaces torch's backends in an unchanged program.
 
-The program's ranks and world size never change. While a slot is missing, the next live replica acts as its
-*substitute*, so every result is one that a complete group could have produced:
+The program's ranks and world size never change. While a slot is missing, the results are:
 
 ==================  ==================================================================
-``all_reduce``      a sum counts the substitute twice; min, max and product use the live replicas
-``all_gather``      the substitute's entry fills the missing rank's position
+``all_reduce``      in a sum, the missing replica contributes the mean of the live replicas; other
+                    reductions cover only the live replicas (``estimates.py``)
+``all_gather``      the entry of the next live replica, the *substitute*, fills the missing rank's
+                    position. A mean would be no valid size, index or pickled object
 ``broadcast``       a value that only the missing source has cannot be substituted, so all
                     replicas restart from their newest stored state, with a new source
 ``scatter``         like ``broadcast``; the part for a missing rank is dropped
 ``barrier``         waits for the live replicas; ``monitored_barrier.py`` adds a timeout
 DDP gradients       the mean over the live replicas (``gradients.py``)
 ==================  ==================================================================
+
+The first two are estimates. An ``EstimatePolicy`` reports them, or makes all replicas restart as for a broadcast.
 
 Each collective is one unit (``units.py``). It is complete when the call returns, even with ``async_op=True``.
 
@@ -38,6 +41,7 @@ from lmres.adapters.runtime.any_source import is_any_source_allowed
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, reject_graph_capture, writable
+from lmres.quorum.collectives.estimates import GATHER, SUM, EstimatePolicy, extrapolate_sum, reduction_kind
 from lmres.quorum.collectives.gloo import GlooGroup, allreduce_options
 from lmres.quorum.collectives.monitored_barrier import BarrierMonitor, BarrierTimeout
 from lmres.quorum.collectives.nccl import NcclAvailability, NcclGroup
@@ -47,7 +51,6 @@ from lmres.quorum.collectives.units import UnitTracker
 from lmres.quorum.collectives.works import completed_work
 from lmres.quorum.epoch import members_by_slot
 
-_UNWEIGHTED_OPS = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
 _CONNECT_TIMEOUT_S = 5 * dist.default_pg_timeout.total_seconds()
 """gloo gets a fifth of this as its timeout, so it waits for a slow rank's setup as long as a native group does."""
 
@@ -145,6 +148,9 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Whether all replicas hold the same values, so that any of them can replace a missing broadcast source."""
     keeps_local_values = False
     """Whether each replica keeps its own values in a broadcast."""
+    serves_program = True
+    """Whether the results are the program's own figures, to which the ``EstimatePolicy`` applies."""
+    _estimate_policy: ClassVar[EstimatePolicy | None] = None
     _wants_nccl: ClassVar[bool] = False
     _setup_results: ClassVar[SetupResultCache | None] = None
     _before_unit: ClassVar[BeforeUnitHook | None] = None
@@ -193,7 +199,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     @staticmethod
     def set_defaults(
-        replicas: QuorumSession, setup_results: SetupResultCache, before_unit: BeforeUnitHook | None
+        replicas: QuorumSession,
+        setup_results: SetupResultCache,
+        before_unit: BeforeUnitHook | None,
+        estimate_policy: EstimatePolicy | None = None,
     ) -> None:
         """Configure the groups that torch creates from now on.
 
@@ -201,7 +210,9 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             replicas: This process's quorum session.
             setup_results: The cache for the results of collectives during setup.
             before_unit: Called with the backend group and the output tensors before each collective (``desync.py``).
+            estimate_policy: Applies to reductions and gathers while a replica is missing.
         """
+        ProgramGroup._estimate_policy = estimate_policy
         ProgramGroup.replicas = replicas
         ProgramGroup._setup_results = setup_results
         ProgramGroup._before_unit = before_unit
@@ -282,20 +293,18 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
         backups = [HostCopy(tensor) for tensor in tensors]
         attempts = itertools.count()
+        kind = reduction_kind(opts.reduceOp)
 
         def attempt(group: GlooGroup) -> None:
-            is_unweighted = any(opts.reduceOp == op for op in _UNWEIGHTED_OPS)  # ``in`` never matches a reduceOp
-            is_retry = next(attempts) > 0
-            for tensor, backup in zip(tensors, backups, strict=True):
-                if is_retry:
+            if next(attempts) > 0:
+                for tensor, backup in zip(tensors, backups, strict=True):
                     backup.restore(tensor)
-                weight = 1.0 if is_unweighted else self._sum_weight(group, tensor)
-                if weight != 1.0 and tensor.dtype is not torch.bool:
-                    with writable(tensor) as memory:
-                        memory.mul_(weight)
             group.run("allreduce", tensors, opts)
+            if kind == SUM:
+                for tensor in tensors:
+                    extrapolate_sum(tensor, group.size, self._num_slots)
 
-        self._run_unit(attempt, tensors)
+        self._run_estimable_unit(kind, attempt, tensors)
         self._run_in_replica("allreduce", tensors, opts)
         return completed_work(tensors)
 
@@ -314,7 +323,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             for output, member in zip(by_slot, self._members_by_slot(), strict=True):
                 output.copy_(by_member[member])
 
-        self._run_unit(attempt, [by_slot])
+        self._run_estimable_unit(GATHER, attempt, [by_slot])
 
         if self._local_group is None:
             by_lane = [by_slot]
@@ -424,17 +433,6 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self._local_group is not None:
             self.replicas.ranks.run(collective, args, group=self._local_group)
 
-    def _sum_weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
-        """Return the factor for this member's contribution to a sum, which compensates for missing replicas.
-
-        A member normally counts once for each slot that it represents. A floating-point sum during a backward pass
-        averages gradients, so all members get the same weight there.
-        """
-        if is_in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
-            return self._num_slots / group.size
-        # With the ``Manager`` API, most members represent no slot, but must still count once.
-        return max(1, self._members_by_slot().count(group.rank))
-
     def _members_by_slot(self) -> tuple[int, ...]:
         return members_by_slot(self.replicas.slots, self._num_slots)
 
@@ -442,21 +440,64 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         group.run("barrier")  # exit together, so that no restarted replica is healed by one that has yet to exit
         self.replicas.restart_all(reason)
 
+    def _missing_slot(self, group: GlooGroup) -> int | None:
+        """Return the first slot without which the quorum trains. None if it is complete, or if this replica joins."""
+        if group.size >= self._num_slots:
+            return None
+        return next(filter(self.replicas.is_missing, range(self._num_slots)), None)
+
+    def _run_estimable_unit(self, kind: str, attempt: Callable[[GlooGroup], None], outputs: Tensors) -> None:
+        """Run a unit like ``_run_unit``, and apply the ``EstimatePolicy`` if its result lacks a replica.
+
+        Args:
+            kind: The name of the result, such as ``SUM``.
+            attempt: Runs the collective in the given backend group.
+            outputs: The tensors that the collective writes.
+        """
+        policy = self._estimate_policy
+        if policy is None or not self.serves_program or is_in_backward():
+            self._run_unit(attempt, outputs)
+            return
+        is_part_of_step = policy.may_wait and policy.record_call()
+
+        def attempt_unless_waiting(group: GlooGroup) -> None:
+            missing_slot = self._missing_slot(group) if policy.may_wait else None
+            if missing_slot is not None:
+                # The members must decide alike, but one that has just joined does not know the previous step.
+                is_part_on_any = torch.tensor([int(is_part_of_step)], device="cpu")
+                group.run("allreduce", [is_part_on_any], allreduce_options(dist.ReduceOp.MAX))
+                if not is_part_on_any:
+                    self._restart_all(
+                        group,
+                        f"{policy.describe_call()}: this {kind} needs all replicas (quorum.on_missing is wait), but"
+                        f" replica {missing_slot} is missing",
+                    )
+            attempt(group)
+
+        has_run = self._run_unit(attempt_unless_waiting, outputs)
+        contributors = self.replicas.contributors.slots
+        if has_run and len(contributors) < self._num_slots:
+            policy.report(kind, contributors)
+
     def _run_unit(
         self, attempt: Callable[[GlooGroup], None], outputs: Tensors, before_attempt: Callable[[], None] | None = None
-    ) -> None:
+    ) -> bool:
         """Run a collective across replicas as one unit, or take its result from the setup cache.
 
         Args:
             attempt: Runs the collective in the given backend group. It is called again for each retry.
             outputs: The tensors that the collective writes.
             before_attempt: Called at the start of each attempt, before anything waits for another replica.
+
+        Returns:
+            False if the result came from the cache.
         """
         reject_graph_capture()
         tracker = self.tracker
         setup_results = self._setup_results
         tracker.begin(outputs)
-        if setup_results is not None and setup_results.load(tracker.group_id, tracker.num_started, outputs):
+        is_cached = setup_results is not None and setup_results.load(tracker.group_id, tracker.num_started, outputs)
+        if is_cached:
             tracker.advance_to(tracker.num_started)
 
         def checked_attempt() -> None:
@@ -464,7 +505,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 before_attempt()
             group = self.replicas.get_group(tracker)
             if self._all_slots_reason is not None and group.size < self._num_slots:
-                missing_slot = next(filter(self.replicas.is_missing, range(self._num_slots)), None)
+                missing_slot = self._missing_slot(group)
                 if missing_slot is None:
                     raise ProgramError(
                         f"{self._all_slots_reason} before its training loop, but a joining replica runs that code"
@@ -478,6 +519,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         tracker.finish(checked_attempt)
         if setup_results is not None:
             setup_results.save(tracker.group_id, tracker.num_started, outputs)
+        return not is_cached
 
 
 def reject_unsupported_collectives(group_class: type, message: str) -> None:

@@ -205,12 +205,17 @@ class QuorumSession:
         self.ranks = ReplicaRanks(local_group, self.gate, self._reconfigure_if_broken)
         self._program = ReplicatedProgram()
         self._participation = Participation()
+        self._on_reconciled: Callable[[int, int, tuple[int, ...]], None] = lambda epoch, step, slots: None
         self._barrier_store: RunStore | None = None
         self._last_unit_incarnations: tuple[str, ...] = ()
 
     def set_program(self, program: ReplicatedProgram) -> None:
         """Set the program that provides the training state and receives callbacks. Call this before ``join``."""
         self._program = program
+
+    def set_reconciled_callback(self, callback: Callable[[int, int, tuple[int, ...]], None]) -> None:
+        """After each reconciliation, pass ``callback`` the epoch, the step to continue from, and the live slots."""
+        self._on_reconciled = callback
 
     def _set_state(self, state: ReplicaState) -> None:
         self.state = state
@@ -317,6 +322,7 @@ class QuorumSession:
             self.compare_interval = source.compare_interval
             for tracker in self.trackers:
                 tracker.advance_to(source.finished_units[tracker.group_id])
+            self.contributors.expect(self.slots)
             self._set_state(Training())
 
     def skip_step(self) -> None:
@@ -744,15 +750,12 @@ class QuorumSession:
     def _local_progress(self) -> MemberProgress:
         """Build the progress that this process reports in a reconciliation."""
         state = self.state
-        batches, missed = self._participation.batch_counts_at(self.step)
         progress = MemberProgress(
             held_state=HeldState.TRAINED,
             can_donate=self.can_donate,
             step=self.step,
             compare_interval=self.compare_interval,
             donor_timeout_ms=round(self.state_transfer.requested_timeout_s * 1000),
-            batches=batches,
-            missed_batches=missed,
             finished_units=tuple(tracker.num_finished for tracker in self.trackers),
         )
         if not isinstance(state, JoiningQuorum):
@@ -806,8 +809,6 @@ class QuorumSession:
             if not must_load_first:
                 self.start_participating()
             step = source.step
-            batches = source.batches
-            missed = source.missed_batches
         else:
             rejoined_slots = [slot for slot in entered.slots if slot not in self.slots]
             self.connector.activate_entered()
@@ -817,12 +818,12 @@ class QuorumSession:
                 for slot in rejoined_slots:
                     log.info("replica %d rejoined the quorum after step %d", slot, self.step)
             step = max(self.step, self._program.completed_steps())
-            batches, missed = self._participation.batch_counts_at(step)
+            if self.config.uses_local_steps:  # a lost replica takes its steps since the last averaging with it
+                last_boundary = max(self.step, step - 1)
+                step = last_boundary - last_boundary % self.config.sync_every
 
-        absent = max(0, self.config.num_slots - len(entered.participants))
-        self._report_participation(
-            step=step, replicas=self.config.num_slots, absent=absent, batches=batches, missed=missed
-        )
+        self._on_reconciled(entered.epoch.number, step, entered.slots)
+        self._report_participation()
         self.connector.record_participation(self.step)
 
     def _report_participation(self, **changes: int) -> None:

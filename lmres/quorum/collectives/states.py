@@ -22,6 +22,7 @@ class QuorumConfig:
 
     Attributes:
         num_slots: The number of replicas in a complete quorum.
+        has_fixed_size: Whether the program has ranks for ``num_slots`` replicas. A ``Manager`` takes any number.
         min_replicas: Training waits while fewer replicas participate.
         sync_every: Replicas join only at steps that are a multiple of this.
         uses_local_steps: Whether replicas train without averaging gradients, so that they are equal only every
@@ -34,6 +35,7 @@ class QuorumConfig:
     """
 
     num_slots: int = 1
+    has_fixed_size: bool = False
     min_replicas: int = 1
     sync_every: int = 1
     uses_local_steps: bool = False

@@ -258,9 +258,9 @@ def _patch_join(engine: ReplicaEngine, replicas: QuorumSession) -> None:
         work = original_notify(joinable)
         if work is None or not isinstance(joinable.join_process_group, GradientGroup):
             return work
-        joinable.join_process_group.pin_weight()
         with engine.internal_code:
-            num_active_ranks = int(work.result()[0])
+            num_active_ranks = float(work.result()[0])
+            joinable.join_process_group.set_active_ranks(num_active_ranks)
             if num_active_ranks < joinable.join_process_group.size():
                 engine.disable_protection(UNEVEN_STEPS_REASON)
         # The reducer cannot read the result of a ``Work`` that is implemented in Python.

@@ -30,7 +30,9 @@ from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
+from lmres.quorum.transparent.history import HistoryWriter
 from lmres.quorum.transparent.local_steps import OUTER_STATE_KEY, ModelAverager
+from lmres.quorum.transparent.on_missing import MissingReplicaPolicy
 from lmres.quorum.versions import ReplicaVersion, VersionSwitch
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.scout.evidence import DESYNC_TYPE
@@ -60,6 +62,8 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
     keys = RunKeys(run=settings.run)
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
     replicas = _connect_replicas(settings, store, keys, rank, ranks_per_replica, world_size // ranks_per_replica)
+    if replicas.config.num_slots > 1:
+        replicas.set_reconciled_callback(HistoryWriter(replicas, store, keys).on_reconciled)
 
     version = ReplicaVersion.from_env()
     program_store = RunStore(store.clone(), version.program_prefix(keys))
@@ -103,7 +107,9 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
     else:
         receiver.join_initial_quorum()
 
-    ProgramGroup.set_defaults(replicas, setup_results, desync.before_unit)
+    may_wait = policy.quorum.on_missing == "wait"
+    estimate_policy = MissingReplicaPolicy(engine, session, replicas=replicas.config.num_slots, may_wait=may_wait)
+    ProgramGroup.set_defaults(replicas, setup_results, desync.before_unit, estimate_policy)
     interpose.install(engine, program_store, rank, world_size)
     if rank == 0 and not is_joining:
         torch.cuda._lazy_call(lambda: write_log_line(f"lmres: {NO_GRAPHS}", level="info"))
@@ -179,6 +185,7 @@ def _connect_replicas(
     uses_local_steps = quorum.algorithm != "ddp"
     config = QuorumConfig(
         num_slots=num_slots,
+        has_fixed_size=True,
         min_replicas=quorum.min_replicas,
         sync_every=quorum.sync_every if uses_local_steps else 1,
         uses_local_steps=uses_local_steps,

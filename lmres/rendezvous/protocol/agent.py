@@ -708,6 +708,7 @@ class Agent:
             uses_restart=slot is not None and self._charged_generation > inputs.workers_generation,
             alert=self._cycle.alert,
             needs_standby=self._cycle.needs_standby,
+            quorum_history=self.view.get(records.QuorumHistory),
             end=self.pending_exit,
             commands=(*commands, *self._worker_commands(inputs)),
             events=self.event_deriver.pop_events(),

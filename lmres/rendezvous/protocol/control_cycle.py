@@ -14,7 +14,7 @@ from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.planner.resume import CHECKPOINT_SCAN_TIMEOUT_MS, Checkpointing
-from lmres.rendezvous.protocol.records import Formed, Lease, Member, RunConfig, RunKeys, SaveResult
+from lmres.rendezvous.protocol.records import Formed, Lease, Member, QuorumHistory, RunConfig, RunKeys, SaveResult
 from lmres.store.api import Txn, TxnResult
 
 StoreRequests: TypeAlias = Generator[Txn, TxnResult, None]
@@ -264,6 +264,7 @@ class CycleOutcome:
         uses_restart: Whether restarting the local workers uses up one of ``--max-restarts``.
         alert: Whether ``waiting_for`` needs the operator's attention.
         needs_standby: Whether the alert is about an empty slot that no standby can fill.
+        quorum_history: In quorum mode, how many replicas have trained the steps.
         end: Set if the agent must exit.
         commands: The commands to execute. Each cycle repeats a command for as long as it applies.
     """
@@ -278,6 +279,7 @@ class CycleOutcome:
     uses_restart: bool = False
     alert: bool = False
     needs_standby: bool = False
+    quorum_history: QuorumHistory | None = None
     end: AgentExit | None = None
     commands: tuple[NodeCommand, ...] = ()
     events: tuple[PendingEvent, ...] = ()

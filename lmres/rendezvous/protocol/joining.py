@@ -19,6 +19,7 @@ from lmres.errors import ExitCode
 from lmres.policy.schema import diff_policies
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, StoreAttempt, StoreRequests
 from lmres.rendezvous.protocol.planner.preemption import describe_checkpoint_result, was_preempted
+from lmres.rendezvous.protocol.quorum_history import count_final_steps, describe_steps
 from lmres.rendezvous.protocol.records import HostHealth, Member, Refused, RegistrationFence, RunConfig
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import StoreView
@@ -293,17 +294,20 @@ def exit_for_ended_run(view: StoreView) -> AgentExit:
     """Return the exit code and reason for the agents of a finished or stopped run."""
     finished = view.finished
     plan = view.newest_plan()
+    steps = ""
+    if counts := count_final_steps(view):
+        steps = f"; {describe_steps(counts.steps_by_replicas, counts.untrained_share)}"
     if finished is not None:
         reason = finished.reason
         if finished.files is not None:
             reason += describe_checkpoint_result(view, finished.files)
-        return AgentExit(exit_code=finished.exit_code, reason=reason, run_over=True)
+        return AgentExit(exit_code=finished.exit_code, reason=reason + steps, run_over=True)
 
     assert plan is not None and plan.action == "stop"
     stop = view.stop_request()
     return AgentExit(
         exit_code=plan.exit_code or 1,
-        reason=plan.reason + describe_checkpoint_result(view, plan),
+        reason=plan.reason + describe_checkpoint_result(view, plan) + steps,
         cause=plan.cause,
         run_over=True,
         by_signal=was_preempted(view) and (stop is None or bool(stop.store_host)),

@@ -310,6 +310,7 @@ class Finished:
     Attributes:
         files: A plan that is used only to assign the writers of the final checkpoint. Agents exit once that checkpoint
             is written.
+        step: The last step of a run in quorum mode, if it is known.
     """
 
     outcome: Literal["succeeded", "failed"]
@@ -317,6 +318,7 @@ class Finished:
     reason: str
     generation: int
     files: Plan | None = None
+    step: int | None = None
 
 
 @store_record("ctl/removed")
@@ -1244,6 +1246,23 @@ class TrainingStarted:
 
     has_begun: bool
     groups: tuple[int, ...] = ()
+
+
+@store_record("reg/quorum-history")
+class QuorumHistory:
+    """How many replicas have trained the steps of a run in quorum mode (see ``quorum_history``). Workers write it.
+
+    Attributes:
+        epoch: The membership epoch of the newest reconciliation that was recorded.
+        replicas: The number of replicas in a complete quorum.
+        changes: The newest changes, oldest first. Each is a step, and the number of replicas that trained after it.
+        totals: The steps before the oldest change, as pairs of a number of replicas and a number of steps.
+    """
+
+    epoch: int
+    replicas: int
+    changes: tuple[tuple[int, int], ...] = ()
+    totals: tuple[tuple[int, int], ...] = ()
 
 
 @store_record("rep/stepped/{generation}/{node_id}")

@@ -96,11 +96,11 @@ def test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor() -> N
 
 
 def test_a_count_within_a_backward_includes_the_missing_slot() -> None:
-    group, count = ProgramGroup(None, 0, 3, replicas=replicas_in(Lane(2, 1))), torch.tensor([1])
+    group, count = ProgramGroup(None, 0, 3, replicas=replicas_in(Lane(2, 2))), torch.tensor([1])
     loss = torch.ones((), requires_grad=True)
     loss.register_hook(lambda gradient: group.allreduce(count) and None)
     loss.backward()
-    assert count.item() == 2, "rank 0 plays slot 2"
+    assert count.item() == 3
 
 
 def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -61,6 +61,9 @@ def test_check_says_what_agents_refuse(tmp_path: Path, capsys: Captured) -> None
     path.write_text("schema_version: 1\nmode: quorum\nquorum: {algorithm: diloco, world: dynamic}\n")
     assert main(["policy", "check", str(path)]) == 64
     assert mentions(capsys.readouterr().err, "refuse", "quorum.algorithm", "'diloco'")
+    path.write_text("schema_version: 1\nmode: quorum\nquorum: {on_missing: wait, world: dynamic}\n")
+    assert main(["policy", "check", str(path)]) == 64
+    assert mentions(capsys.readouterr().err, "refuse", "quorum.on_missing", "num_participants")
 
 
 def test_other_errors_are_one_json_value_too(bad: str, capsys: Captured) -> None:

@@ -19,6 +19,7 @@ from lmres.rendezvous.protocol.records import (
     Lease,
     LeaveRequest,
     PreemptionNotice,
+    QuorumHistory,
     Stepped,
     Unprotected,
 )
@@ -58,16 +59,19 @@ def test_the_node_of_a_lost_replica_is_not_active(least, state):
 def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
     run = Replicas("abc", active=3)
     run.crashes(1).settle()
-    alone = Participation(step=88, replicas=3, absent=1, batches=264, missed=6)
-    run.members(0, 1, 2).beats("a", 100, participation=alone).beats("b", 0, participation=Participation(sender=2))
+    history = QuorumHistory(epoch=4, replicas=3, changes=((0, 3), (10, 2), (16, 3), (88, 2)))
+    run.write(history)
+    run.members(0, 1, 2).beats("a", 100).beats("b", 0, participation=Participation(sender=2))
     status = run.status()
     assert (status.untrained_batches, status.untrained_share) == (18, 0.06)
     assert [replica.heals_from for replica in status.replicas] == [None, 2, None]
-    assert mentions(run.text(), "healing from 2", "6.0%")
+    assert mentions(run.text(), "healing from 2", "82 steps ran with 3 replicas, 18 with 2", "6.0%")
 
-    def metrics(told, *facts):
-        figures, lease = MetricsAggregator(), Lease(incarnation="", counter=0, step=100, participation=told)
+    def metrics(step, *facts):
+        told = Participation(sender=2)
+        figures, lease = MetricsAggregator(), Lease(incarnation="", counter=0, step=step, participation=told)
         outcome = CycleOutcome(status="active", waiting_for="", next_cycle_ms=500, plan=run.view.newest_plan().parts[0])
+        outcome = replace(outcome, quorum_history=history)
         figures.add_cycle(
             outcome, CycleInputs(now_ms=1, waiting=False, workers_generation=2, lease=lease, reports=facts), 1
         )
@@ -75,8 +79,8 @@ def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
         names = (f"lmres_quorum_{name}" for name in ("starts", "heals_from", "untrained_ratio"))
         return [figures.values(1).get(name, {}).get(()) for name in names]
 
-    assert metrics(Participation(sender=2)) == [2, 2, None]
-    assert metrics(replace(alone, sender=2), Stepped(generation=2, node_id="", incarnation="", step=99)) == [
+    assert metrics(0) == [2, 2, None]
+    assert metrics(100, Stepped(generation=2, node_id="", incarnation="", step=99)) == [
         2,
         None,
         0.06,

@@ -50,6 +50,7 @@ RECORDS: tuple[Any, ...] = (
     records.UserCheckpointUse(use="saved"),
     PLAN,
     records.TrainingStarted(has_begun=True),
+    records.QuorumHistory(epoch=4, replicas=3, changes=((90, 2),), totals=((3, 90),)),
     records.Epoch(
         number=4, members=(records.EpochMember(slot=1, life="l", pulses=("10.0.0.1 29402",)),), finished=(0,)
     ),

@@ -54,6 +54,7 @@ KEYS = {
     "Paused": "rep/paused/{generation}/{node_id}",
     "Plan": "ctl/plan/{generation}",
     "ProgramImports": "reg/imports/{node_id}",
+    "QuorumHistory": "reg/quorum-history",
     "Ready": "rep/ready/{generation}/{node_id}",
     "Recovered": "rep/recovered/{generation}/{node_id}",
     "Refused": "reg/refused/{node_id}",

@@ -26,6 +26,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome, PendingEvent
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner.preemption import slow_write_warning, was_stopped
+from lmres.rendezvous.protocol.quorum_history import count_final_steps
 from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.view import StoredRecord
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -53,6 +54,10 @@ RESERVE_MESSAGE = (
     "this node is now excluded from training until no other node can fill a slot, or until 'lmres readmit %s': %s"
 )
 QUARANTINED_MESSAGE = "this node is now excluded from training until it is readmitted with 'lmres readmit %s': %s"
+_ESTIMATE_METHODS = {
+    "sum": "a missing replica counts as the mean of the live ones",
+    "gather": "the entry of a missing replica is a copy of a live one's",
+}
 _FAILED_CHECK_PREFIXES = ("the replay failed", "its state cannot be digested")
 _NO_RANK = -1
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
@@ -305,7 +310,11 @@ class AgentReporter:
         outcome = "succeeded" if agent_exit.exit_code == 0 else "failed"
         view = self._agent.view
         stopped = was_stopped(view, agent_exit.exit_code)
-        self._events.emit("run_finished", view.generation, outcome=outcome, reason=agent_exit.reason, stopped=stopped)
+        fields: dict[str, object] = {"outcome": outcome, "reason": agent_exit.reason, "stopped": stopped}
+        if counts := count_final_steps(view):
+            fields["steps_by_replicas"] = {str(live): steps for live, steps in counts.steps_by_replicas.items()}
+            fields["untrained_share"] = counts.untrained_share
+        self._events.emit("run_finished", view.generation, **fields)
         has_details = self._context.is_quorum_mode or self._context.policy.checkpoint.durable.directory is not None
         if agent_exit.exit_code == 0 and has_details:  # The reason names missing replicas and the persisted step.
             log.info("the run has succeeded: %s", agent_exit.reason)
@@ -351,9 +360,27 @@ class AgentReporter:
             case messages.FirstStep():
                 emit("training_resumed", generation, rank=rank, step=message.step)
                 self._skipped_files.on_first_step()
+            case messages.CollectiveEstimated() if self.is_first_time(("estimate", message.source, message.result)):
+                emit("collective_estimated", generation, **asdict(message), rank=rank)
+                log.warning("%s", sanitize_text(self._describe_estimate(message)))
             case messages.LogLine():
                 level = _LOG_LEVELS.get(message.level, logging.ERROR)
                 log.log(level, "rank %d: %s", rank, sanitize_text(message.text), extra=extra)
+
+    def _describe_estimate(self, estimate: messages.CollectiveEstimated) -> str:
+        when = f"after step {estimate.step}" if estimate.step else "before the first step"
+        if estimate.follows_evaluation:
+            when = f"in the evaluation {when}"
+        method = _ESTIMATE_METHODS.get(estimate.result, "it covers only the live replicas")
+        text = (
+            f"{estimate.source}: this {estimate.result} is an estimate from {estimate.live} of {estimate.replicas}"
+            f" replicas {when}: {method}"
+        )
+        if self.is_first_time("estimates"):
+            text += ". Each source line is logged only once"
+            if self._context.policy.quorum.on_missing == "estimate":
+                text += ". With quorum.on_missing: wait, an evaluation waits for all replicas"
+        return text
 
     def _log_vault_warnings(self, summary: VaultSummary) -> None:
         """Log each kind of vault warning once. ``lmres status`` shows the warning for as long as it applies."""

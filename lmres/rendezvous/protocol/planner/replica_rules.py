@@ -352,6 +352,8 @@ def merge_decisions(
     if lead is None:
         lead = max(commits, key=lambda group: commits[group].plan.recovery_step)
     plan = merge_group_plans(run.view, {group: d.plan for group, d in commits.items()}, lead)
+    if plan.action == "stop":  # every agent reports how many replicas trained these steps
+        plan = replace(plan, steps_made=max(plan.steps_made, run.observed.step or 0))
     return {None: replace(commits[lead], plan=plan, pause=pause), **dict.fromkeys(commits, FROZEN)}
 
 

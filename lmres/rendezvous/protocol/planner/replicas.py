@@ -287,7 +287,7 @@ def _decide_finish(run: RunRules, newest: Plan) -> Decisions | None:
         )
         if 0 in missed_end:
             return fail_run(run, f"{reason}. That includes rank 0, so the job must be restarted")
-    return _succeed(run, newest, completed, reason)
+    return _succeed(run, newest, completed, reason, final_step)
 
 
 def _restart_together(run: RunRules, groups: list[int], reason: str) -> Decisions:
@@ -300,7 +300,7 @@ def _restart_together(run: RunRules, groups: list[int], reason: str) -> Decision
     return merge_decisions(run, decisions)
 
 
-def _succeed(run: RunRules, newest: Plan, groups: list[int], reason: str) -> Decisions:
+def _succeed(run: RunRules, newest: Plan, groups: list[int], reason: str, step: int) -> Decisions:
     """Finish the run successfully, and persist its final snapshots.
 
     Args:
@@ -308,6 +308,7 @@ def _succeed(run: RunRules, newest: Plan, groups: list[int], reason: str) -> Dec
         newest: The newest committed plan.
         groups: The replica groups that completed the program, whose snapshots are persisted.
         reason: The description of the run's result.
+        step: The last step that was completed, or 0 if it is unknown.
     """
     views = group_views(run.view)
     outcomes = {group: plan_final_checkpoint(run.for_group(group), newest_plan(views[group])) for group in groups}
@@ -319,7 +320,7 @@ def _succeed(run: RunRules, newest: Plan, groups: list[int], reason: str) -> Dec
     if parts:
         lead = min(parts)
         plan = replace(merge_group_plans(run.view, parts, lead), reason=parts[lead].reason)
-    return {None: success_record(newest, reason, plan)}
+    return {None: replace(success_record(newest, reason, plan), step=step or None)}
 
 
 def _recover(run: RunRules, newest: Plan) -> Decisions:
