@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from lmres.quorum.membership.heartbeat_main import HEARTBEAT_BYTE, INTERVAL_S
+from lmres.quorum.membership.heartbeat_main import HEARTBEAT_BYTE, INTERVAL_S, RECONNECT_BYTE
 from lmres.system.daemon import signals_blocked
 from lmres.system.listen import ANY_PORT, PortRange, listen_on
 from lmres.system.oom_score import CRITICAL_SCORE, set_oom_score
@@ -62,7 +62,8 @@ def is_alive(address: str) -> bool:
     """Return whether the process with this heartbeat address is currently sending heartbeats."""
     try:
         with _connect(address) as connection:
-            return set(connection.recv(64)) == set(HEARTBEAT_BYTE)  # another service may have the port by now
+            received = connection.recv(64).removesuffix(RECONNECT_BYTE)
+            return set(received) == set(HEARTBEAT_BYTE)  # another service may have the port by now
     except OSError:
         return False
 
@@ -123,11 +124,15 @@ class HeartbeatMonitor:
                     poller = select.poll()
                     poller.register(connection, select.POLLIN)
                     while not self._is_closed and silence.wait(lambda wait_s: poller.poll(wait_s * 1000)):  # noqa: B023
-                        if not connection.recv(64):
+                        received = connection.recv(64)
+                        if not received:
                             exit_reason = "its process exited"
                             break
-                        silence.restart()
-                        silent_s = 0.0
+                        if received != RECONNECT_BYTE:
+                            silence.restart()
+                            silent_s = 0.0
+                        if received.endswith(RECONNECT_BYTE):
+                            break
             except ConnectionError as error:
                 exit_reason = f"its process exited ({error.strerror or error})"
             except OSError as error:

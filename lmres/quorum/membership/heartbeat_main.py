@@ -5,9 +5,13 @@ which closes the connections. A thread in the parent would not work: a long call
 ``pickle.load`` of a large file, would make the parent look dead. Heartbeats also continue while gdb or py-spy holds the
 parent, so the other replicas wait, as they would without lmres.
 
+The helper keeps at most ``MAX_WATCHERS`` connections, or fewer if it runs out of descriptors. It makes room by closing
+the oldest one, after a ``RECONNECT_BYTE`` that tells a monitor not to mistake this for the parent's exit.
+
 The script is run by path with ``python -I -S`` and imports only ``linux`` from lmres, so it starts in about 10 ms.
 """
 
+import errno
 import os
 import select
 import signal
@@ -22,6 +26,9 @@ from lmres.system import linux
 
 INTERVAL_S = 0.25
 HEARTBEAT_BYTE = b"."
+RECONNECT_BYTE = b"r"
+MAX_WATCHERS = 64
+"""A process has one monitor, and each other member may probe it briefly."""
 _PARENT_POLL_S = 0.02
 
 
@@ -29,6 +36,11 @@ def main(listener: socket.socket, pid: int) -> None:
     """Accept watchers on ``listener`` and send them heartbeats, until the parent process ``pid`` exits."""
     for signum in linux.JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
+
+    try:
+        stat_fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY)  # only once, so that a heartbeat needs no free descriptor
+    except (FileNotFoundError, ProcessLookupError):  # the parent has exited already
+        return
 
     listener.setblocking(False)
     poller = select.poll()
@@ -49,25 +61,41 @@ def main(listener: socket.socket, pid: int) -> None:
         if pidfd in ready_fds:
             return
 
-        if listener.fileno() in ready_fds:
-            try:
-                watcher, _ = listener.accept()
-                watcher.setblocking(False)
-                watchers.append(watcher)
-                next_beat_s = 0.0  # answer immediately, since this may be a one-off liveness probe
-            except OSError:  # the watcher disconnected, or no file descriptor is free
-                time.sleep(INTERVAL_S / 10)
+        if listener.fileno() in ready_fds and _accept(listener, watchers):
+            next_beat_s = 0.0  # answer immediately, since this may be a one-off liveness probe
 
         if time.monotonic() >= next_beat_s:
             next_beat_s = time.monotonic() + INTERVAL_S
-            if not _is_stopped(pid):
-                watchers = [watcher for watcher in watchers if _send_heartbeat(watcher)]
+            if not _is_stopped(stat_fd):
+                watchers = [watcher for watcher in watchers if _send(watcher, HEARTBEAT_BYTE)]
 
 
-def _send_heartbeat(watcher: socket.socket) -> bool:
-    """Send one heartbeat. If the watcher has disconnected, close its socket and return False."""
+def _accept(listener: socket.socket, watchers: list[socket.socket]) -> bool:
+    """Add a pending connection to ``watchers``, making room for it if necessary. Return whether that succeeded."""
     try:
-        watcher.send(HEARTBEAT_BYTE)
+        watcher, _ = listener.accept()
+    except OSError as error:
+        if error.errno == errno.EMFILE and watchers:
+            _dismiss(watchers.pop(0))
+        else:  # the watcher disconnected, or the whole host lacks descriptors or memory
+            time.sleep(INTERVAL_S / 10)
+        return False
+    watcher.setblocking(False)
+    watchers.append(watcher)
+    if len(watchers) > MAX_WATCHERS:
+        _dismiss(watchers.pop(0))
+    return True
+
+
+def _dismiss(watcher: socket.socket) -> None:
+    _send(watcher, RECONNECT_BYTE)
+    watcher.close()
+
+
+def _send(watcher: socket.socket, byte: bytes) -> bool:
+    """Send one byte. If the watcher has disconnected, close its socket and return False."""
+    try:
+        watcher.send(byte)
     except BlockingIOError:  # the watcher is not reading, but may be alive
         pass
     except OSError:
@@ -76,14 +104,17 @@ def _send_heartbeat(watcher: socket.socket) -> bool:
     return True
 
 
-def _is_stopped(pid: int) -> bool:
-    """Return whether a signal has stopped the process. A debugger's stop (state ``t``) counts as running."""
+def _is_stopped(stat_fd: int) -> bool:
+    """Return whether a signal has stopped a process. A debugger's stop (state ``t``) counts as running.
+
+    Args:
+        stat_fd: The process's open ``/proc/PID/stat``.
+    """
     try:
-        with open(f"/proc/{pid}/stat", "rb") as stat:
-            _, _, fields_after_name = stat.read().rpartition(b") ")
-            return fields_after_name.startswith(b"T")
-    except (FileNotFoundError, ProcessLookupError):  # the process just exited
+        _, _, fields_after_name = os.pread(stat_fd, 4096, 0).rpartition(b") ")
+    except ProcessLookupError:  # the process just exited
         return True
+    return fields_after_name.startswith(b"T")
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ import ctypes
 import errno
 import os
 import queue
+import resource
 import signal
 import socket
 import subprocess
@@ -13,12 +14,14 @@ import threading
 from dataclasses import replace
 from typing import Any
 
+import psutil
 import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import add_member
 from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatMonitor, is_alive
+from lmres.quorum.membership.heartbeat_main import HEARTBEAT_BYTE, MAX_WATCHERS
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -144,6 +147,28 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
     assert reasons.empty()
     heartbeat.close()
     assert mentions(reasons.get(timeout=30), "process", "exited")
+
+
+@pytest.mark.parametrize("max_descriptors", [10, 1024])
+def test_idle_connections_neither_end_the_heartbeat_nor_look_like_a_death(max_descriptors: int) -> None:
+    """A port scanner or a load balancer's health check may leave such connections behind."""
+    heartbeat, reasons = Heartbeat(HOST), queue.Queue[str]()
+    helper = psutil.Process(heartbeat._process.pid)
+    watch = HeartbeatMonitor(heartbeat.address, 30.0, reasons.put)
+    wait_until("the first heartbeat", lambda: watch._connection is not None and is_alive(heartbeat.address))
+    first_connection = watch._connection
+    helper.rlimit(resource.RLIMIT_NOFILE, (max_descriptors, max_descriptors))
+
+    with contextlib.ExitStack() as connections:
+        for _ in range(3 * MAX_WATCHERS):
+            idle = connections.enter_context(socket.create_connection((HOST, int(heartbeat.address.split()[1])), 30))
+            assert idle.recv(1) == HEARTBEAT_BYTE
+        wait_until("a new connection of the monitor", lambda: watch._connection is not first_connection)
+        assert helper.num_fds() < MAX_WATCHERS + 10
+        assert is_alive(heartbeat.address)
+        assert reasons.empty()
+        heartbeat.close()
+        assert mentions(reasons.get(timeout=30), "process", "exited")
 
 
 @pytest.mark.parametrize("holders", ["none", "only the silent one", "another one too"])
