@@ -107,6 +107,22 @@ def joining_members(epoch: Epoch, previous: Epoch) -> tuple[EpochMember, ...]:
     return (*new_members[rotation:], *new_members[:rotation])
 
 
+def entry_step(earliest: int, sync_every: int, *, has_variables_request: bool) -> int:
+    """Return the step after which the training members enter an epoch that has lost no member.
+
+    With local steps, a replica can join or leave only at a synchronization. A joining replica first requests the
+    program's variables several times, though. Those requests are served at any step, or each would cost a whole period.
+
+    Args:
+        earliest: The first step that no member has reached yet.
+        sync_every: The number of steps between two synchronizations.
+        has_variables_request: Whether a joining replica is waiting for the program's variables.
+    """
+    if has_variables_request:
+        return earliest
+    return earliest + -earliest % sync_every
+
+
 def ring_successor(epoch: Epoch, incarnation: str) -> EpochMember | None:
     """Return the member whose heartbeat ``incarnation`` monitors, or None if it is alone or not a member."""
     index = epoch.index(incarnation)
@@ -186,6 +202,8 @@ class MemberProgress:
         held_state: The kind of state that the member holds.
         can_donate: Whether the state is at a step boundary, so that it can heal a joining replica.
         step: The step of that state.
+        is_between_syncs: Whether the member has taken local steps since the last synchronization. It can then donate
+            only the program's variables.
         is_in_loop: Whether the member is a joining replica that has already run its setup alone.
         variables_only: Whether the member is a joining replica that requests only the program's variables.
         compare_interval: The interval of the corruption check. A joining replica adopts its donor's value.
@@ -196,6 +214,7 @@ class MemberProgress:
     held_state: HeldState
     can_donate: bool
     step: int
+    is_between_syncs: bool = False
     is_in_loop: bool = False
     variables_only: bool = False
     compare_interval: int = 1
@@ -334,6 +353,8 @@ def plan_reconciliation(progress: Sequence[MemberProgress]) -> ReconciliationPla
     receivers = [
         i for i, member in enumerate(progress) if i not in up_to_date and member.held_state > HeldState.SEEKING
     ]
+    if any(progress[i].is_between_syncs for i in donors):
+        receivers = [i for i in receivers if progress[i].variables_only]
     if not receivers or not donors:
         return ReconciliationPlan(result_transfers=transfers, participants=tuple(up_to_date))
 

@@ -57,6 +57,7 @@ class LaneMember(Protocol):
     """The part of ``QuorumSession`` that the connector's threads use. See that class for the methods."""
 
     state: ReplicaState
+    awaits_variables: bool
 
     def training_step(self) -> int | None: ...
     def on_connected(self, entered: ConnectedEpoch) -> None: ...
@@ -494,12 +495,17 @@ class EpochConnector:
         store.set_timeout(gloo.FOREVER)
 
         num_ranks = sum(len(member.pulses) for member in epoch.members)
-        agreement = StepAgreement(
-            agreement_store, num_ranks, self.threads.condition, self._member.training_step, self.config.sync_every
-        )
         all_members = tuple(range(len(epoch.members)))
-        connected = ConnectedEpoch(epoch, store, control, all_members, agreement=agreement)
         with self.threads.condition:
+            agreement = StepAgreement(
+                agreement_store,
+                num_ranks,
+                self.threads.condition,
+                self._member.training_step,
+                self.config.sync_every,
+                requests_variables=self._member.awaits_variables,
+            )
+            connected = ConnectedEpoch(epoch, store, control, all_members, agreement=agreement)
             if self.newest.epoch.number > epoch.number:
                 self._leave(connected)
                 return

@@ -1,7 +1,6 @@
 """The process groups of a connected membership epoch, and the agreement on the step after which to enter it."""
 
 import itertools
-import math
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -10,6 +9,7 @@ import torch.distributed as dist
 
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.epoch import entry_step
 from lmres.rendezvous.protocol.records import Epoch
 
 _MIN_POLL_S = 0.001
@@ -28,7 +28,8 @@ class StepAgreement:
         num_ranks: The total number of ranks in all replicas of the epoch.
         condition: Held whenever the result of ``get_step`` changes.
         get_step: Returns the number of completed steps, or None while this process is not training.
-        step_multiple: The agreed step is a multiple of this.
+        sync_every: The number of steps between two synchronizations (see ``entry_step``).
+        requests_variables: Whether this process is waiting for the program's variables in this epoch.
     """
 
     def __init__(
@@ -37,13 +38,20 @@ class StepAgreement:
         num_ranks: int,
         condition: threading.Condition,
         get_step: Callable[[], int | None],
-        step_multiple: int = 1,
+        sync_every: int = 1,
+        *,
+        requests_variables: bool = False,
     ) -> None:
         self._store = store
         self._num_ranks = num_ranks
         self._condition = condition
         self._get_step = get_step
-        self._step_multiple = step_multiple
+        self._sync_every = sync_every
+        self._requests_variables = requests_variables
+        self._has_variables_request = False
+        """Whether any rank requests the variables."""
+        self._late_step = 0
+        """The step of a rank that rejected the last proposal. With local steps, it may be far ahead of this rank."""
         self._promised_step: int | None = None
         self._is_agreed = False
 
@@ -55,9 +63,12 @@ class StepAgreement:
         """
         store = self._store
         try:
+            if self._requests_variables:
+                store.set("variables", "1")
             if store.add("connected", 1) == self._num_ranks:
                 store.set("all", "1")
             store.get("all")  # promise no step yet, so that a rank that cannot connect does not stall training
+            self._has_variables_request = self._sync_every > 1 and store.check(["variables"])
             for attempt in itertools.count():
                 if self._try_agree(f"{attempt}/", steps_ahead=2**attempt):
                     return
@@ -76,13 +87,15 @@ class StepAgreement:
             self._promised_step = None if is_late else proposed_step
 
         if is_late:
-            store.set(f"{prefix}late", "1")
+            store.set(f"{prefix}late", str(step))
         is_last_to_answer = store.add(f"{prefix}answers", 1) == self._num_ranks
         if is_last_to_answer:
-            is_any_late = store.check([f"{prefix}late"])
-            store.set(f"{prefix}result", "late" if is_any_late else "agreed")
+            store.set(f"{prefix}result", store.find(f"{prefix}late") or "agreed")
 
-        is_agreed = store.get(f"{prefix}result") == b"agreed"
+        result = store.get(f"{prefix}result")
+        is_agreed = result == b"agreed"
+        if not is_agreed:
+            self._late_step = int(result)
         with self._condition:
             self._is_agreed = is_agreed
             if not is_agreed:
@@ -104,13 +117,19 @@ class StepAgreement:
                 self._condition.wait(poll_interval_s)
             poll_interval_s = min(1.5 * poll_interval_s, _MAX_POLL_S)
 
-        target_step = math.ceil((step + steps_ahead) / self._step_multiple) * self._step_multiple
+        earliest = max(step, self._late_step) + steps_ahead
+        target_step = entry_step(earliest, self._sync_every, has_variables_request=self._has_variables_request)
         return int(self._store.compare_set(key, "", str(target_step)))
 
     @property
     def is_settled(self) -> bool:
         """Whether the ranks have agreed, or never will."""
         return self._is_agreed or self._store.is_closed
+
+    @property
+    def agreed_step(self) -> int | None:
+        """The step after which all ranks enter the epoch, or None if there is none yet."""
+        return self._promised_step if self._is_agreed else None
 
     def is_agreed_step(self, step: int) -> bool:
         """Return whether all ranks enter the epoch after ``step``. Blocks while the vote on that step is open."""

@@ -170,6 +170,7 @@ class QuorumSession:
         step: The number of completed steps at the last step boundary.
         can_donate: Whether the training state is unchanged since the step boundary at which all members enter the
             newest epoch, so that a joining replica can be healed from it.
+        awaits_variables: Whether this joining process has requested the program's variables, and not received them yet.
         was_healed: Whether this process received its state from a member that was already training.
         compare_interval: The interval between corruption checks. A joining replica adopts its donor's value.
         trackers: The unit tracker of each process group of the program, indexed by group id.
@@ -193,6 +194,7 @@ class QuorumSession:
         self.step = 0
         self.compare_interval = 1
         self.can_donate = False
+        self.awaits_variables = False
         self.was_healed = False
         self._is_reconfiguring = False
         self._saw_skipping_member = False
@@ -240,6 +242,11 @@ class QuorumSession:
         """The number of the active membership epoch, whose process groups the program uses."""
         return self.connector.active.epoch.number
 
+    @property
+    def _is_between_syncs(self) -> bool:
+        """Whether this process has taken local steps since the last synchronization."""
+        return not self.is_joining and self.step % self.config.sync_every != 0
+
     def is_missing(self, slot: int) -> bool:
         """Return whether the quorum trains without a replica in ``slot``. Always False while this replica joins."""
         return self.connector.active.is_participating and slot not in self.slots
@@ -268,6 +275,7 @@ class QuorumSession:
         """
         first_epoch = self.membership.join(allow_fresh_start=allow_fresh_start).number
         self._set_state(request)
+        self.awaits_variables = request.variables_only
         with self.gate:
             self.connector.start(first_epoch - 1)
             return self.rejoin(step)
@@ -304,7 +312,8 @@ class QuorumSession:
             self.step = step
             self._set_state(request)
             with self.threads.condition:
-                last_epoch = self.connector.entered.epoch.number
+                self.awaits_variables = request.variables_only
+                last_epoch = self.connector.newest.epoch.number  # its step was agreed without this request
                 self.connector.will_enter_next = True
 
             # Some ranks of this replica may have skipped an epoch that its other ranks have not seen yet.
@@ -481,10 +490,10 @@ class QuorumSession:
             self.can_donate = is_due and self.connector.entered is entered and not isinstance(self.state, Skipping)
             if self.can_donate:
                 has_joiners = len(newest.epoch.members) > len(self.slots)
-                if has_joiners:
+                if has_joiners and not self._is_between_syncs:
                     self._program.before_donation(step)
                 self.reconfigure()
-            self._leave_if_requested(just_reconfigured=self.can_donate)
+            self._leave_if_requested(just_reconfigured=self.can_donate and not self._is_between_syncs)
             self.wait_for_min_replicas(step)
 
     def wait_for_min_replicas(self, step: int) -> None:
@@ -598,21 +607,25 @@ class QuorumSession:
                     continue
                 if self.is_joining:
                     if self.connector.skip_newest():  # the quorum enters that epoch without this replica
-                        self._report_absence()
+                        self._report_absence(self.connector.entered)
                 elif isinstance(self.state, Training) and self.ranks.size > 1:
                     with contextlib.suppress(TimeoutError):  # the program finished, or its deadline expired
                         if self.connector.active is entered:
                             self._reconfigure_if_broken()
 
-    def _report_absence(self) -> None:
+    def _report_absence(self, skipped: ConnectedEpoch) -> None:
         """Tell the other members to continue without this process in the epoch that it just entered."""
-        if isinstance(self.state, Skipping):
-            held_state = HeldState.SKIPPING
-        else:
-            held_state = HeldState.SEEKING
-        progress = replace(self._local_progress(), held_state=held_state)
-        with contextlib.suppress(GroupBroken):
-            self.connector.entered.control.allgather_rows(progress.to_row())
+        is_skipping = isinstance(self.state, Skipping)
+        progress = replace(self._local_progress(), held_state=HeldState.SKIPPING if is_skipping else HeldState.SEEKING)
+
+        def report() -> None:
+            with contextlib.suppress(GroupBroken):
+                skipped.control.allgather_rows(progress.to_row())
+
+        if is_skipping:
+            report()
+        else:  # the members may enter the epoch only at their next synchronization, so do not hold the gate until then
+            self.threads.start(report, "lmres-absent")
 
     # -- reconfiguration and reconciliation ----------------------------------------------------------------------------
 
@@ -637,6 +650,7 @@ class QuorumSession:
             self._program.on_step_skipped(Outdated(str(error)))
             return None
 
+        self.awaits_variables = False
         self._saw_skipping_member = outcome.any_skipping
         # After a replica is lost, all lanes reconfigure. After a skipped step, another lane may still need this rank's
         # answer in the step agreement, so the agreement stays open.
@@ -721,7 +735,7 @@ class QuorumSession:
         warn = None
         if isinstance(state, JoiningQuorum):
             if state.held_state is not HeldState.IDENTICAL:
-                warn = _PeriodicWarning(functools.partial(_heal_wait_message, connected))
+                warn = _PeriodicWarning(functools.partial(_heal_wait_message, connected, self.config.sync_every))
         elif len(connected.epoch.members) > len(self.slots):
             self.threads.start(functools.partial(self._renew_if_stalled, connected, self.step), "lmres-joining")
 
@@ -754,6 +768,7 @@ class QuorumSession:
             held_state=HeldState.TRAINED,
             can_donate=self.can_donate,
             step=self.step,
+            is_between_syncs=self._is_between_syncs,
             compare_interval=self.compare_interval,
             donor_timeout_ms=round(self.state_transfer.requested_timeout_s * 1000),
             finished_units=tuple(tracker.num_finished for tracker in self.trackers),
@@ -848,12 +863,17 @@ class _PeriodicWarning:
             log.warning("%s", self._get_message())
 
 
-def _heal_wait_message(connected: ConnectedEpoch) -> str:
+def _heal_wait_message(connected: ConnectedEpoch, sync_every: int) -> str:
     refusal = None
     with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
         refusal = connected.store.find(_REFUSAL_KEY)
+    step = None if connected.agreement is None else connected.agreement.agreed_step
     if refusal:
         reason = refusal.decode()
-    else:
+    elif step is None:
         reason = "they have not finished their current step"
+    elif sync_every > 1 and step % sync_every == 0:
+        reason = f"it can join only when they average their parameters, which they do after step {step}"
+    else:
+        reason = f"they have not finished step {step}"
     return f"this joining replica is waiting for the training state from the other replicas: {reason}"

@@ -24,7 +24,7 @@ class QuorumConfig:
         num_slots: The number of replicas in a complete quorum.
         has_fixed_size: Whether the program has ranks for ``num_slots`` replicas. A ``Manager`` takes any number.
         min_replicas: Training waits while fewer replicas participate.
-        sync_every: Replicas join only at steps that are a multiple of this.
+        sync_every: Replicas join and leave only at steps that are a multiple of this.
         uses_local_steps: Whether replicas train without averaging gradients, so that they are equal only every
             ``sync_every`` steps.
         nccl: Set if GPU tensors are reduced with NCCL instead of gloo.

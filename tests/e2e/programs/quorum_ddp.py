@@ -2,7 +2,7 @@
 It ends when there is a file ``stop``. A file ``hang RANK``, ``fail RANK`` or ``exit RANK`` does that to a rank. With a
 file ``RANK dies`` a rank is killed after its next step, and with ``RANK saves`` it is not ready to end. Ranks fail from
 step ``FAILS_AFTER`` on. With ``SAVES_EVERY`` it writes checkpoints, and continues from the newest one.
-After step ``HOOKS_AFTER`` it lets torch clip a gradient.
+After step ``HOOKS_AFTER`` it lets torch clip a gradient. After step ``HOLDS_AFTER`` it waits for a file ``continue``.
 """
 
 import hashlib
@@ -79,6 +79,8 @@ for epoch in itertools.count():
         note["names"] = [os.environ.get(name) for name in ("LMRES_RUN_ID", "LMRES_SLOT")]
         note |= {"share": int(share[0]), "average": average.mean().item() if rank == 1 else None}
         notes.write(json.dumps(note) + "\n")
+        while step == int(os.environ.get("HOLDS_AFTER", "0")) and not Path(out, "continue").exists():
+            time.sleep(0.01)
         if (order := Path(out, f"{rank} dies")).exists():
             order.unlink()
             os.kill(os.getpid(), signal.SIGKILL)

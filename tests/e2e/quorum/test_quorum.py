@@ -317,6 +317,30 @@ def test_replicas_that_average_now_and_then(tmp_path: Path, algorithm: str, save
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
 
 
+def test_a_ready_replica_returns_at_the_next_average(tmp_path: Path) -> None:
+    """Its requests for the program's variables must not cost a period each. The other replica waits for its setup."""
+
+    def newest_epoch() -> int:
+        return max(each["quorum_id"] for each in run.agents.all_events("quorum_changed") if len(each["members"]) == 2)
+
+    policy = "quorum: {algorithm: diloco, sync_every: 64}\n"
+    with training(tmp_path, "a", "b", policy=policy, pause_s=0.1, env={"HOLDS_AFTER": "70"}) as run:
+        pid = run.pid(1)
+        wait_until("step 70", lambda: all(len(run.notes(slot)) == 70 for slot in (0, 1)))
+        epoch = newest_epoch()
+        os.kill(pid, signal.SIGKILL)
+        wait_until("the new worker's first request", lambda: newest_epoch() > epoch)
+        (tmp_path / "notes" / "continue").touch()
+        run.wait_back(1, pid)
+        run.stop()
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+        first = next(note for note in run.notes(1) if note["pid"] != pid)
+        assert (first["step"], first["start"]) == (129, run.notes(0)[128]["start"])
+        logs = "".join(node.log for node in run.agents.nodes.values())
+        assert "not finished their current step" not in logs
+        assert "sent the state to replica 1" in logs and "received the state from replica 0" in logs
+
+
 def test_all_replicas_begin_again_if_a_missing_one_has_what_the_others_need(tmp_path: Path) -> None:
     with training(tmp_path, "a", "b", program="quorum_variants.py", policy="checkpoint: {interval_steps: 5}\n") as run:
         run.pid(0)

@@ -59,6 +59,11 @@ PLANTED: dict[str, tuple[Patch, str, int]] = {
     "the_last_sender_gives_up": (_patch(epoch, "has_alternative_donor", lambda *_: True), "newest_state_wins", 32),
     "sender_has_no_limit": (_patch(epoch, "donor_timeout_s", lambda *_: 1e9), "hand_overs_end", 12),
     "newcomer_spares_any_sender": (_patch(epoch, "eviction_timeout_s", lambda **_: 45.0), "hand_overs_end", 16),
+    "variables_only_at_averages": (
+        _patch(epoch, "entry_step", lambda earliest, sync_every, **_: earliest + -earliest % sync_every),
+        "prompt_return",
+        76,
+    ),
 }
 """Name to patch, invariant, and the seed at which the search begins: the one that found the bug last time."""
 MUTANTS = {name: patch for name, (patch, _, _) in PLANTED.items()}

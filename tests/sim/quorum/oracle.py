@@ -33,6 +33,9 @@ class QuorumInvariant(Invariant):
     def gives_up(self, sender: Replica) -> None:
         """A replica leaves the epoch, because its program does not return its state."""
 
+    def steps_without(self, replica: Replica) -> None:
+        """A step is made without a joining replica, although all members run and the store answers."""
+
     def waits_for(self, replica: Replica, sender: Replica) -> None:
         """Record that a replica with the state has waited one more tick for another replica's state transfer."""
 

@@ -4,6 +4,9 @@ The shipped pure functions decide each reconfiguration, reconciliation and timeo
 rest: a replica runs its setup, joins, reconciles, trains with the others, leaves on request, finishes, or arrives too
 late. A commit is one request, which has the effect of a compare-and-set with retries.
 
+With local steps, an epoch is entered only after the step that ``entry_step`` names, and a joining replica requests the
+program's variables a few times before the complete state.
+
 A training state is a digest of all steps so far, each with the replicas that made it. So different histories have
 different states.
 """
@@ -32,6 +35,7 @@ NOT_FIT = 75
 LAST_MS = 5_000
 CONNECT_MS = 30_000
 STATE_MS = 5_000
+MAX_VARIABLE_REQUESTS = 3
 Phase = Literal["set-up", "to the loop", "member", "finishing", "left", "ended"]
 
 
@@ -41,6 +45,7 @@ class Replica:
 
     Attributes:
         due_ms: When its phase is over.
+        variable_requests: How often it has yet to receive the variables before it requests the complete state.
         is_stopped: It has got SIGSTOP.
         is_blocked: Its program does not return its state.
         awaited_ms: How long the others have waited for that state transfer in this epoch.
@@ -55,6 +60,7 @@ class Replica:
     due_ms: int | None = None
     holds: HeldState = HeldState.NOTHING
     is_in_loop: bool = False
+    variable_requests: int = 0
     least: int = 1
     step: int = 0
     state: str = "new"
@@ -102,6 +108,8 @@ class Replicas:
         self._trained: set[Group] = set()
         self._epoch: Epoch | None = None
         self._met: Epoch | None = None
+        self._entry: tuple[Epoch, int] | None = None
+        """The newest connected epoch, and the step after which the members enter it."""
         self._unconnected_ms = 0
         world.after(STEP_MS, self._tick)
 
@@ -129,6 +137,10 @@ class Replicas:
 
     def with_state(self) -> list[Replica]:
         return [replica for replica in self._running if replica.has_state]
+
+    @property
+    def epoch_members(self) -> tuple[EpochMember, ...]:
+        return () if self._epoch is None else self._epoch.members
 
     def has_trained(self, name: Group) -> bool:
         return name in self._trained
@@ -233,6 +245,8 @@ class Replicas:
                 replica.phase = "to the loop"
             case "to the loop" if self._is_due(replica, 0, 500, 500, 3_000):
                 replica.is_in_loop = True
+                if quorum.sync_every > 1:
+                    replica.variable_requests = self.world.rng.randint(1, MAX_VARIABLE_REQUESTS)
                 if has_begun:
                     self._join(replica, HeldState.NOTHING, quorum.min_replicas)
                 else:
@@ -317,11 +331,10 @@ class Replicas:
         if absent := [r for r in members if len(members) < r.least and not epoch.is_training_finished]:
             self._miss(absent, members)
             return
+        if self._is_before_entry(epoch, members):
+            return
         self._met, self._unconnected_ms = epoch, 0
-        progress = [
-            MemberProgress(held_state=r.holds, can_donate=True, step=r.step, finished_units=(), is_in_loop=r.is_in_loop)
-            for r in members
-        ]
+        progress = list(map(self._progress, members))
         if epoch.is_training_finished and all(r.holds < HeldState.TRAINED for r in members):
             return
         try:
@@ -340,17 +353,49 @@ class Replicas:
             self._stalled = epoch, first, holders, rules.donor_timeout_s(progress, STATE_MS / 1000)
             self._met, self.present, first.awaited_ms = None, [], 0
             return
-        for replica in (members[i] for i in (*agreed.receivers, *agreed.variable_receivers)):
+        for index in agreed.variable_receivers:
+            members[index].variable_requests -= 1
+        for replica in (members[i] for i in agreed.receivers):
             if not is_start and not replica.is_in_loop and self.world.quorum.world == "fixed":
                 self._end(replica, NOT_FIT)  # it has waited to begin together, but the others train already
             replica.step, replica.state = first.step, first.state
-        self.present, self.step = [r for r in members if r.phase == "member"], first.step
+        self.present = [members[i] for i in agreed.participants if members[i].phase == "member"]
+        self.step = first.step
         for replica in self.present:
             replica.holds, replica.is_in_loop, replica.least = HeldState.TRAINED, False, self.world.quorum.min_replicas
         self.world.log(f"epoch {epoch.number}: {[r.life for r in self.present]} go on from step {self.step}")
         if is_start and self.world.quorum.world == "fixed":
             self._put(TrainingStarted(has_begun=True))
-        self._let_leave(epoch, members)
+        is_between_syncs = self._progress(first).is_between_syncs
+        if len(agreed.participants) < len(members) or (is_between_syncs and any(m.leaves for m in epoch.members)):
+            self._put(rules.renew_epoch(epoch, epoch.number))
+        if not is_between_syncs:
+            self._let_leave(epoch, members)
+
+    def _progress(self, replica: Replica) -> MemberProgress:
+        return MemberProgress(
+            held_state=replica.holds,
+            can_donate=True,
+            step=replica.step,
+            is_between_syncs=replica.holds is HeldState.TRAINED and replica.step % self.world.quorum.sync_every != 0,
+            is_in_loop=replica.is_in_loop,
+            variables_only=replica.holds < HeldState.TRAINED and replica.variable_requests > 0,
+            finished_units=(),
+        )
+
+    def _is_before_entry(self, epoch: Epoch, members: list[Replica]) -> bool:
+        """Return whether the training goes on before the members enter this epoch."""
+        sync_every = self.world.quorum.sync_every
+        if sync_every == 1 or not self.present or any(r not in members for r in self.present) or self._has_too_few():
+            return False
+        if self._entry is None or self._entry[0] != epoch:
+            has_request = any(self._progress(r).variables_only for r in members)
+            self._entry = epoch, rules.entry_step(self.step + 1, sync_every, has_variables_request=has_request)
+        return self.step < self._entry[1]
+
+    def _has_too_few(self) -> bool:
+        quorum = self.world.quorum
+        return len(self.present) < quorum.min_replicas and self.step % quorum.sync_every == 0
 
     def _miss(self, absent: list[Replica], members: list[Replica]) -> None:
         """Remove the ``absent`` members, which wait for more replicas, once they have delayed the training too long."""
@@ -374,7 +419,7 @@ class Replicas:
             return
         if not all(r.runs and r.phase == "member" and epoch.index(r.life) is not None for r in present):
             return
-        if len(present) < world.quorum.min_replicas and not epoch.is_training_finished:
+        if self._has_too_few() and not epoch.is_training_finished:
             return
         if self.step + 1 == world.scenario.poison_step:
             process, workers = present[0].nodes[0]
@@ -385,6 +430,7 @@ class Replicas:
             is_captured = world.states.chance.random() < 0.3
             for replica in present:
                 self._complete_step(replica, is_captured=is_captured)
+            self._tell_of_absent([self.all[member.life] for member in epoch.members])
         if self.step < world.scenario.total_steps:
             world.pauses.boundary([pair for replica in present for pair in replica.nodes.values()])
             return
@@ -392,6 +438,12 @@ class Replicas:
             replica.phase, replica.due_ms = "finishing", None
         if self.at_the_end is not None:
             self.at_the_end()
+
+    def _tell_of_absent(self, members: list[Replica]) -> None:
+        can_meet = all(r.runs and r.phase == "member" and not r.is_blocked and r.least <= len(members) for r in members)
+        if can_meet and self._has_store and not self._stands(members):
+            for replica in (r for r in members if r not in self.present):
+                self.world.oracle.tell("steps_without", replica)
 
     def _complete_step(self, replica: Replica, *, is_captured: bool) -> None:
         self._trained.add(replica.name)

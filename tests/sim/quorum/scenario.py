@@ -14,7 +14,7 @@ CALM = {"lost_requests": 0.0, "lost_answers": 0.0, "late_requests": 0.0, "slow_r
 
 
 def scenario_of(seed: int) -> Scenario:
-    """Each tenth seed has no fault but that the whole job is suspended."""
+    """Each tenth seed has no fault but that the whole job is suspended. Each seventh has local steps."""
     rng = random.Random(f"replicas of {seed}")
     drawn, size = scenario.scenario_of(rng), rng.choice((1, 1, 2))
     replicas = rng.choice((1, 2, 2, 2, 3, 3, 4) if size == 1 else (2, 2, 3))
@@ -22,7 +22,10 @@ def scenario_of(seed: int) -> Scenario:
         replica_nodes=size,
         min_replicas=min(replicas, rng.choice((1, 1, 2))),
         world=rng.choice(("fixed", "fixed", "dynamic")),
+        sync_every=1,
     )
+    if seed % 7 == 6:
+        quorum = replace(quorum, world="fixed", algorithm="diloco", sync_every=rng.choice((4, 10, 16)))
     agents = replicas * size + rng.choice((0, 0, 1, 1, 2))
     drawn = replace(
         drawn,
@@ -32,7 +35,7 @@ def scenario_of(seed: int) -> Scenario:
         max_nodes=agents + rng.choice((0, 1, 2)),
         recovery=replace(drawn.recovery, on_no_standby=rng.choices(("wait", "fail"), weights=(8, 1))[0]),
         max_restarts=rng.choice((0, 1, 3, 10, 10)),
-        total_steps=rng.randint(40, 100),
+        total_steps=rng.randint(40, 100) + 4 * (quorum.sync_every - 1),  # enough periods for a return
         faults=rng.randint(1, 8),
         poison_step=12 if rng.random() < 0.06 else None,
         theme=rng.choice(THEMES),

@@ -17,7 +17,7 @@ from tests.sim.quorum.world import QuorumWorld
 def world_of(seed: int, *, nodes: int, standbys: int, size: int, steps: int) -> QuorumWorld:
     scenario = replace(
         undisturbed(scenario_of(seed), "size"),
-        quorum=Quorum(replica_nodes=size),
+        quorum=Quorum(replica_nodes=size, sync_every=1),
         agents=nodes + standbys,
         min_nodes=nodes,
         max_nodes=nodes + standbys,

@@ -7,6 +7,7 @@ from tests.sim.quorum.invariants.hand_overs_end import HandOversEnd
 from tests.sim.quorum.invariants.last_state_stays import LastStateStays
 from tests.sim.quorum.invariants.newest_state_wins import NewestStateWins
 from tests.sim.quorum.invariants.one_result import OneResult
+from tests.sim.quorum.invariants.prompt_return import PromptReturn
 from tests.sim.quorum.invariants.quiet_standbys import QuietStandbys
 from tests.sim.quorum.invariants.state_is_newest import StateIsNewest
 from tests.sim.quorum.invariants.stops_are_no_silence import StopsAreNoSilence
@@ -27,6 +28,7 @@ OF_RUN: tuple[type[Invariant], ...] = (
     OneResult,
     NewestStateWins,
     HandOversEnd,
+    PromptReturn,
 )
 OF_GROUP: tuple[type[Invariant], ...] = (
     known.CommittedFirst,
