@@ -18,6 +18,10 @@ DONTNEED = mmap.MADV_DONTNEED
 """Drop the page table entries, so that unmapping is fast. The contents stay in the file."""
 REMOVE = mmap.MADV_REMOVE
 """Free the memory for all processes that have it mapped. The contents are lost."""
+WIPE_ON_FORK = 18  # MADV_WIPEONFORK, Linux 4.14
+"""Give forked children zeros instead of these private pages."""
+KEEP_ON_FORK = 19  # MADV_KEEPONFORK
+"""Undo ``WIPE_ON_FORK``."""
 _CHUNK_BYTES = 32 << 20
 
 

@@ -11,6 +11,7 @@
 import contextlib
 import ipaddress
 import socket
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -27,6 +28,8 @@ KEEPALIVE_INTERVAL_S = 5
 KEEPALIVE_PROBES = 3
 """A connection to a dead host is dropped after 15 + 3 * 5 = 30 s. Until then, it keeps the store process alive."""
 _LOOKUP_POLL_S = 0.05
+_TCP_INFO_COUNTERS = struct.Struct("=120xQQ")
+"""The start of ``struct tcp_info``, up to ``tcpi_bytes_acked`` and ``tcpi_bytes_received``."""
 _T = TypeVar("_T")
 
 
@@ -149,6 +152,15 @@ def enable_keepalive(sock: socket.socket, timeout_s: int | None = None) -> None:
     # The kernel sends no keepalive while data is unacknowledged. This timeout covers that case.
     total_ms = (timeout_s or idle_s + interval_s * KEEPALIVE_PROBES) * 1000
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, total_ms)
+
+
+def transferred_bytes(sock: socket.socket) -> int:
+    """Return how many bytes a TCP connection has delivered in both directions, or 0 if the kernel does not tell."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_COUNTERS.size)
+        return int(sum(_TCP_INFO_COUNTERS.unpack(info)))
+    except (OSError, struct.error):  # the socket is closed, or the kernel has no such counters
+        return 0
 
 
 def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event) -> tuple[SocketAddress, ...]:

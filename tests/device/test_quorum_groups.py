@@ -33,6 +33,31 @@ manager.shutdown()
 print("done")
 """
 
+HEAL = """
+import os
+from lmres.quorum.collectives import chunks, transport
+from lmres.quorum.collectives.gloo import GlooGroup
+
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank)
+chunks.SMALL_TENSOR_BYTES, chunks.MAX_CHUNK_BYTES = 256, 1024
+group = GlooGroup(torch.distributed.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"])), rank, 2)
+places = [(5000, "cuda"), (3, "cpu"), (700, "cpu"), *[(50, "cuda")] * 20, (900, "cuda")]
+state = [torch.arange(size, device=device) * 2 + index for index, (size, device) in enumerate(places)]
+if rank:
+    assert [each.tolist() for each in transport.receive(group, 0)] == [each.tolist() for each in state]
+else:
+    transport.send(group, 1, state)
+    on_gpu = chunks.group_into_chunks(transport.pack(state[0]).pieces)
+    buffers = {(each.data_ptr(), each.is_pinned()) for each in list(chunks.on_host(on_gpu))}
+    assert [is_pinned for _, is_pinned in buffers] == [True, True]
+print("done")
+"""
+
+
+def test_a_state_on_the_device_is_sent_through_two_pinned_buffers() -> None:
+    assert [rank.stdout.split()[-1] for rank in kit.run_ranks(HEAL, 2)] == ["done"] * 2
+
 
 def test_a_group_of_nccl_and_a_quantized_mean() -> None:
     ranks = kit.run_ranks(PROGRAM, 2, f"127.0.0.1:{free_port()}")

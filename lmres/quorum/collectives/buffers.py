@@ -6,11 +6,11 @@ import mmap
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
 
-from lmres.gemini.madvise import POPULATE_WRITE, advise
+from lmres.gemini.madvise import KEEP_ON_FORK, POPULATE_WRITE, WIPE_ON_FORK, advise
 
 _SLICE_BYTES = 4 << 20
 """A multiple of the huge page size. It is small, because prefaulting blocks the allocations of other threads."""
@@ -30,7 +30,7 @@ def prefault(tensors: Sequence[torch.Tensor], is_cancelled: Callable[[], bool] =
         end = tensor.data_ptr() + tensor.nbytes
         while end > first and not is_cancelled():
             start = max(first, (end - 1) // _SLICE_BYTES * _SLICE_BYTES)
-            pages = memoryview((ctypes.c_char * (end - start)).from_address(start))
+            pages = _view(start, end)
             end = start
             is_whole_slice = len(pages) == _SLICE_BYTES
             cheaper, other = sorted(cost_s, key=cost_s.__getitem__)
@@ -42,6 +42,33 @@ def prefault(tensors: Sequence[torch.Tensor], is_cancelled: Callable[[], bool] =
             if is_whole_slice:
                 cost_s[cheaper] = time.thread_time() - start_s
                 cost_s[other] *= _COST_DECAY
+
+
+@contextlib.contextmanager
+def hidden_from_forks(tensors: Sequence[torch.Tensor]) -> Iterator[None]:
+    """Keep the pages of unused CPU tensors out of the processes that are forked during the block.
+
+    A DataLoader's workers would otherwise share these pages. Writing to the tensors would then copy them, and the
+    workers would keep the old pages allocated.
+    """
+
+    def advise_all(advice: int) -> None:
+        for tensor in tensors:
+            start = tensor.data_ptr() + -tensor.data_ptr() % mmap.PAGESIZE  # only pages that hold nothing else
+            end = (tensor.data_ptr() + tensor.nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
+            if start < end:
+                advise(_view(start, end), advice)
+
+    try:
+        with contextlib.suppress(OSError):  # this costs only memory
+            advise_all(WIPE_ON_FORK)
+        yield
+    finally:
+        advise_all(KEEP_ON_FORK)
+
+
+def _view(start: int, end: int) -> memoryview:
+    return memoryview((ctypes.c_char * (end - start)).from_address(start))
 
 
 def allocate_like(tensor: torch.Tensor) -> torch.Tensor:
@@ -63,6 +90,7 @@ class ReceiveBuffers:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._by_size: defaultdict[int, deque[torch.Tensor]] = defaultdict(deque)
+        self._until_used = contextlib.ExitStack()
         self._is_taken = False
         self._is_closed = False
 
@@ -75,6 +103,7 @@ class ReceiveBuffers:
             if self._is_taken or self._is_closed:
                 return
             buffers = [_empty_bytes(size) for size in sizes]
+            self._until_used.enter_context(hidden_from_forks(buffers))
             for buffer in buffers:
                 self._by_size[buffer.nbytes].append(buffer)
         prefault(buffers, lambda: self._is_closed)
@@ -83,6 +112,7 @@ class ReceiveBuffers:
         """Return a buffer of each size, prepared if possible. The remaining buffers are freed."""
         with self._lock:
             self._is_taken = True
+            self._until_used.close()
             buffers = [self._by_size[size].popleft() if self._by_size[size] else _empty_bytes(size) for size in sizes]
             has_unused = any(self._by_size.values())
         if has_unused:
@@ -93,4 +123,5 @@ class ReceiveBuffers:
         """Stop prefaulting, and free the buffers that were not taken."""
         with self._lock:
             self._is_closed = True
+            self._until_used.close()
             self._by_size.clear()

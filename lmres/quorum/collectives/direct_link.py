@@ -9,6 +9,7 @@ duration of the transfer::
                                                     ◀── measurements        over each address (see ``link_choice``)
                                                     ◀── whether it has connected, over the group
     chunks                                          ──▶                     over the chosen address
+                                                    ◀── closes the connection
                                                     ◀── how many chunks have arrived, over the group
     the remaining chunks                            ──▶                     over the group
 
@@ -33,6 +34,7 @@ from lmres.system.auth import Secret
 from lmres.system.formatting import format_link
 from lmres.system.handshake import HEALING, TIMEOUT_S, perform_handshake
 from lmres.system.listen import ANY_PORT, PortRange, listen_on, wildcard_for
+from lmres.system.sockets import transferred_bytes
 from lmres.system.time_limit import DEFAULT_TICK_S, TimeLimit
 
 log = logging.getLogger("lmres")
@@ -80,12 +82,19 @@ class StateServer:
         self._closed = threading.Event()
         threading.Thread(target=self._accept, name="lmres-heal-accept", daemon=True).start()
 
-    def send(self, chunks: Iterable[memoryview]) -> None:
-        """Send chunks to the receiver, which has connected, until the link fails. Raises GroupBroken."""
+    def send(self, chunks: Iterable[memoryview], on_progress: Callable[[int], None]) -> None:
+        """Send chunks to the receiver, which has connected, until the link fails. Raises GroupBroken.
+
+        Args:
+            chunks: The data.
+            on_progress: Called with the number of bytes that have been sent.
+        """
         try:
             with self._for_state.get(timeout=TIMEOUT_S) as sock:
+                stream = _Stream(sock, self._group, on_progress)
                 for chunk in chunks:
-                    call_as_peer_wait(_move, sock, sock.send, chunk, self._group)
+                    stream.move(sock.send, chunk)
+                stream.wait_for_close()  # on a slow link, the last bytes stay in transit for a long time
         except (OSError, queue.Empty) as error:  # the receiver reports this, and asks for the remaining chunks
             log.debug("failed to send the state over a direct link: %r", error)
 
@@ -159,7 +168,12 @@ class DirectLinks:
                 server.close()
 
     def receive(
-        self, group: GlooGroup, offer: Offer, chunks: Sequence[memoryview], on_decided: Callable[[bool], None]
+        self,
+        group: GlooGroup,
+        offer: Offer,
+        chunks: Sequence[memoryview],
+        on_decided: Callable[[bool], None],
+        on_progress: Callable[[int], None] = lambda _: None,
     ) -> int:
         """Receive chunks over the best link to a donor, until that link fails.
 
@@ -168,6 +182,7 @@ class DirectLinks:
             offer: The donor's offer.
             chunks: The memory for each chunk.
             on_decided: Called once with whether a link is connected, to tell the donor.
+            on_progress: Called with the number of bytes that have arrived.
 
         Returns:
             The number of chunks that have arrived.
@@ -188,8 +203,9 @@ class DirectLinks:
             with self._connect(offer, _FOR_STATE, link.address) as sock:
                 is_decided = True
                 on_decided(True)
+                stream = _Stream(sock, group, on_progress)
                 for chunk in chunks:
-                    call_as_peer_wait(_move, sock, sock.recv_into, chunk, group)
+                    stream.move(sock.recv_into, chunk)
                     received += 1
         except OSError as error:
             links.record_failure(link.address, f"failed ({error})")
@@ -241,19 +257,48 @@ class DirectLinks:
             return sock.dup()
 
 
-def _move(sock: socket.socket, step: Callable[[memoryview], int], chunk: memoryview, group: GlooGroup) -> None:
-    """Send or receive a whole chunk with ``step``. Raises OSError if the link fails, and GroupBroken on an abort."""
-    sock.settimeout(DEFAULT_TICK_S)
-    stall = TimeLimit(STALL_TIMEOUT_S)
-    while chunk:
-        group.check_while_waiting()
-        try:
-            count = step(chunk)
-        except TimeoutError:
-            if stall.is_expired():
-                raise TimeoutError(f"no data for {STALL_TIMEOUT_S:g} s") from None
-            continue
-        if not count:
-            raise ConnectionError("the other end closed the connection")
-        stall.restart()
-        chunk = chunk[count:]
+class _Stream:
+    """One side of a connection that carries a state. Raises OSError if it fails, and GroupBroken on an abort.
+
+    Args:
+        sock: The connection.
+        group: The group that connects both members.
+        on_progress: Called with the number of bytes that this side has moved.
+    """
+
+    def __init__(self, sock: socket.socket, group: GlooGroup, on_progress: Callable[[int], None]) -> None:
+        self._sock = sock
+        self._group = group
+        self._on_progress = on_progress
+        self._moved_bytes = 0
+        sock.settimeout(DEFAULT_TICK_S)
+
+    def move(self, step: Callable[[memoryview], int], chunk: memoryview) -> None:
+        """Send or receive a whole chunk with the socket's method ``step``."""
+        call_as_peer_wait(self._move, step, chunk)
+
+    def wait_for_close(self) -> None:
+        call_as_peer_wait(self._call, self._sock.recv_into, memoryview(bytearray(1)))
+
+    def _move(self, step: Callable[[memoryview], int], chunk: memoryview) -> None:
+        while chunk:
+            count = self._call(step, chunk)
+            if not count:
+                raise ConnectionError("the other end closed the connection")
+            chunk = chunk[count:]
+            self._moved_bytes += count
+            self._on_progress(self._moved_bytes)
+
+    def _call(self, step: Callable[[memoryview], int], chunk: memoryview) -> int:
+        """Repeat a call of the socket that times out, for as long as the kernel still delivers data."""
+        stall = TimeLimit(STALL_TIMEOUT_S)
+        last_bytes = 0
+        while True:
+            self._group.check_while_waiting()
+            with contextlib.suppress(TimeoutError):
+                return step(chunk)
+            if (current_bytes := transferred_bytes(self._sock)) > last_bytes:
+                last_bytes = current_bytes
+                stall.restart()
+            elif stall.is_expired():
+                raise TimeoutError(f"no data for {STALL_TIMEOUT_S:g} s")

@@ -31,6 +31,7 @@ import torch
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
+from lmres.system.sockets import transferred_bytes
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 FOREVER = timedelta(days=365)
@@ -40,7 +41,7 @@ _ABORT_TIMEOUT_S = 5.0
 _LINK_TIMEOUT_S = 40.0
 """How long sent data may stay unacknowledged before a connection is closed.
 
-It exceeds ``transport.CHUNK_TIMEOUT_S``, so that a sender identifies an unreachable receiver first.
+It exceeds ``transport.STALL_TIMEOUT_S``, so that a sender identifies an unreachable receiver first.
 """
 _WAIT_S = 1.0
 _FD_DIR = Path("/proc/self/fd")
@@ -175,6 +176,10 @@ class GlooGroup:
         """Whether the group was aborted, or a member has closed its connections."""
         with self._poll_lock:  # a poll object does not allow concurrent calls
             return self._is_aborting or bool(self._hangup_poller.poll(0))
+
+    def transferred_bytes(self) -> int:
+        """Return how many bytes the group's connections have delivered in both directions, until it is aborted."""
+        return sum(map(transferred_bytes, self._connections))
 
     def tolerate_stopped_peers(self) -> None:
         """Keep connections to suspended peers open, by detecting link failures in ``wait`` instead of the kernel.

@@ -1,10 +1,11 @@
 """Run the transfers of a reconciliation: missing collective results, and the training state for joining replicas.
 
-All members wait during these transfers, so every wait has a timeout. A sender evicts a receiver that does not accept
-its chunks. A member whose program hangs in a callback evicts itself, provided that another member has the state.
+All members wait during these transfers, so every wait has a timeout. A sender evicts a receiver to which no data
+flows. A member whose program hangs in a callback evicts itself, provided that another member has the state.
 """
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -153,18 +154,20 @@ class StateTransfer:
         assert plan.donor is not None
         control = connected.control
         deadline = self._connector.deadline
-        log_label = "" if control.rank in plan.variable_receivers else "the state"
+        is_complete = control.rank in plan.receivers
         self.requested_timeout_s = 2 * self._timeout_s
 
         # The program's deadline may abort the wait for the donor, but not a transfer to another joining replica.
-        first_receiver = (*plan.receivers, *plan.variable_receivers)[0]
-        deadline.set_transferring(control.rank != first_receiver)
+        is_first = control.rank == (*plan.receivers, *plan.variable_receivers)[0]
+        deadline.set_transferring(not is_first)
         received: object = transport.receive(
             control,
             plan.donor,
             self.secret,
             request.recv_buffer,
-            log_label=log_label,
+            # The earlier transfers may take any time. The donor aborts the group if one of them stalls.
+            timeout_s=transport.START_TIMEOUT_S if is_first else math.inf,
+            log_label=_log_label(connected, "from", plan.donor) if is_complete and custom_transport is None else "",
             on_begin=lambda: deadline.set_transferring(True),
             direct=self._direct,
         )
@@ -204,7 +207,8 @@ class StateTransfer:
                 elapsed_s = time.monotonic() - start_s - limit.suspended_s()
 
                 if program.custom_transport is None:
-                    transport.send(control, receiver, state, self.secret, direct=self._direct)
+                    log_label = _log_label(connected, "to", receiver) if receiver in plan.receivers else ""
+                    transport.send(control, receiver, state, self.secret, log_label=log_label, direct=self._direct)
                 else:
                     program.custom_transport.send(connected, receiver, state)
                 self.requested_timeout_s = 2 * elapsed_s
@@ -250,9 +254,13 @@ class StateTransfer:
         try:
             yield
         except Exception as error:  # for example, the state contains an object that cannot be pickled
-            if isinstance(error, GroupBroken) and not isinstance(error, transport.TooSlow):
+            if isinstance(error, GroupBroken) and not isinstance(error, transport.Stalled):
                 raise  # a member died, and it need not be the receiver
             self._membership.remove(
                 connected.epoch.members[receiver], f"failed to send it its recovery data: {error!r}"
             )
             raise GroupBroken(str(error)) from error
+
+
+def _log_label(connected: ConnectedEpoch, preposition: str, peer: int) -> str:
+    return f"the state {preposition} replica {connected.epoch.slots[peer]}"

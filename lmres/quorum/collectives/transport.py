@@ -1,7 +1,8 @@
 """Send a Python object with tensors, such as a training state, from one member of a process group to another.
 
-Tensors are not pickled. Their bytes are sent as one sequence of chunks, large tensors directly from their own memory.
-The rest of the object is pickled, and loaded by ``unpickling``, which runs no code chosen by the data.
+Tensors are not pickled. Their bytes are sent as one sequence of chunks (``chunks.py``). The rest of the object is
+pickled, and loaded by ``unpickling``, which runs no code chosen by the data. A transfer may take any time, and fails
+only if no byte moves.
 """
 
 from __future__ import annotations
@@ -12,12 +13,10 @@ import ctypes
 import hmac
 import io
 import itertools
-import logging
 import math
 import mmap
 import pickle
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -28,22 +27,18 @@ from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes, plain_tenso
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import unpickling
 from lmres.quorum.collectives.buffers import ReceiveBuffers
+from lmres.quorum.collectives.chunks import SMALL_TENSOR_BYTES, chunk_bytes, group_into_chunks, on_host
 from lmres.quorum.collectives.direct_link import DirectLinks
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.progress import TransferLog
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
 
-log = logging.getLogger("lmres")
-
 ALIGNMENT = 64
-SMALL_TENSOR_BYTES = 1 << 20
-"""Smaller tensors are coalesced, because the overhead of one send costs about as much as this many bytes."""
-MAX_CHUNK_BYTES = 1 << 26
-"""Larger tensors are split into chunks, each with its own timeout."""
-CHUNK_TIMEOUT_S = 30.0
-"""Timeout for sending one chunk."""
+STALL_TIMEOUT_S = 30.0
+"""How long a transfer may move no byte. Nothing limits its total time."""
 START_TIMEOUT_S = 1800.0
-"""How long a receiver waits for a transfer to start. The sender may serve other receivers first."""
+"""How long a receiver waits for a transfer to start. The sender may have to collect its state first."""
 _PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 
 _TensorLayout: TypeAlias = tuple[int, Sequence[int], torch.dtype]
@@ -57,8 +52,8 @@ class ByteLink(Protocol):
     def wait(self, works: Sequence[dist.Work], limit: TimeLimit) -> None: ...
 
 
-class TooSlow(GroupBroken):
-    """A transfer timed out although the peer is alive, for example on a link that drops only large packets."""
+class Stalled(GroupBroken):
+    """A transfer made no progress although the peer is alive, for example on a link that drops only large packets."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -136,22 +131,6 @@ class _TensorPickler(pickle.Pickler):
             self.size += piece.numel()
 
 
-def _group_into_chunks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield the pieces of each chunk, coalescing consecutive small pieces and splitting large ones."""
-    small_pieces: list[torch.Tensor] = []
-    for piece in pieces:
-        if piece.numel() < SMALL_TENSOR_BYTES:
-            small_pieces.append(piece)
-            continue
-        if small_pieces:
-            yield small_pieces
-        small_pieces = []
-        for chunk in piece.split(MAX_CHUNK_BYTES):
-            yield [chunk]
-    if small_pieces:
-        yield small_pieces
-
-
 class _ReceiveMemory:
     """The memory that receives the tensor data of a transfer, addressed by offsets in that data.
 
@@ -210,15 +189,55 @@ def allocate_prefaulted(size: int) -> torch.Tensor:
     return tensor
 
 
-def _wait(group: ByteLink, work: dist.Work, timeout_s: float) -> None:
-    """Wait for a send or receive. Raises TooSlow on timeout, and GroupBroken if it was interrupted."""
-    limit = TimeLimit(timeout_s)
+def _transfer(
+    group: ByteLink,
+    direction: str,
+    peer: int,
+    tensor: torch.Tensor,
+    stall_timeout_s: float,
+    on_progress: Callable[[int], None] = lambda _: None,
+) -> torch.Tensor:
+    """Send or receive one tensor, and return it.
+
+    Args:
+        group: The group that connects both members. Only a ``GlooGroup`` shows the progress within a tensor.
+        direction: Either ``send`` or ``recv``.
+        peer: The other member's rank in ``group``.
+        tensor: The data, or the memory for it.
+        stall_timeout_s: How long no byte may move.
+        on_progress: Called with the approximate number of bytes that have been transferred.
+
+    Raises:
+        Stalled: The timeout has expired. The group is aborted.
+        GroupBroken: The transfer was interrupted.
+    """
+    limit = TimeLimit(stall_timeout_s)
     try:
-        group.wait([work], limit)
+        if isinstance(group, GlooGroup):
+            initial_bytes = group.transferred_bytes()
+            last_bytes = initial_bytes
+
+            def on_poll() -> None:
+                nonlocal last_bytes
+                if (current_bytes := group.transferred_bytes()) > last_bytes:
+                    last_bytes = current_bytes
+                    limit.restart()
+                    on_progress(min(tensor.nbytes, current_bytes - initial_bytes))
+
+            group.wait([group.start(direction, [tensor], peer, 0)], limit, on_poll)
+        else:
+            group.wait([group.start(direction, [tensor], peer, 0)], limit)
     except GroupBroken as error:
         if not limit.is_expired():
             raise
-        raise TooSlow(f"state transfer stalled: a chunk did not arrive within {timeout_s:g} s") from error
+        raise Stalled(f"the state transfer made no progress for {stall_timeout_s:g} s") from error
+    on_progress(tensor.nbytes)
+    return tensor
+
+
+def _log_from(offset: int, transfer_log: TransferLog) -> Callable[[int], None]:
+    """Return a progress callback for the chunk that begins at ``offset``."""
+    return lambda done_bytes: transfer_log.update(offset + done_bytes)
 
 
 def pack(payload: object) -> PackedObject:
@@ -237,14 +256,14 @@ def _as_view(chunk: torch.Tensor) -> memoryview:
     return memoryview(memory).cast("B")
 
 
-def _join_on_cpu(block: Sequence[torch.Tensor]) -> torch.Tensor:
-    if len(block) == 1:
-        return block[0].cpu()
-    return torch.cat([piece.cpu() for piece in block])
-
-
 def send(
-    group: ByteLink, receiver: int, payload: object, secret: Secret | None = None, *, direct: DirectLinks | None = None
+    group: ByteLink,
+    receiver: int,
+    payload: object,
+    secret: Secret | None = None,
+    *,
+    log_label: str = "",
+    direct: DirectLinks | None = None,
 ) -> None:
     """Send an object to another member, and wait for the acknowledgement.
 
@@ -253,43 +272,47 @@ def send(
         receiver: The receiver's rank in ``group``.
         payload: A picklable object, or the result of ``pack``.
         secret: The run's secret, which signs the pickled header.
+        log_label: The name of the object in the log lines about the progress. If empty, nothing is logged.
         direct: Offers the receiver a faster link than ``group``, which must then be a ``GlooGroup``.
 
     Raises:
         GroupBroken: The transfer was interrupted.
-        TooSlow: A chunk took longer than ``CHUNK_TIMEOUT_S``. The group is aborted.
+        Stalled: No byte moved for ``STALL_TIMEOUT_S``. The group is aborted.
     """
     packed = payload if isinstance(payload, PackedObject) else pack(payload)
 
+    def send_tensor(tensor: torch.Tensor) -> None:
+        _transfer(group, "send", receiver, tensor, STALL_TIMEOUT_S)
+
     def receive_number() -> int:
-        number = torch.zeros(1, dtype=torch.int64, device="cpu")
-        _wait(group, group.start("recv", [number], receiver, 0), CHUNK_TIMEOUT_S)
-        return int(number)
+        return int(_transfer(group, "recv", receiver, torch.zeros(1, dtype=torch.int64, device="cpu"), STALL_TIMEOUT_S))
 
     with plain_tensor_ops(), contextlib.ExitStack() as stack:
-        blocks = list(_group_into_chunks(packed.pieces))
-        sizes = [sum(piece.numel() for piece in block) for block in blocks]
+        chunks = group_into_chunks(packed.pieces)
+        sizes = list(map(chunk_bytes, chunks))
+        offsets = list(itertools.accumulate(sizes, initial=0))
         server = None
         if direct is not None and isinstance(group, GlooGroup):
-            server = stack.enter_context(direct.serve(group, sum(sizes)))
+            server = stack.enter_context(direct.serve(group, offsets[-1]))
         offers = () if server is None else (server.offer,)
         header = pickle.dumps((packed.body, packed.layouts, sizes, *offers))
         header = _digest(secret, header) + header
-        length_tensor = torch.tensor([len(header)], device="cpu")
-        header_tensor = torch.frombuffer(bytearray(header), dtype=torch.uint8)
+        send_tensor(torch.tensor([len(header)], device="cpu"))
+        send_tensor(torch.frombuffer(bytearray(header), dtype=torch.uint8))
 
-        for tensor in (length_tensor, header_tensor):
-            _wait(group, group.start("send", [tensor], receiver, 0), CHUNK_TIMEOUT_S)
+        transfer_log = TransferLog(log_label, offsets[-1], is_sender=True)
+        direct_chunks = 0
         if server is not None:
             is_connected = receive_number()
             if is_connected:
-                server.send(_as_view(_join_on_cpu(block)) for block in blocks)
-            del blocks[: receive_number()]
-        for block in blocks:
-            _wait(group, group.start("send", [_join_on_cpu(block)], receiver, 0), CHUNK_TIMEOUT_S)
+                server.send(map(_as_view, on_host(chunks)), transfer_log.update)
+            direct_chunks = receive_number()
+        for offset, data in zip(offsets[direct_chunks:], on_host(chunks[direct_chunks:]), strict=False):
+            _transfer(group, "send", receiver, data, STALL_TIMEOUT_S, _log_from(offset, transfer_log))
 
         ack = torch.zeros(1, device="cpu")  # the data of a completed send may still be in transit
-        _wait(group, group.start("recv", [ack], receiver, 0), CHUNK_TIMEOUT_S)
+        _transfer(group, "recv", receiver, ack, STALL_TIMEOUT_S)
+        transfer_log.finish()
 
 
 def receive(
@@ -311,8 +334,8 @@ def receive(
         secret: The run's secret. The sender must prove that it knows the secret, because gloo accepts any connection.
         buffer: Preallocated memory. A single byte tensor receives all tensors, if it is large enough. Otherwise each
             large tensor gets its own buffer.
-        timeout_s: Timeout for the start of the transfer. It also caps the timeout of each chunk.
-        log_label: The name of the object in a debug log line. If empty, nothing is logged.
+        timeout_s: Timeout for the start of the transfer. It also caps the time for which no byte may move.
+        log_label: The name of the object in the log lines about the progress. If empty, nothing is logged.
         on_begin: Called after the header is verified, before the tensor data is received.
         direct: Accepts the sender's offer of a faster link than ``group``. Required if the sender has ``direct``.
 
@@ -321,16 +344,15 @@ def receive(
 
     Raises:
         GroupBroken: The transfer was interrupted.
-        TooSlow: A chunk did not arrive in time.
+        Stalled: The transfer did not start, or made no progress.
         NotLoadable: Unpickling the object would run code.
         NotTrusted: The sender does not know the secret.
     """
     # Wait longer than the sender, so that the sender times out first and identifies the unreachable receiver.
-    chunk_timeout_s = min(timeout_s, 2 * CHUNK_TIMEOUT_S)
+    stall_timeout_s = min(timeout_s, 2 * STALL_TIMEOUT_S)
 
-    def transfer(direction: str, tensor: torch.Tensor, limit_s: float = chunk_timeout_s) -> torch.Tensor:
-        _wait(group, group.start(direction, [tensor], sender, 0), limit_s)
-        return tensor
+    def transfer(direction: str, tensor: torch.Tensor, limit_s: float = stall_timeout_s) -> torch.Tensor:
+        return _transfer(group, direction, sender, tensor, limit_s)
 
     def send_number(number: int) -> None:
         transfer("send", torch.tensor([number], dtype=torch.int64, device="cpu"))
@@ -347,29 +369,25 @@ def receive(
         )
     body, layouts, chunk_sizes, *offers = unpickling.loads(header)
 
-    size = sum(chunk_sizes)
     chunk_offsets = list(itertools.accumulate(chunk_sizes, initial=0))
     memory = _ReceiveMemory(chunk_offsets, layouts, buffer)
     on_begin()
-    start_s = time.monotonic()
+    transfer_log = TransferLog(log_label, chunk_offsets[-1], is_sender=False)
     chunks = [memory.view(start, end - start) for start, end in itertools.pairwise(chunk_offsets)]
     direct_chunks = 0
     if offers:
         assert direct is not None and isinstance(group, GlooGroup)
-        direct_chunks = direct.receive(group, offers[0], list(map(_as_view, chunks)), send_number)
+        direct_chunks = direct.receive(group, offers[0], list(map(_as_view, chunks)), send_number, transfer_log.update)
         send_number(direct_chunks)
-    for chunk in chunks[direct_chunks:]:
-        transfer("recv", chunk)
+    for offset, chunk in zip(chunk_offsets[direct_chunks:], chunks[direct_chunks:], strict=False):
+        _transfer(group, "recv", sender, chunk, stall_timeout_s, _log_from(offset, transfer_log))
     transfer("send", torch.zeros(1, device="cpu"))  # the acknowledgement
+    link = ""
     if direct is not None and offers:
         direct.warn_once()
-        if log_label and direct_chunks == len(chunks):
-            elapsed_s = time.monotonic() - start_s
-            log.info(
-                "received %s (%.0f MB) in %.2f s over %s", log_label, size / 1e6, elapsed_s, direct.describe(offers[0])
-            )
-    if log_label:
-        log.debug("received %d bytes from another replica in %.2f s: %s", size, time.monotonic() - start_s, log_label)
+        if direct_chunks == len(chunks):
+            link = direct.describe(offers[0])
+    transfer_log.finish(link)
 
     tensors = []
     for offset, shape, dtype in layouts:

@@ -29,7 +29,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.replica import engine as replica_engine
 from lmres.drill.cluster import free_port
-from lmres.quorum.collectives import nccl, transport
+from lmres.quorum.collectives import chunks, nccl, transport
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
 from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
@@ -84,7 +84,8 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         return state
 
     receiver.allocate_prefaulted = allocate_and_note
-    transport.SMALL_TENSOR_BYTES = 1 << 16  # else the whole state would be copied out of that memory
+    # Otherwise the whole state would be copied out of that memory.
+    transport.SMALL_TENSOR_BYTES = chunks.SMALL_TENSOR_BYTES = 1 << 16
     joining = receiver.HealReceiver(engine, replicas, records, first)
     joining.join_running_quorum() if is_new else joining.join_initial_quorum()
     ProgramGroup.set_defaults(replicas, first, None)

@@ -34,7 +34,7 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     place = RankPlacement(slot=slot, rank=0, num_ranks=1, local_store=None)
     here = create_quorum_session(place, store, RunKeys(run="test"), HOST, QuorumConfig(num_slots=2), timeout_s=LIMIT_S)
     keys = RunStore(store.clone(), f"{ROOT}keys/")
-    connector.CONNECT_TIMEOUT_S = transport.CHUNK_TIMEOUT_S = LIMIT_S
+    connector.CONNECT_TIMEOUT_S = transport.STALL_TIMEOUT_S = LIMIT_S
     torch_store._REQUEST_TIMEOUT_MS = round(LIMIT_S * 1000)
     if slot == 0:
         here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 import torch
 
-from lmres.quorum.collectives import direct_link, transport
+from lmres.quorum.collectives import direct_link, progress, transport
 from lmres.quorum.collectives.direct_link import DirectLinks, HealAddresses, StateServer
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.system.auth import Secret
 from tests.contract.quorum.kit import on_all
 
+SO_MAX_PACING_RATE = 47
 SECRET = Secret(b"the secret")
 CHOSEN = HealAddresses(main="127.0.0.2", others=("127.0.0.3",), is_chosen=True)
 STATE = [torch.arange(1 << 19) + index for index in range(3)] + [torch.ones(3), torch.ones(5, dtype=torch.bfloat16)]
@@ -39,7 +40,7 @@ def lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> 
     """Return a function that counts the log lines with a text."""
     logger = logging.getLogger("direct_link")
     monkeypatch.setattr(direct_link, "log", logger)
-    monkeypatch.setattr(transport, "log", logger)
+    monkeypatch.setattr(progress, "log", logger)
     caplog.set_level(logging.INFO, logger.name)
     return lambda text: sum(text in line for line in caplog.messages)
 
@@ -61,7 +62,7 @@ def test_the_group_takes_over_from_a_link_that_fails(
 ) -> None:
     kept: list[socket.socket] = []
 
-    def send_some(server: StateServer, chunks: Any) -> None:
+    def send_some(server: StateServer, chunks: Any, on_progress: Any) -> None:
         with server._for_state.get(timeout=60) as sock:
             sock.settimeout(60)
             sock.sendall(next(chunks))
@@ -75,6 +76,42 @@ def test_the_group_takes_over_from_a_link_that_fails(
     for sock in kept:
         sock.close()
     assert lines("cannot use one of this host's networks: 127.0.0.3 failed") == 1
+
+
+@pytest.mark.parametrize("own", [HealAddresses(), CHOSEN], ids=["group", "direct"])
+def test_a_slow_link_takes_as_long_as_it_needs_and_shows_its_progress(
+    lines: Any, monkeypatch: pytest.MonkeyPatch, own: HealAddresses
+) -> None:
+    """The only chunk takes several times as long as the timeouts."""
+    state = torch.arange(1 << 19)
+    send = StateServer.send
+
+    def throttle(sock: socket.socket) -> socket.socket:
+        sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, state.nbytes // 5)
+        return sock
+
+    def send_slowly(server: StateServer, *args: Any) -> None:
+        server._for_state.put(throttle(server._for_state.get(timeout=60)))
+        send(server, *args)
+
+    monkeypatch.setattr(StateServer, "send", send_slowly)
+    monkeypatch.setattr(direct_link, "STALL_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(transport, "STALL_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(progress, "FIRST_REPORT_S", 0.5)
+
+    def work(group: GlooGroup) -> None:
+        direct = DirectLinks(own, SECRET)
+        if group.rank:
+            assert torch.equal(transport.receive(group, 0, SECRET, log_label="the state", direct=direct), state)
+        else:
+            for connection in group._connections:
+                throttle(connection)
+            transport.send(group, 1, state, SECRET, log_label="the state", direct=direct)
+
+    on_all(2, work)
+    assert lines("the state (4 MB); all replicas wait") == lines("the state (4 MB) in ") == 2
+    assert lines("% of the state (4 MB) at 0.0") == lines(" s remain") > 0
+    assert lines("cannot use") == 0
 
 
 def test_the_group_serves_if_no_port_is_free(lines: Any) -> None:
@@ -101,6 +138,6 @@ def test_an_abort_ends_the_wait_for_a_link() -> None:
         near, far = socket.socketpair()
         group.abort()
         with near, far, pytest.raises(GroupBroken):
-            direct_link._move(near, near.recv_into, memoryview(bytearray(1)), group)
+            direct_link._Stream(near, group, print).move(near.recv_into, memoryview(bytearray(1)))
 
     on_all(1, work)

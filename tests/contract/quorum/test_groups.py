@@ -26,7 +26,7 @@ import torch.distributed as dist
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
-from lmres.quorum.collectives import connector, gloo, transport
+from lmres.quorum.collectives import chunks, connector, gloo, transport
 from lmres.quorum.collectives.buffers import ReceiveBuffers, prefault
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import SetupResultCache
@@ -167,7 +167,8 @@ def test_a_state_arrives_whole_whichever_buffers_were_prepared(
     monkeypatch: pytest.MonkeyPatch, prepared: list[int]
 ) -> None:
     monkeypatch.setattr(transport, "SMALL_TENSOR_BYTES", 256)
-    monkeypatch.setattr(transport, "MAX_CHUNK_BYTES", 600)
+    monkeypatch.setattr(chunks, "SMALL_TENSOR_BYTES", 256)
+    monkeypatch.setattr(chunks, "MAX_CHUNK_BYTES", 600)
     odd = torch.randint(100, (1001,), dtype=torch.uint8)
     tensors = [odd, torch.rand(3, dtype=torch.float64), torch.empty(0), torch.rand(20, 50).t(), odd + 1]
     parts = [torch.rand(2), torch.rand(200), torch.rand(1)]
@@ -189,6 +190,21 @@ def test_prefaulting_keeps_the_data_that_has_already_arrived() -> None:
     data = torch.ones(20 << 20, dtype=torch.uint8)
     prefault([data[1:-1], torch.empty(0)])
     assert data.all()
+
+
+def test_forked_processes_inherit_a_prepared_buffer_only_once_it_is_taken() -> None:
+    def middle_byte_in_child() -> int:
+        pid = os.fork()
+        if not pid:
+            os._exit(ctypes.c_uint8.from_address(address).value)
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+    buffers = ReceiveBuffers()
+    buffers.prepare([1 << 20])
+    address = buffers._by_size[1 << 20][0].fill_(7).data_ptr() + (1 << 19)
+    assert middle_byte_in_child() == 0
+    (taken,) = buffers.take([1 << 20])
+    assert middle_byte_in_child() == taken[0] == 7
 
 
 def test_a_joining_replica_may_wait_longer_for_the_state_than_for_a_connection() -> None:
@@ -430,6 +446,27 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
     assert [each.name for each in threading.enumerate() if each.name == "lmres-prepare"] == []
     other.join()
     epochs.epochs.append(Epoch(number=3, members=(me,)))  # ends the thread that waits for one
+
+
+@pytest.mark.parametrize(("requests_variables", "steps"), [(True, (121, 122)), (False, (128,))])
+def test_only_a_request_for_variables_is_served_between_two_averages(requests_variables: bool, steps: Any) -> None:
+    """One replica is far ahead of the other, as local steps allow. The third rank is joining."""
+    store = MemoryStore()
+    entries = [
+        StepAgreement(
+            RunStore(store.clone(), "/entry/"),
+            3,
+            threading.Condition(),
+            lambda step=step: step,
+            64,
+            requests_variables=requests_variables and step is None,
+        )
+        for step in (70, 120, None)
+    ]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(StepAgreement.agree, entries, timeout=60))
+    (agreed,) = {entry.agreed_step for entry in entries}
+    assert agreed in steps
 
 
 def test_ranks_agree_on_a_step_also_if_none_trains_at_first() -> None:

@@ -79,7 +79,7 @@ def test_a_joining_replica_that_does_not_get_the_state_is_removed(
         sys.exit()
 
     monkeypatch.setattr(transport, "receive", receive)
-    monkeypatch.setattr(transport, "CHUNK_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(transport, "STALL_TIMEOUT_S", 0.5)
     check_newcomer_is_removed(has_ended)
 
 

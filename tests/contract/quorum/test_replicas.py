@@ -36,11 +36,11 @@ def test_two_joining_replicas_get_a_large_state_from_one_replica(tmp_path: Path)
 
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_a_receiver_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch, has_begun: bool) -> None:
-    monkeypatch.setattr(transport, "CHUNK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(transport, "STALL_TIMEOUT_S", 0.1)
 
     def work(group: GlooGroup) -> None:
         if group.rank == 1:
-            with pytest.raises(transport.TooSlow):
+            with pytest.raises(transport.Stalled):
                 transport.receive(group, 0, timeout_s=transport.START_TIMEOUT_S if has_begun else 0.1)
         elif has_begun:
             group.wait([group.start("send", [torch.tensor([100])], 1, 0)])
