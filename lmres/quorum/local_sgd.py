@@ -125,6 +125,10 @@ class _Fragment:
             self.original_parameters[name].copy_(parameter)
         self.outer_optimizer.load_state_dict(state["outer_optimizer"])
 
+    def reset_local_params(self) -> None:
+        for local_param, global_param in self.local_and_global_params():
+            local_param.copy_(global_param)
+
     def local_and_global_params(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Pair each local parameter with its global counterpart.
 
@@ -141,7 +145,8 @@ class DiLoCo(_StepHookContext):
 
     Each replica takes ``sync_every`` local steps. The replicas then average their *pseudo-gradients*, the difference
     between the global and the local parameters, and ``outer_optimizer`` applies the average to the global parameters.
-    If there are several fragments, they are synchronized in turn (streaming DiLoCo).
+    If there are several fragments, they are synchronized in turn (streaming DiLoCo). If the program registers no state
+    with the manager, a joining replica continues from the global parameters.
 
     Args:
         manager: The manager of this process, created with ``use_async_quorum=False``.
@@ -226,7 +231,13 @@ class DiLoCo(_StepHookContext):
             manager._track_optimizer(optimizer)
             fragment = _Fragment(model, optimizer, global_params)
             self._fragments.append(fragment)
-            manager.register_state_dict_fn(f"fragment {i}", fragment.load_state_dict, fragment.state_dict)
+            manager.register_state_dict_fn(f"fragment {i}", partial(self._load_fragment, fragment), fragment.state_dict)
+
+    def _load_fragment(self, fragment: _Fragment, state: dict[str, Any]) -> None:
+        fragment.load_state_dict(state)
+        # TorchTitan's recipes register no state. The untrained local parameters would then enter the next average.
+        if len(self._manager._state.state_dict_fns) == len(self._fragments):
+            fragment.reset_local_params()
 
     def _after_step(self) -> None:
         if self._local_step == self._steps_per_fragment - self._sync_delay:
@@ -270,8 +281,7 @@ class DiLoCo(_StepHookContext):
         local_backups = []
         if self._update_alpha:
             local_backups = [local_param.clone() for local_param, _ in fragment.local_and_global_params()]
-        for local_param, global_param in fragment.local_and_global_params():
-            local_param.copy_(global_param)
+        fragment.reset_local_params()
 
         if self._manager.should_commit():
             fragment.outer_optimizer.step()

@@ -37,7 +37,7 @@ from lmres.quorum.endpoint import connect_replica, leave_quorum, resolve_placeme
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
-from lmres.quorum.state_sizes import prepared_buffers, publish_state_sizes
+from lmres.quorum.state_sizes import HealMemory, publish_state_sizes
 from lmres.quorum.versions import VersionSwitch
 from lmres.system.deprecation import deprecate
 from lmres.system.time_limit import TimeLimit
@@ -204,7 +204,7 @@ class Manager:
         self.reductions = ReductionBatch(self.replicas, self.replicas.new_tracker())
         self._deferred_writes: list[Reduction] | None = None
         self._has_published_sizes = False
-        self._step_buffers: list[torch.Tensor] = []
+        self._heal_memory: HealMemory | None = HealMemory(self.replicas)
         self._phase = _Phase.NEW
         self._snapshots: ManagerSnapshots | None = None
         self._switch: VersionSwitch | None = None
@@ -257,6 +257,11 @@ class Manager:
         self._error = error
 
     @property
+    def _timeout(self) -> timedelta:
+        """The effective ``timeout``, under torchft's private name, which TorchTitan reads."""
+        return timedelta(seconds=self._timeout_s)
+
+    @property
     def _has_joined(self) -> bool:
         return self._phase is _Phase.JOINED
 
@@ -265,27 +270,37 @@ class Manager:
 
         Runs in a background thread. A late replica is not evicted, because it may just be evaluating or compiling.
         Instead, a member that has waited ``limit_s`` for a collective unit sets a key in the store. A member whose
-        program is outside the collectives after the same time skips the step if it finds that key. If all replicas are
+        program is outside the collectives for the same time skips the step if it finds that key. If all replicas are
         late, no key is set.
         """
         replicas = self.replicas
         connector = self.replicas.connector
         tracker = self.reductions.tracker
         limit = TimeLimit(limit_s, _OVERDUE_POLL_S)
+        wait_limit = TimeLimit(limit_s, _OVERDUE_POLL_S)
         finished = tracker.num_finished
         while not replicas.threads.stopping.wait(_OVERDUE_POLL_S):
             if tracker.num_finished != finished or replicas.is_joining or len(replicas.slots) < 2:
                 finished = tracker.num_finished
                 limit.restart()
-            elif limit.is_expired():
-                with replicas.gate.try_exclusive() as is_outside:
-                    is_waiting = not is_outside and (tracker.num_started > finished or replicas.training_step() is None)
+                wait_limit.restart()
+                continue
+
+            with replicas.gate.try_exclusive() as is_outside:
+                is_waiting = not is_outside and (tracker.num_started > finished or replicas.training_step() is None)
+            if is_waiting:  # a long state transfer does not make its donor late
+                limit.restart()
+            else:  # this replica's own steps, such as DiLoCo's local ones, are no wait
+                wait_limit.restart()
+            has_waited = wait_limit.is_expired()
+            is_late = limit.is_expired() and is_outside
+            if has_waited or is_late:
                 store = connector.open_store(f"{connector.last_committed}/{replicas.rank}/")
                 key = f"overdue/{finished + 1}"
                 with contextlib.suppress(RuntimeError), contextlib.closing(store):  # a lost store is reported elsewhere
-                    if is_waiting:
+                    if has_waited:
                         store.set(key, "")
-                    if is_outside and store.check([key]) and tracker.num_finished == finished:
+                    if is_late and store.check([key]) and tracker.num_finished == finished:
                         error = TimeoutError(f"the other replicas waited {limit_s:g} s for this replica")
                         log.warning("%s; they continue without it, and it loads their state at its next step", error)
                         self.report_error(error)
@@ -450,13 +465,18 @@ class Manager:
 
     def _prefault_on_join(self, buffers: list[torch.Tensor]) -> None:
         """Register CPU buffers of the first step, so that the quorum does not wait for their page faults."""
-        if self._phase is _Phase.NEW:
-            self._step_buffers.extend(buffers)
+        if self._heal_memory is not None:
+            self._heal_memory.add_step_buffers(buffers)
 
     def _track_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Register an optimizer of the setup, so that ``lmres update`` can apply its new hyperparameters."""
         if self._phase is _Phase.NEW:
             self._wrapped_optimizers.extend(getattr(optimizer, "optimizers", [optimizer]))
+
+    def _expect_state_of(self, optimizer: torch.optim.Optimizer) -> None:
+        """Begin to prepare the memory for healing, given the optimizer that will probably begin the steps."""
+        if self._heal_memory is not None and self._state.custom_transport is None:
+            self._heal_memory.expect(getattr(optimizer, "optimizers", [optimizer]))
 
     def _join(self) -> None:
         """Join the quorum and load its training state, or the newest state of any member if none is training."""
@@ -480,8 +500,9 @@ class Manager:
             has_lighthouse = self._connection.lighthouse is not None
             # A custom transport allocates its own memory.
             optimizers = state.optimizers() if state.custom_transport is None else []
-            step_buffers, self._step_buffers = self._step_buffers, []
-            with prepared_buffers(replicas, optimizers, step_buffers) as buffers:
+            heal_memory, self._heal_memory = self._heal_memory, None
+            assert heal_memory is not None
+            with heal_memory.joining(optimizers) as buffers:
                 request = JoiningQuorum(held_state=held_state, min_replicas=min_replicas, recv_buffer=buffers)
                 received = replicas.join(request, state.step, allow_fresh_start=has_lighthouse)
 

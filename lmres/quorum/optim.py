@@ -21,6 +21,7 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
         self.manager = manager
         manager._track_optimizer(optim)
+        manager._expect_state_of(optim)
         self.optim = optim
 
     def add_param_group(self, param_group: dict[str, object]) -> None:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from lmres import quorum
 from lmres.cli.main import main
 from lmres.errors import ConfigError, LmresError
+from lmres.quorum import state_sizes
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives.buffers import ReceiveBuffers
 from lmres.quorum.collectives.gloo import GroupBroken
@@ -183,7 +184,8 @@ def test_local_sgd_works_with_an_allreduce_that_reduces_a_temporary(lighthouse, 
 
 
 @pytest.mark.parametrize("lighthouse", [1], indirect=True)
-def test_a_joining_replica_prepares_memory_for_the_state_while_the_donor_computes(lighthouse, monkeypatch):
+@pytest.mark.parametrize("when", ["setup", "join", "join, for lack of memory"])
+def test_a_joining_replica_prepares_memory_for_the_state_while_the_donor_computes(lighthouse, monkeypatch, when):
     prepare = ReceiveBuffers.prepare
     addresses = []
 
@@ -192,14 +194,30 @@ def test_a_joining_replica_prepares_memory_for_the_state_while_the_donor_compute
         addresses.extend([buffer.data_ptr() for buffer in buffers._by_size[4 << 20]])
 
     monkeypatch.setattr(ReceiveBuffers, "prepare", prepare_and_record)
+    if when == "join, for lack of memory":
+        monkeypatch.setattr(state_sizes, "host_available_bytes", lambda: 12 << 20)
+    has_set_up = threading.Event()
 
     def work(manager, state, replica, _):
+        def wait_for_sizes():
+            wait_until("the sizes", lambda: manager.replicas.barrier_store().find("state sizes/0"), 30)
+
         weight = torch.zeros(1 << 20)
+        if replica == 1 and when != "join":
+            wait_for_sizes()
         optimizer = quorum.Optimizer(manager, torch.optim.SGD([weight], momentum=0.5))
         manager.register_state_dict_fn("weight", weight.copy_, weight.detach)
         manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
         if replica == 1:
-            wait_until("the sizes", lambda: manager.replicas.barrier_store().find("state sizes/0"), 30)
+            has_set_up.set()
+            wait_for_sizes()
+            if when == "setup":
+                wait_until("the prepared buffers", lambda: addresses, 30)
+            elif when != "join":
+                time.sleep(0.2)
+                assert not addresses
+        elif when == "join":
+            assert has_set_up.wait(30)
         while manager.num_participants() < 2:
             optimizer.zero_grad()
             if manager.current_step() == 1:
@@ -486,6 +504,63 @@ def test_no_replica_skips_a_step_while_all_are_away(lighthouse):
         return commits
 
     assert on_replicas(2, work, pg=quorum.ProcessGroupGloo(SHORT)) == [[True] * 3] * 2
+
+
+def test_a_replica_that_is_slightly_late_after_long_local_steps_does_not_skip(lighthouse):
+    """The limit of 5 s applies to the wait for a replica, and not to the time since the last synchronization."""
+
+    def work(manager, state, replica, _):
+        commits = []
+        for local_steps_s in (0, 6 + 2 * replica):
+            time.sleep(local_steps_s)
+            manager.start_quorum()
+            manager.allreduce(torch.ones(1)).wait()
+            commits.append((manager.should_commit(), manager.num_participants()))
+        return commits
+
+    assert on_replicas(2, work, pg=quorum.ProcessGroupGloo(timedelta(seconds=4))) == [[(True, 2)] * 2] * 2
+
+
+def test_a_donor_does_not_skip_its_step_after_a_transfer_that_outlasts_the_timeouts(lighthouse):
+    is_training = threading.Event()
+
+    def work(manager, state, replica, _):
+        def save_slowly():
+            time.sleep(6 if is_training.is_set() else 0)
+
+        manager.register_state_dict_fn("slow", lambda _: None, save_slowly)
+        if replica == 2:
+            assert is_training.wait(60)
+        commits = []
+        while manager.num_participants() < 3:
+            manager.start_quorum()
+            time.sleep(1.2)
+            manager.allreduce(torch.ones(1)).wait()
+            commits.append(manager.should_commit())
+            is_training.set()
+        return all(commits)
+
+    assert on_replicas(3, work, pg=quorum.ProcessGroupGloo(timedelta(seconds=3))) == [True] * 3
+
+
+def test_diloco_without_a_state_of_the_program_averages_no_untrained_parameters(lighthouse):
+    """TorchTitan's recipes register no state, and each replica initializes its model differently."""
+
+    def work(replica):
+        manager = quorum.Manager(use_async_quorum=False, rank=0, world_size=1, replica_id=str(replica), timeout=LONG)
+        model = torch.nn.ParameterList([torch.tensor(1000.0 * replica)])
+        inner, outer = (torch.optim.SGD(model.parameters(), lr=1) for _ in range(2))
+        try:
+            with quorum.DiLoCo(manager, [model], inner, outer, sync_every=1):
+                for _ in range(2):
+                    model[0].grad = torch.tensor(-2.0)
+                    inner.step()
+        finally:
+            manager.shutdown()
+        return model[0].item()
+
+    with ThreadPoolExecutor(2) as pool:  # the second replica adds nothing to the first average
+        assert list(pool.map(work, range(2), timeout=120)) == [1.0 + 2.0] * 2
 
 
 def test_a_wrong_address_says_what_to_do(lighthouse):

@@ -10,16 +10,21 @@ import pytest
 from tests import environments
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.kit import frameworks
+from tests.e2e.kit.torchft import assert_torchtitan_heals
 
 pytestmark = pytest.mark.timeout(2 * environments.INSTALL_S)
 
 
 @pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
+def python() -> Path:
     try:
-        python = environments.build("current_frameworks")
+        return environments.build("current_frameworks")
     except environments.Missing as error:
         pytest.skip(str(error))
+
+
+@pytest.fixture(scope="module")
+def nursery(python: Path) -> Iterator[Nursery]:
     modules = [*frameworks.IMPORTED["with_megatron.py"], *frameworks.IMPORTED["with_torchtitan.py"]]
     with frameworks.nursery_with(modules, python) as found:
         yield found
@@ -67,6 +72,11 @@ def test_a_wrong_node_of_torchtitan_is_replaced(nursery: Nursery, tmp_path: Path
 def test_megatron_skips_its_own_checkpoint(nursery: Nursery, tmp_path: Path, words: str) -> None:
     """With tensor or pipeline parallelism, this version's save fails on this torch, which refuses to unpickle it."""
     frameworks.assert_megatron_skips_its_checkpoint(nursery, tmp_path, words)
+
+
+@pytest.mark.parametrize("algorithm", ["hsdp", "diloco"])
+def test_torchtitan_with_its_option_for_torchft(python: Path, tmp_path: Path, algorithm: str) -> None:
+    assert_torchtitan_heals(tmp_path, algorithm, python)
 
 
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:

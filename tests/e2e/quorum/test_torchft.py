@@ -1,68 +1,11 @@
 """Programs for torchft, started as torchft's are: a lighthouse, and one plain torchrun for each replica."""
 
-import contextlib
-import os
-import signal
-import subprocess
-import sys
+import pytest
 
-from tests.e2e.kit.cluster import free_port, wait_until
+from tests.e2e.kit.cluster import free_port
 from tests.e2e.kit.frameworks import PYTHON
-from tests.e2e.kit.replicas import MORE_STEPS, Notes
 from tests.e2e.kit.running import PROGRAMS
-from tests.support.repository import ROOT
-
-COMPAT = ROOT / "compat" / "torchft"
-
-
-@contextlib.contextmanager
-def lighthouse():
-    """Yield the variables for the replicas."""
-    flags = ["--min_replicas", "1", "--quorum_tick_ms", "100", "--join_timeout_ms", "10000", "--bind", "127.0.0.1:0"]
-    with subprocess.Popen(
-        [sys.executable, COMPAT / "torchft_lighthouse.py", *flags], stdout=subprocess.PIPE, text=True
-    ) as server:
-        try:
-            name, _, address = server.stdout.readline().split()[-1].partition("=")
-            yield {name: address, "PYTHONPATH": f"{COMPAT}:{ROOT}"}
-        finally:
-            server.terminate()
-    assert server.returncode == 0
-
-
-def outlive_each_other(folder, variables, victim, program, python=sys.executable):
-    """Kill a rank of one of two sharded replicas, and start its torchrun again."""
-    notes, rank, other = Notes(folder), 2 * victim + 1, 2 * (1 - victim)
-
-    def start(replica):
-        torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-        env = {**os.environ, **variables, "OMP_NUM_THREADS": "1", "REPLICA_GROUP_ID": str(replica)}
-        with (folder / f"{replica}.log").open("ab") as log:
-            return subprocess.Popen([*torchrun, program, folder], env=env, stdout=log, stderr=log)
-
-    def logs():
-        return "\n".join(log.read_text()[-4000:] for log in folder.glob("*.log"))
-
-    def are_together(but=0):
-        assert all(run.poll() is None for run in runs), logs()
-        return sum(note["replicas"] == 2 and note["pid"] != but for note in notes.notes(rank)) > MORE_STEPS
-
-    runs = [start(replica) for replica in range(2)]
-    try:
-        wait_until("steps of both replicas", are_together, 300)
-        killed = notes.notes(rank)[-1]["pid"]
-        os.kill(killed, signal.SIGKILL)
-        assert runs[victim].wait(60) == 1
-        runs[victim] = start(victim)
-        wait_until("steps with the new replica", lambda: are_together(but=killed), 300)
-        notes.stop()
-        assert [run.wait(60) for run in runs] == [0, 0], logs()
-    finally:
-        for run in runs:
-            run.terminate()  # torchrun then ends its workers
-            run.wait()
-    notes.check(4, shards=2)
-    assert len({note["pid"] for note in notes.notes(other)}) == 1
+from tests.e2e.kit.torchft import assert_torchtitan_heals, lighthouse, outlive_each_other
 
 
 def test_replicas_without_a_lighthouse(tmp_path):
@@ -77,6 +20,6 @@ def test_the_first_replica_may_be_lost_too(tmp_path):
         outlive_each_other(tmp_path, variables, 0, program)
 
 
-def test_torchtitan_with_its_option_for_torchft(tmp_path):
-    with lighthouse() as variables:
-        outlive_each_other(tmp_path, variables, 0, PROGRAMS / "state" / "torchtitan_torchft.py", PYTHON)
+@pytest.mark.parametrize("algorithm", ["hsdp", "diloco"])
+def test_torchtitan_with_its_option_for_torchft(tmp_path, algorithm):
+    assert_torchtitan_heals(tmp_path, algorithm, PYTHON)
