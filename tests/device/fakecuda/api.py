@@ -23,7 +23,12 @@ _UUID = uuid.UUID(int=0xFA4EC0DA)
 def _device_count() -> int:
     if not context.is_bad_fork:
         context.open_driver()
-    return 1
+    return context.device_count()
+
+
+def _set_device(index: int) -> None:
+    if _use_device(index) >= 0:
+        context.selected_index = index
 
 
 def _use_device(index: int) -> int:
@@ -79,7 +84,7 @@ def install() -> None:
         "getDeviceCount": _device_count,
         "getDevice": lambda: 0,
         "getCurrentStream": lambda index: (_current_stream().stream_id, 0, 1),
-        "setDevice": _use_device,
+        "setDevice": _set_device,
         "hasPrimaryContext": lambda index: torch.cuda.is_initialized(),
         "getArchFlags": lambda: "sm_90",
         "synchronize": streams.synchronize,
@@ -108,7 +113,7 @@ def install() -> None:
         default_generators=(generators.default,),
         _cudart=runtime,
         _is_in_bad_fork=lambda: context.is_bad_fork,
-        _device_count_nvml=lambda: 1,
+        _device_count_nvml=context.device_count,
         _exchange_device=_use_device,
         _maybe_exchange_device=partial(_use_device),
         _get_device_properties=_properties,

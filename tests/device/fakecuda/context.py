@@ -113,3 +113,12 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+selected_index = 0
+"""The index of the last ``set_device``. Tensors have no index of their own here, and count as being on that device."""
+
+
+def device_count() -> int:
+    """Return how many devices the process sees. All their indices name the one simulated device."""
+    return int(os.environ.get("FAKECUDA_DEVICES", "1"))

@@ -25,10 +25,11 @@ from . import dispatch
 def install() -> None:
     """Give torch its NCCL backend."""
     dist.Logger.set_runtime_stats_and_log = lambda logger: None  # DDP's timer needs the CUDA runtime
-    torch._C._nccl_version, torch._C._nccl_version_suffix = lambda: 2 << 32 | 28 << 16 | 9, lambda: b""
     if hasattr(torch._C._distributed_c10d, "ProcessGroupNCCL2"):
         from . import nccl2 as backend
     else:
         from . import legacy as backend
+    major, minor, patch = backend.NCCL_VERSION
+    torch._C._nccl_version, torch._C._nccl_version_suffix = lambda: major << 32 | minor << 16 | patch, lambda: b""
     backend.install()
     dispatch.install(backend.make_kernel)

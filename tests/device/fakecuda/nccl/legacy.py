@@ -32,6 +32,7 @@ from .native_log import setting
 from .operations import OPERATORS, Operation, Tensors, allreduce_
 from .work import Kernel, WorkNCCL, boxed
 
+NCCL_VERSION = (2, 28, 9)
 DEFAULT_TIMEOUT = timedelta(minutes=10)
 _KINDS = {"all_reduce_barrier": "ALLREDUCE", "all_to_all": "ALLTOALL_BASE", "_all_gather_base": "_ALLGATHER_BASE"}
 _KINDS |= {"all_reduce": "ALLREDUCE", "all_gather": "ALLGATHER"}

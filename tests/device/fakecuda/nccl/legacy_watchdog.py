@@ -4,6 +4,8 @@ It ends the process if a kernel has not ended within its group's timeout, counte
 error while a kernel is pending. ``TORCH_NCCL_ASYNC_ERROR_HANDLING`` says how: 0 only reports, 1 aborts the communicator
 and ends the process, 2 only aborts, 3 only ends the process. Before that torch sleeps for four times
 ``TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC``, by default a minute. Here the default is not to sleep.
+The abort waits for the communicator's kernels, so a process whose GPU hangs before one of them stays alive.
+With ``TORCH_NCCL_BLOCKING_WAIT`` there is no watchdog, and the group's status never changes.
 """
 
 from __future__ import annotations
@@ -47,16 +49,20 @@ class Watchdog:
     """Watches the kernels of one group. ``prefix`` returns its name for the log. ``error`` names an ``ErrorType``."""
 
     def __init__(self, communicator: Communicator, prefix: Callable[[], str]) -> None:
-        self._links, self._prefix = communicator.links, prefix
+        self._communicator, self._links, self._prefix = communicator, communicator.links, prefix
         self._handling = setting("ASYNC_ERROR_HANDLING", 3)
         self._sleep_s = 4 * setting("WAIT_TIMEOUT_DUMP_MILSEC", 0) / 1000
         self._lock, self._stopped = threading.Lock(), threading.Event()
         self._kernels: list[Kernel] = []
         self.status, self.error = Status(), "SUCCESS"
-        threading.Thread(target=self._run, name="fakecuda-watchdog", daemon=True).start()
+        self._is_absent = bool(setting("BLOCKING_WAIT", 0))
+        if not self._is_absent:
+            threading.Thread(target=self._run, name="fakecuda-watchdog", daemon=True).start()
 
     def watch(self, kernel: Kernel) -> None:
         """``workEnqueue``."""
+        if self._is_absent:
+            return
         with self._lock:
             self._kernels.append(kernel)
             self.status.enqueued = kernel.number
@@ -113,7 +119,10 @@ class Watchdog:
         )
         time.sleep(self._sleep_s)
         if self._handling in (1, 2):
-            self._links.abort()
+            try:
+                self._communicator.abort()
+            except RuntimeError as sticky:
+                self._end(str(sticky))
         rank = f"[Rank {self._links.rank}]"
         _log(  # ``WorkNCCL::handleException``
             f"{rank} Some NCCL operations have failed or timed out. Due to the asynchronous nature of CUDA kernels,"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import os
 import pickle
 import socket
 import threading
@@ -49,6 +50,13 @@ class Links:
         self._inbox: dict[tuple[int, str], collections.deque[Any]] = collections.defaultdict(collections.deque)
         self._outgoing: dict[int, tuple[socket.socket, threading.Lock]] = {}
         self._sockets: list[socket.socket] = []
+
+    def meet(self, timeout_s: float) -> None:
+        """Wait until all ranks have called this. Raises Aborted or TimeoutError."""
+        for peer in range(self.size):
+            self.put(peer, "meeting", None)
+        for peer in range(self.size):
+            self.take(peer, "meeting", timeout_s)
 
     def connect(self, peers: Iterable[int]) -> None:
         """Wait until these ranks have connected too. Raises Aborted."""
@@ -112,17 +120,25 @@ class Links:
         with lock, contextlib.suppress(OSError):  # the peer is dead
             link.sendall(pickle.dumps((self.rank, channel, message)))
 
-    def take(self, peer: int, channel: str) -> Any:
-        """Wait for the next message. Raises Aborted."""
+    def take(self, peer: int, channel: str, timeout_s: float | None = None) -> Any:
+        """Wait for the next message. Raises TimeoutError, or Aborted if the message is missing or invalid."""
         with self._changed:
-            waiting = self._inbox[peer, channel]
-            self._changed.wait_for(lambda: waiting or self.is_aborted)
-            if self.is_aborted:
+            waiting, invalid = self._inbox[peer, channel], self._inbox[peer, "invalid"]
+            if not self._changed.wait_for(lambda: waiting or invalid or self.is_aborted, timeout_s):
+                raise TimeoutError
+            if invalid or self.is_aborted:
                 raise Aborted
             return waiting.popleft()
 
     def abort(self) -> None:
-        """End all waits, now and later."""
+        """End all waits, now and later.
+
+        An aborted kernel stops waiting, but may still write to its peers. With ``FAKECUDA_ABORT_SPREADS``, their
+        kernels therefore end too, with wrong results and without an error.
+        """
+        if os.environ.get("FAKECUDA_ABORT_SPREADS") and not self.is_aborted:
+            for peer in list(self._outgoing):
+                self.put(peer, "invalid", None)
         with self._changed:
             self.is_aborted = True
             self._changed.notify_all()

@@ -7,6 +7,7 @@ import os
 import time
 
 _libc = ctypes.CDLL(None)
+_WITH_OLDER_NAME = ("ASYNC_ERROR_HANDLING", "BLOCKING_WAIT", "ENABLE_TIMING")
 
 
 def log_error(place: str, text: str) -> None:
@@ -22,4 +23,6 @@ def write(text: str) -> None:
 
 
 def setting(name: str, default: int) -> int:
-    return int(os.environ.get(f"TORCH_NCCL_{name}", default))
+    """Read a variable by the names that ``ProcessGroupNCCL.hpp`` lists for it."""
+    older = os.environ.get(f"NCCL_{name}", default) if name in _WITH_OLDER_NAME else default
+    return int(os.environ.get(f"TORCH_NCCL_{name}", older))

@@ -5,6 +5,10 @@ the recorder's entries. An entry is completed when its work publishes a result, 
 
 * The constructor connects the group, and the host waits there for all ranks. With ``Options.lazy_init``, the first
   operation does (``setBoundDeviceId``).
+* A backend and its splits are bound to one device, and refuse tensors of another (``ensureInitialized``).
+* A non-blocking communicator connects again at its first large operation, as NCCL does for each new algorithm. The host
+  polls the communicator meanwhile, until the operation's timeout. ``abort`` frees it without regard to that
+  (``waitForNcclCompletion``, ``abortNcclComm``), so an abort during a launch crashes the process here.
 * Every operation returns a work, also a synchronous one.
 * Sends and receives share the communicator and the stream of the collectives. ``nccl-lazy`` gives those outside a batch
   a communicator for their peer (``lazy/LazyBackend.hpp``).
@@ -14,6 +18,8 @@ the recorder's entries. An entry is completed when its work publishes a result, 
 from __future__ import annotations
 
 import copy
+import os
+import signal
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
@@ -24,17 +30,20 @@ import torch.distributed as dist
 from torch._ops import OpOverload
 from torch.distributed import distributed_c10d
 
+from .. import context
 from ..streams import current_stream, stream
 from . import operations as ops
 from .communicator import CUDA, Communicator, backends
 from .links import Unreachable
-from .native_log import setting
+from .native_log import setting, write
 from .nccl2_watchdog import State, Watchdog, exception_text
 from .operations import Operation, Tensors
 from .work import Kernel, WorkNCCL
 
 _c10d = torch._C._distributed_c10d
 _Real = _c10d.ProcessGroupNCCL2
+NCCL_VERSION = (2, 32, 3)
+LARGE_BYTES = 1 << 20
 _CUDA_KEY = torch._C.DispatchKeySet(torch._C.DispatchKey.CUDA)
 
 
@@ -104,7 +113,8 @@ class ProcessGroupNCCL2(_c10d.Backend):
         self.communicator = Communicator(store, rank, size)
         self._is_blocking_wait = bool(setting("BLOCKING_WAIT", 0))
         self._watchdog = Watchdog(self.communicator, self.options.group_name or "nccl2")
-        self._is_initialized = False
+        self._device = torch.device("cuda", rank if device_id is None else device_id.index or 0)
+        self._is_initialized = self._is_polling = self._has_large_links = False
         self._collectives = 0
         self._batch: list[tuple[Operation, CompletedWork]] | None = None
         self._last_in_batch: Work | None = None
@@ -136,6 +146,9 @@ class ProcessGroupNCCL2(_c10d.Backend):
         return member
 
     def _launch(self, operations: Sequence[Operation], timeout: timedelta, lane: int | None, *, is_async: bool) -> Work:
+        if (self._device.index - context.selected_index) % context.device_count():
+            issued = f"an operation was issued on cuda:{context.selected_index}"
+            raise RuntimeError(f"ProcessGroupNCCL is bound to device {self._device} but {issued}")
         self._initialize()
         is_capturing = current_stream().is_capturing()
         if not is_capturing:
@@ -143,6 +156,8 @@ class ProcessGroupNCCL2(_c10d.Backend):
         inputs, outputs = ([t for each in operations for t in getattr(each, side)] for side in ("inputs", "outputs"))
         if not all(tensor.is_cuda for tensor in (*inputs, *outputs)):  # ``checkTensorDevice``
             raise RuntimeError("Expected tensor on cuda:0 but found tensor on cpu")
+        if self.options.config.blocking == 0 and sum(tensor.nbytes for tensor in inputs) >= LARGE_BYTES:
+            self._connect_for_large(timeout)
 
         name = operations[0].name
         kernel = Kernel(name=name, kind=name, number=0, timeout=timeout, inputs=[], outputs=[], is_timed=False)
@@ -236,12 +251,28 @@ class ProcessGroupNCCL2(_c10d.Backend):
             return
         torch.cuda._lazy_init()
         try:
+            self._is_polling = True
             self.communicator.connect()
         except Unreachable as error:  # ``NCCLBootstrap::createNcclComm``
             raise RuntimeError(exception_text("Failed to initialize NCCL communicator", str(error))) from None
+        finally:
+            self._is_polling = False
         self._is_initialized = True
         if not self._is_blocking_wait:
             self._watchdog.start()
+
+    def _connect_for_large(self, timeout: timedelta) -> None:
+        if self._has_large_links:
+            return
+        self._is_polling = True
+        try:
+            self.communicator.links.meet(timeout.total_seconds())
+        except TimeoutError:
+            waited_ms = timeout // timedelta(milliseconds=1)
+            raise dist.DistBackendError(f"NCCL AllReduce failed timed out after {waited_ms} ms") from None
+        finally:
+            self._is_polling = False
+        self._has_large_links = True
 
     def split(self, store: dist.Store, ranks: list[int], options: Any) -> ProcessGroupNCCL2 | None:
         """Here a new group needs only its own ranks."""
@@ -250,12 +281,15 @@ class ProcessGroupNCCL2(_c10d.Backend):
         everyone = self.options.global_ranks_in_group or range(self.size())
         options = copy.copy(options)
         options.global_ranks_in_group = [everyone[rank] for rank in ranks]
-        return type(self)(store, ranks.index(self.rank()), len(ranks), options)
+        return type(self)(store, ranks.index(self.rank()), len(ranks), options, self._device)
 
     def perform_nocolor_split(self, device: torch.device) -> None:
         """Do nothing, as ``split``."""
 
     def abort(self) -> None:
+        if self._is_polling:
+            write("fakecuda: a communicator was aborted while a launch polls it, which is a use after free\n")
+            os.kill(os.getpid(), signal.SIGSEGV)
         self._watchdog.abort()
 
     def shutdown(self) -> None:
@@ -270,6 +304,7 @@ class ProcessGroupNCCL2(_c10d.Backend):
         self.options._timeout = timeout
 
     def _get_sequence_number_for_group(self) -> int:
+        """Unlike the recorder's numbers, this one does not count the operations of the group's other backends."""
         return self._collectives
 
     def _enable_collectives_timing(self) -> None:

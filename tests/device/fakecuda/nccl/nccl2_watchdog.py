@@ -6,6 +6,7 @@ decides: 0 does nothing, 1 aborts the communicator and ends the process, 2 only 
 
 The process ends ``TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC`` (15 s) *after* the abort, so the device runs on with wrong
 results meanwhile. No C++ exception is printed. The abort hooks, which write the recorder to a file, are left out.
+The abort waits for the communicator's kernels, so a process whose GPU hangs before one of them stays alive.
 """
 
 from __future__ import annotations
@@ -130,7 +131,10 @@ class Watchdog:
         """``handleWatchdogFailure`` and ``abortProcess`` in ``nccl2/ProcessGroupNCCL.cpp``."""
         if self._handling in (1, 2):
             self._stopped.set()
-            self._links.abort()
+            try:
+                self._communicator.abort()
+            except RuntimeError as error:  # a sticky error
+                self.log("ProcessGroupNCCL.cpp", f"Failed to clean up NCCL communicator after {reason}: {error}")
         if self._handling in (1, 3):
             wait_ms = setting("WAIT_TIMEOUT_DUMP_MILSEC", 15_000)
             self.log("ProcessGroupNCCL.cpp", f"Aborting process on rank {self._links.rank} due to {reason}")
