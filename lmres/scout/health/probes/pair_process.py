@@ -30,8 +30,9 @@ _SINGLE_THREADED_STORE_ENV = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_DESYNC_DEBUG": "0",
-    "TORCH_DIST_INIT_BARRIER": "0",
 }
+_backends: list[object] = []
+"""Keeps the backends alive until the process ends, because their destructors may wait for the partner or disturb it."""
 
 
 class _RelayStore(dist.Store):  # type: ignore[misc]
@@ -114,26 +115,36 @@ def check_all_reduce(store: dist.Store, rank: int, devices: int) -> dict[str, ob
     Returns:
         ``{"seconds": S}`` with the best time of the slowest GPU, or ``{"error": TEXT}`` for a wrong result.
     """
-    dist.init_process_group("nccl" if devices else "gloo", store=store, rank=rank, world_size=2)
     slowest_s = 0.0
     for device in _device_names(devices):
-        group = None
-        if devices:
-            torch.cuda.set_device(device)
-            group = dist.new_group()  # each GPU needs its own NCCL process group
+        backend = _create_backend(dist.PrefixStore(device, store), rank, torch.device(device))
+        _backends.append(backend)
 
         values = torch.empty(COLLECTIVE_BYTES[devices > 0] // 4, device=device)
         durations_s = []
         for _ in range(REPEATS):
             values.fill_(rank + 1)[0].item()
             start_s = time.perf_counter()
-            dist.all_reduce(values, group=group)
+            backend.allreduce([values], dist.AllreduceOptions()).wait()
             values[0].item()  # waits for the GPU
             durations_s.append(time.perf_counter() - start_s)
             if wrong := int((values != 3).sum()):
                 return {"error": f"an all-reduce on {device} has wrong values: {wrong} of {values.numel()}"}
         slowest_s = max(slowest_s, min(durations_s))
     return {"seconds": slowest_s}
+
+
+def _create_backend(store: dist.Store, rank: int, device: torch.device) -> Any:
+    """Create a backend for two ranks on one device.
+
+    ``new_group`` cannot do that: with ``nccl2``, every group gets the GPU of the default group.
+    """
+    if device.type == "cpu":
+        return dist.ProcessGroupGloo(store, rank, 2)
+    torch.cuda.set_device(device)
+    is_nccl2 = dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
+    binding = {"device_id": device} if is_nccl2 else {}
+    return dist.ProcessGroupNCCL(store, rank, 2, dist.ProcessGroupNCCL.Options(), **binding)
 
 
 def serve(channel: socket.socket, task: Mapping[str, Any]) -> None:
