@@ -8,6 +8,10 @@ all-reduce itself:
   therefore launches each kernel itself, once the GPU has computed the input (``device.py`` explains why not earlier).
 * *Abort.* When the gloo group is aborted, a thread aborts the communicator, which ends its kernels. NCCL allows that at
   any time only for a non-blocking communicator.
+* *Launches that connect.* NCCL connects an algorithm at its first use, so the first launch of each size may wait for
+  all members. ``nccl2`` polls the communicator during that wait, and an abort would free it. With that backend, the
+  members therefore meet in a gloo barrier before such a launch, and an abort waits for the launch. Only if a member
+  dies between the barrier and the connection must the launch's timeout end it.
 * *Confirmation.* The host waits for the kernels, and then for a gloo barrier. A member aborts NCCL only after closing
   its gloo connections. So if the barrier succeeds, no member had aborted, and the optimizer may use the result.
 * *Hung kernels.* If a GPU hangs inside an NCCL kernel, all members appear to wait alike. When a kernel that all members
@@ -76,6 +80,14 @@ def _passive_watchdog() -> Iterator[None]:
         os.environ.update(saved_env)
 
 
+def _is_nccl2() -> bool:
+    return hasattr(dist, "ProcessGroupNCCL2") and dist.ProcessGroupNCCL is dist.ProcessGroupNCCL2
+
+
+def _kernel_timeout_s(nbytes: int) -> float:
+    return KERNEL_TIMEOUT_S + nbytes / MIN_BYTES_PER_S
+
+
 class Communicator:
     """A non-blocking NCCL communicator for one GPU. The first all-reduce connects it, and waits for all members.
 
@@ -84,6 +96,9 @@ class Communicator:
         rank: The rank of this process in the group.
         size: The number of members.
         device: The GPU that holds the tensors.
+
+    Attributes:
+        timeout: The backend's timeout for the next all-reduces. It applies to the launch, and then to the kernel.
     """
 
     def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
@@ -91,12 +106,13 @@ class Communicator:
         options._timeout = FOREVER
         options.config.blocking = 0
         binding = {}
-        if dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
+        if _is_nccl2():
             # By default, nccl2 connects in its constructor, on a GPU that it derives from the rank. The timeout is the
             # only way to end an attempt to connect.
             options.lazy_init = True
             options._timeout = timedelta(seconds=INIT_TIMEOUT_S)
             binding = {"device_id": device}
+        self.timeout: timedelta = options._timeout
         with _passive_watchdog():
             self._group = dist.ProcessGroupNCCL(store, rank, size, options, **binding)
         self._stream = torch.cuda.Stream(device)
@@ -111,7 +127,7 @@ class Communicator:
     def all_reduce(self, tensor: torch.Tensor, operation: dist.ReduceOp) -> Callable[[], bool]:
         """Launch an in-place all-reduce, and return a function that polls whether its kernel has completed."""
         options = allreduce_options(operation)
-        options.timeout = FOREVER
+        options.timeout = self.timeout
         with torch.cuda.device(tensor.device):
             work = self._group.allreduce([tensor], options)
             try:
@@ -185,6 +201,11 @@ class NcclGroup(DeviceGroup):
         self._device: torch.device | None = None
         self._communicator: Communicator | None = None
         self._launch_lock = threading.Lock()
+        self._connected_kinds: set[tuple[int, torch.dtype, str]] = set()
+        """The size, dtype and operation of each all-reduce for which the members have met."""
+        self._launch_timeout_s = 0.0
+        """How long the current launch may need to end by itself."""
+        self._has_aborted_communicator = threading.Event()
         self._pending_kernels: list[_KernelWork] = []
         """The launched kernels that have not been passed to ``wait`` yet."""
         self._launch_barrier: dist.Work = None
@@ -206,23 +227,50 @@ class NcclGroup(DeviceGroup):
                 self._last_wait_report_s = time.monotonic()
                 self._on_wait_tick(NO_LIMIT, None)
 
+        timeout_s = self._prepare_launch(tensor, options.reduceOp)
         # On the program's stream, NCCL would also wait for work that other threads enqueue.
         with (
             independent_stream(tensor.device),
             self._launch_lock,
         ):
+            self._launch_timeout_s = timeout_s or 0.0
             if self._aborted.is_set():
                 raise GroupBroken("the process group was aborted")
+            communicator.timeout = timedelta(seconds=timeout_s) if timeout_s else FOREVER
             try:
                 work = _KernelWork(communicator.all_reduce(tensor, options.reduceOp), tensor.nbytes)
             except RuntimeError as error:
                 if not isinstance(error, dist.DistBackendError) and "NCCL" not in str(error):  # nccl2 has no own type
                     raise
                 self.abort()
-                raise GroupBroken(str(error)) from error
+                # NCCL may still launch the kernel, so the tensor cannot be restored before the abort has ended.
+                log.info("the launch of an NCCL all-reduce between replicas failed (%s); retrying it", str(error))
+                work = _KernelWork(self._has_aborted_communicator.is_set, tensor.nbytes)
         self._pending_works.append(work)
         self._pending_kernels.append(work)
         return work
+
+    def _prepare_launch(self, tensor: torch.Tensor, operation: dist.ReduceOp) -> float | None:
+        """Wait for all members if ``nccl2`` may connect in this launch. Return the launch's timeout, if it needs one.
+
+        Raises:
+            GroupBroken: A member left.
+        """
+        kind = (tensor.numel(), tensor.dtype, str(getattr(operation, "op", operation)))
+        if not _is_nccl2() or kind in self._connected_kinds:
+            return None
+        self.run("barrier")
+        self._connected_kinds.add(kind)
+        return _kernel_timeout_s(tensor.nbytes + sum(kernel.nbytes for kernel in self._pending_kernels))
+
+    def _wait_for_launch(self) -> None:
+        """Let a running launch return before the abort. After its timeout, only the abort can unblock it."""
+        limit = TimeLimit(self._launch_timeout_s + (KERNEL_TIMEOUT_S if _is_nccl2() else _LAUNCH_TIMEOUT_S))
+        while not self._launch_lock.acquire(timeout=_ABORT_POLL_S):
+            if limit.is_expired():
+                return
+            self._on_wait_tick(NO_LIMIT, None)  # the program's thread waits for a member, and cannot report that
+        self._launch_lock.release()
 
     def wait(
         self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, on_poll: Callable[[], None] | None = None
@@ -250,7 +298,7 @@ class NcclGroup(DeviceGroup):
             super()._poll(work, limit, on_poll)
             return
 
-        timeout_s = KERNEL_TIMEOUT_S + work.nbytes / MIN_BYTES_PER_S
+        timeout_s = _kernel_timeout_s(work.nbytes)
         kernel_limit = TimeLimit(timeout_s)
         while not work.is_completed() and not self._aborted.wait(_KERNEL_POLL_S):
             if not self._launch_barrier.is_completed():
@@ -312,11 +360,12 @@ class NcclGroup(DeviceGroup):
                 if self._launch_lock.locked() and self.is_broken:
                     self.abort()
 
-            # Let a running launch return first, but time out, because only the abort can unblock a stuck launch.
-            if self._launch_lock.acquire(timeout=_LAUNCH_TIMEOUT_S):
-                self._launch_lock.release()
-            with independent_stream(device):
-                communicator.abort()
+            self._wait_for_launch()
+            try:
+                with independent_stream(device):
+                    communicator.abort()
+            finally:
+                self._has_aborted_communicator.set()
 
         try:
             communicator = Communicator(self._store, self.rank, self.size, device)
