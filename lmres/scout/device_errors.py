@@ -83,7 +83,8 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             r"Watchdog caught collective operation timeout|watchdog got stuck|NCCL timeout in",
             r"NCCL communicator was aborted|(?:Received|Observed) [^\n]*dump signal",
             _NCCL2_PREFIX + r"(?:unhandled system error|remote process exited|internal error - please report)",
-            r"NCCL operation timed out",
+            r"NCCL operation timed out|\bNCCL [^\n]* timed out after \d+ ms\b",
+            _NCCL2_PREFIX + r"timeout ?(?:\n|$)|NCCL error[^\n]* timeout, NCCL version",  # ``ncclTimeout``
         ),
     ),
     # All remaining device errors. These include a broken driver or fabric ("system not yet initialized"), which may
@@ -99,7 +100,8 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             r"No (?:CUDA|HIP) GPUs are available|Found no NVIDIA driver",
         ),
     ),
-    ("peer", (NCCL2_ABORT, r"NCCL operation failed")),  # without any sign of an error on this GPU
+    # Without any sign of an error on this GPU.
+    ("peer", (NCCL2_ABORT, r"NCCL operation failed|NCCL Async Error: no error")),
 )
 _COMPILED_PATTERNS = tuple((source, re.compile("|".join(patterns), re.IGNORECASE)) for source, patterns in _PATTERNS)
 

@@ -60,6 +60,10 @@ _NCCL2_ABORT = re.compile(NCCL2_ABORT)
 _NCCL2_CAUSE = re.compile(
     r"CUDA error during \w+ event query: .*|Aborting process on rank \d+ due to .*(?:\nNCCL Last Error: .*)?"
 )
+_NCCL2_REPORT = re.compile(r"Operation timed out after \d+ ms$|nccl hit async error on rank \d+: .*")
+"""What the watchdog of any group logs first. The process may survive that, so it counts only as the last line."""
+INVALID_VALUES = "and has left invalid values"
+"""Ends the error of a worker that has found a numerical fault after NCCL had failed in its process."""
 LMRES_MEMORY_MARKER = " (lmres held "
 """Starts the suffix of an OOM kill's detail text, whose numbers differ between otherwise identical failures."""
 ABORT_TYPE = "C++ exception"
@@ -207,7 +211,8 @@ def abort_message(output: str) -> str:
     """Extract the GPU or NCCL error from the final output of an aborted process, or return an empty string.
 
     Such an error aborts the process if the NCCL watchdog or a destructor hits it before the program's thread does.
-    The watchdog of ``nccl2`` throws no exception. It logs the error, waits, and aborts.
+    The watchdog of ``nccl2`` throws no exception. It logs the error, waits, and aborts. Meanwhile another group's
+    watchdog may log its own error, and replace those lines in the abort buffer.
     """
     for part in reversed(_UNCAUGHT.split(output)[1:]):
         message = part.partition("Exception raised from")[0].strip()
@@ -216,6 +221,8 @@ def abort_message(output: str) -> str:
     if last_words := _NCCL2_ABORT.search(output):
         causes = dict.fromkeys(_NCCL2_CAUSE.findall(output))
         return "\n".join(causes) or f"NCCL operation failed or timed out: {last_words[0]}"
+    if report := _NCCL2_REPORT.search(output.rstrip().rpartition("\n")[2]):
+        return f"NCCL operation failed: {report[0]}"
     return ""
 
 

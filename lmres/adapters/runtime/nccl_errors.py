@@ -4,6 +4,10 @@ NCCL's watchdog aborts the communicator after a timeout or a network error. The 
 arbitrary values, and the GPU runs all kernels that were queued behind them, including optimizer steps. ``nccl2`` lets
 the process live for another 15 s, which is enough to complete a snapshot of such a step. A backend publishes its error
 before it aborts, so values that were read before a check without an error are not affected by an abort in this process.
+
+A peer may receive invalid values without an error of its own, and keep its snapshot. That step cannot become safe,
+because a safe step needs the snapshots of all ranks, and the rank that has aborted gives none. The exception is a send
+or broadcast for which the aborting rank has not waited before its own snapshot of the step.
 """
 
 import torch

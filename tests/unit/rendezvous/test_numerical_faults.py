@@ -3,6 +3,8 @@
 import pytest
 
 from lmres.link.messages import NumericalFault
+from lmres.rendezvous.protocol.plan import ExceptionInfo
+from lmres.scout.evidence import INVALID_VALUES
 from tests.golden.story import started
 
 
@@ -30,6 +32,14 @@ def test_the_strike_is_taken_back_if_nan_comes_again():
     assert (plan.skipped, plan.strikes, len(plan.troubles)) == (((16, 16),), (), 1)
     assert finds(story, 17, since=16).skipped == ((16, 17),)
     assert story.exits("a", -9, step=30).holds("a", "0@29/4^1").holds("b", "1@29/4^1").commits().skipped == ((16, 17),)
+
+
+def test_nan_from_a_peers_aborted_collective_gives_no_strike():
+    story = started(checkpointing=True, on_nonfinite="skip")
+    error = ExceptionInfo(type_name="DistBackendError", message=f"NCCL operation failed, {INVALID_VALUES}")
+    story.sees("a", story.cause("a", "unknown", error.message, step=16, exception=error), weight="secondary")
+    plan = finds(story, 16)
+    assert (plan.recovery_step, plan.strikes, plan.troubles) == (15, (), ())
 
 
 def test_a_node_that_was_replaced_for_the_data_is_readmitted():

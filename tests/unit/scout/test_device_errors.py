@@ -47,6 +47,10 @@ NCCL2_ABORT = "Aborting process on rank 1 due to"
         ([f"{NCCL2_ABORT} error - nccl hit async error: unhandled system error (run with NCCL_DEBUG=INFO)"], "peer"),
         ([f"{NCCL2_ABORT} timeout - timeout watchdog detected operation timeout", NCCL2_WAIT], "peer"),
         ([NCCL2_WAIT], "peer"),
+        (["Operation timed out after 600012 ms"], "peer"),
+        (["nccl hit async error on rank 1: remote process exited or there was a network error"], "peer"),
+        (["nccl hit async error on rank 1: unhandled cuda error (run with NCCL_DEBUG=INFO for details)"], "unclear"),
+        (["Operation timed out after 600012 ms", "free(): invalid pointer"], None),
         (
             [
                 "CUDA error during end event query: CUDA error: uncorrectable ECC error encountered",
@@ -56,9 +60,9 @@ NCCL2_ABORT = "Aborting process on rank 1 due to"
             "hardware",
         ),
     ],
-    ids=["remote", "system", "timeout", "only the last line", "ecc"],
+    ids=["remote", "system", "timeout", "only the last line", "late group", "async", "async cuda", "survived", "ecc"],
 )
-def test_an_abort_of_nccl2_is_judged_by_its_log_lines(lines: list[str], expected: str) -> None:
+def test_an_abort_of_nccl2_is_judged_by_its_log_lines(lines: list[str], expected: str | None) -> None:
     output = "".join(
         f"[rank1]:[E104 12:00:00.0 ProcessGroupNCCL.cpp:1] [TC][rank=1][name=0] {line}\n" for line in lines
     )
