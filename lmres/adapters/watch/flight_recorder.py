@@ -7,7 +7,8 @@ fraction of a millisecond. A dump of 2,000 entries takes about 75 ms, during whi
 * ``ProcessGroupNCCL`` has its own recorder. The members of a batch have no state there. A last entry with the same
   numbers has it, and that entry calls itself a collective even if the batch consists of sends and receives.
 * ``nccl2``, the default of torch 2.16, is recorded by a hook of the process group. An entry is completed up to a second
-  late. The entry of a launch that has raised an exception is never completed.
+  late. The entry of a launch that has raised an exception is never completed. If the group also has a backend for the
+  CPU, the hook's numbers and counters include that backend's operations.
 
 No recorder knows by default that a GPU has started an operation (see ``launch_marks``).
 """
@@ -26,6 +27,8 @@ DEFAULT_CAPACITY = 2000
 CAPACITY_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
 EVENT_CACHE_VARIABLES = ("TORCH_NCCL_CUDA_EVENT_CACHE",)
 _HOOKED_BACKENDS = ("nccl2", "nccl-lazy")
+_LAUNCH_S = 0.01
+"""Time for a launch that already has its entry to reach its backend's counter."""
 _OP_NAMES = {"all_to_all_single": "alltoall_base", "all_to_all": "alltoall"}
 _DTYPE_NAMES = {"Float": "float32", "Double": "float64", "Half": "float16", "Long": "int64", "Int": "int32"}
 _DTYPE_NAMES |= {"Short": "int16", "Char": "int8", "Byte": "uint8"}
@@ -90,9 +93,16 @@ class FlightRecorder:
 
     def operations(self) -> list[RecordedOp]:
         """Return the recorded operations, oldest first."""
+        shared = shared_backends() if self.is_ordered else {}
+        counts = {name: backend._get_sequence_number_for_group() for name, backend in shared.items()}
         operations = sorted(to_operations(self._entries(self.backends)), key=operator.attrgetter("created_ns"))
         if not self.is_ordered:
             return operations
+        if shared:
+            time.sleep(_LAUNCH_S)
+        for name, backend in shared.items():
+            is_still = backend._get_sequence_number_for_group() == counts[name]
+            operations = renumber(operations, name, counts[name] if is_still else 0)
         last_ended = {op.group: op.number for op in operations if op.has_ended and op.number}
         return [
             op._replace(has_started=True, has_ended=True) if 0 < op.number < last_ended.get(op.group, 0) else op
@@ -147,6 +157,32 @@ def process_groups() -> dict[str, torch.distributed.ProcessGroup]:
     """Return the process groups of this rank that have other members, by name."""
     names = torch.distributed.distributed_c10d._world.pg_names.copy()
     return {name: process_group for process_group, name in names.items() if process_group.size() > 1}
+
+
+def shared_backends() -> dict[str, Any]:
+    """Return the GPU backends whose recorder also counts the CPU operations of their group, by the group's name."""
+    if not hasattr(torch._C._distributed_c10d, "ProcessGroupNCCL2"):
+        return {}
+    device = torch.device("cuda")
+    found = {}
+    for name, group in process_groups().items():
+        if device in group._device_types and len(group._device_types) > 1:
+            backend = group._get_backend(device)
+            if getattr(backend, "wrapped_pg", backend).name() in _HOOKED_BACKENDS:
+                found[name] = backend
+    return found
+
+
+def renumber(operations: Sequence[RecordedOp], group: str, newest: int) -> list[RecordedOp]:
+    """Give a group's collectives consecutive numbers that end at ``newest``, or no numbers if that is 0.
+
+    A background thread may use the CPU backend, so the recorder's own numbers can differ between ranks.
+    """
+    numbers = iter(range(newest, 0, -1))
+    newest_first = [
+        op._replace(number=next(numbers, 0)) if op.group == group and op.number else op for op in reversed(operations)
+    ]
+    return newest_first[::-1]
 
 
 def group_count() -> int:

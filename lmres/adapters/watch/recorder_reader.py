@@ -70,7 +70,10 @@ class RecorderReader:
         self._event_count = 0
         self._launches: int | None = None
         self._was_waiting = False
-        self._device_position: object = None
+        self._device_counters: object = None
+        self._host_counters: deque[object] = deque(maxlen=2)
+        self._completed_events = -1
+        self._newest_ended_ns: int | None = None
         self._device_moved_s = 0.0
         self._dumped_position: object = None
         self._next_dump_s = math.inf
@@ -234,18 +237,26 @@ class RecorderReader:
         layout.SIGHTING.pack_into(page, layout.WAIT_SEEN_OFFSET, self._event_count + 1 if is_waiting else 0, now_ns)
 
     def _follow_device(self) -> bool:
-        """Tell the timeline if the GPU has started or completed an operation. Return whether it has stalled."""
+        """Tell the timeline if the GPU has started or completed an operation. Return whether it has stalled.
+
+        CPU operations may move the counters too. While they run, only the dumps show the progress within a phase.
+        """
         timeline = self._watch.timeline
         counters = {
             group: (numbers["last_started_collective"], numbers["last_completed_collective"])
             for group, numbers in DEVICE.counters().items()
         }
-        position = (counters, timeline.completed_events)
-        if position != self._device_position:
-            self._device_position = position
+        host_counters = HOST.counters() if flight_recorder.shared_backends() else None
+        is_host_still = all(earlier == host_counters for earlier in self._host_counters)
+        self._host_counters.append(host_counters)
+        completed_events = timeline.completed_events
+        if completed_events != self._completed_events or (is_host_still and counters != self._device_counters):
             self._device_moved_s = time.monotonic()
             self._dumped_position = None
+            self._newest_ended_ns = None
             timeline.record_state(None, has_progressed=True)
+        self._device_counters = counters
+        self._completed_events = completed_events
         return time.monotonic() >= self._device_moved_s + STALL_S
 
     def _read(self, *, is_requested: bool) -> None:
@@ -267,7 +278,10 @@ class RecorderReader:
                     on_device = [op for op in DEVICE.operations() if op.created_ns > self._graph_recorded_ns]
                     pending_ns = timeline.pending_mark_ns + unix_time_ns() - time.monotonic_ns()
                     on_device = self._marks.with_starts([op for op in on_device if op.group in groups], pending_ns)
-                timeline.record_state(self._device_state(on_device))
+                newest_ended_ns = max((op.created_ns for op in on_device if op.has_ended), default=0)
+                has_progressed = self._newest_ended_ns is not None and newest_ended_ns > self._newest_ended_ns
+                self._newest_ended_ns = newest_ended_ns
+                timeline.record_state(self._device_state(on_device), has_progressed=has_progressed)
             self._next_dump_s = math.inf if all(op.has_ended for op in on_device) else time.monotonic() + STALL_S
             self._write_table(groups, [op for op in HOST.operations() if op.group in groups], on_device)
             self._dumped_position = position
