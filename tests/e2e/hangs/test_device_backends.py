@@ -74,3 +74,15 @@ def test_a_hung_gpu_is_named_if_nccls_events_are_restricted(tmp_path: Path, vari
         run.cluster.form("a", "b")
         assert_named(run, 1, 1)
         run.assert_bitwise()
+
+
+@pytest.mark.gpus(2)
+def test_a_network_error_blames_no_node_while_the_watchdog_sleeps(tmp_path: Path) -> None:
+    """By default, ``ProcessGroupNCCL`` sleeps for a minute before it aborts, so the hang detector decides first."""
+    env = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "15000", "LATEST_STEP": "100"}
+    with running(tmp_path, "ddp", 2, ["1:link_error:forward:none"], **env) as run:
+        run.cluster.form("a", "b")
+        plan = next_plan(run, 1)
+        assert re.search("NCCL|nccl|network", plan["reason"]), plan
+        assert "taking the entire process down" not in run.logs()
+        run.assert_bitwise()

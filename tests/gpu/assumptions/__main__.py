@@ -49,6 +49,12 @@ CHECKS = (
     Check(collectives.event_after_collective_waits_for_peer, ranks=2),
     Check(collectives.fsdp2_writes_shards_on_current_stream, ranks=2),
     Check(recorder.recorder_completes_entries_without_further_launches, ranks=2),
+    Check(recorder.cpu_collectives_take_no_numbers_of_the_gpu, ranks=2, backend="cpu:gloo,cuda:nccl"),
+    Check(
+        recorder.blocking_wait_keeps_the_counters_or_the_recorder_is_refused,
+        ranks=2,
+        env={"TORCH_NCCL_BLOCKING_WAIT": "1"},
+    ),
     Check(recorder.batch_of_sends_is_pending_and_no_collective, ranks=2),
     Check(recorder.only_the_waiting_gpu_has_started, ranks=2),
     Check(recorder.launch_marks_run_no_python_and_allow_graphs, ranks=2),
@@ -62,6 +68,9 @@ CHECKS = (
     ),
     Check(failures.error_is_published_before_kernels_are_aborted, ranks=2, env=failures.ONLY_ABORTS_KERNELS),
     Check(failures.replicas_connect_at_first_launch_and_can_abort, ranks=2),
+    Check(failures.launch_that_connects_ends_at_its_timeout, ranks=2),
+    Check(failures.abort_waits_for_a_busy_gpu, ranks=2),
+    Check(failures.pair_check_runs_on_each_gpu, ranks=2),
     Check(kernels.backward_runs_in_autograd_thread),
     Check(kernels.overwritten_graph_output_raises, needs_real_gpu=True),
     Check(kernels.cudnn_benchmark_outputs_are_near, ranks=2, backend="gloo", needs_real_gpu=True),
@@ -129,7 +138,7 @@ def main() -> int:
     for check in CHECKS:
         if check.needs_real_gpu and given.simulated:
             result = "needs a real GPU"
-        elif check.backend == "nccl" and check.ranks > gpus:
+        elif "nccl" in check.backend and check.ranks > gpus:
             result = f"needs {check.ranks} GPUs"
         elif problem := run_check(check):
             result = f"FAILED: {problem}"

@@ -10,7 +10,9 @@ import torch.distributed as dist
 from lmres.adapters.runtime.nccl_errors import failed_group
 from lmres.quorum.collectives.nccl import Communicator
 from lmres.scout.evidence import classify_exception
+from lmres.scout.health.probes import pair_process
 from tests.gpu.assumptions.collectives import PEER_TIMEOUT
+from tests.gpu.assumptions.streams import launch_long_kernel
 
 SHORT_DUMP = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
 ONLY_ABORTS_KERNELS = {**SHORT_DUMP, "TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
@@ -79,6 +81,55 @@ def replicas_connect_at_first_launch_and_can_abort() -> None:
     else:
         store.wait(["aborted"], PEER_TIMEOUT)
         communicator.abort()
+
+
+def launch_that_connects_ends_at_its_timeout() -> None:
+    """With ``nccl2``, quorum mode aborts only between launches. A launch without its peer must return or raise."""
+    store = dist.distributed_c10d._get_default_store()
+    device = torch.device("cuda", torch.cuda.current_device())
+    communicator = Communicator(dist.PrefixStore("replicas", store), dist.get_rank(), 2, device)
+    communicator.all_reduce(torch.ones(1, device=device), dist.ReduceOp.SUM)
+    torch.cuda.synchronize()
+    if dist.get_rank() == 0 and hasattr(dist, "ProcessGroupNCCL2"):
+        communicator.timeout = timedelta(seconds=1)
+        try:
+            communicator.all_reduce(torch.ones(1 << 20, device=device), dist.ReduceOp.SUM)
+        except RuntimeError as error:
+            assert classify_exception(type_name=type(error).__name__, message=str(error)).weight == "secondary", error
+    store.set(f"launched {dist.get_rank()}", "yes")
+    store.wait(["launched 0", "launched 1"], PEER_TIMEOUT)
+    communicator.abort()
+    torch.cuda.synchronize()
+
+
+def abort_waits_for_a_busy_gpu() -> None:
+    """The watchdog therefore cannot end a worker whose GPU hangs. lmres names that worker either way."""
+    group = dist.new_group()
+    values = torch.ones(4, device="cuda")
+    dist.all_reduce(values, group=group)
+    torch.cuda.synchronize()
+    store = dist.distributed_c10d._get_default_store()
+    if dist.get_rank() == 0:
+        kernel_end = launch_long_kernel()
+        dist.all_reduce(values, group=group)
+        group.abort()
+        assert kernel_end.query(), "the abort has returned before the GPU reached the collective"
+        store.set("aborted", "yes")
+    store.wait(["aborted"], PEER_TIMEOUT)
+    os._exit(0)
+
+
+def pair_check_runs_on_each_gpu() -> None:
+    """The ranks swap their GPUs, which a group that is split from the default group would refuse."""
+    store = dist.PrefixStore("pair", dist.distributed_c10d._get_default_store())
+    own = torch.cuda.current_device()
+    device = torch.device("cuda", (1 - dist.get_rank()) % torch.cuda.device_count())
+    backend = pair_process._create_backend(store, dist.get_rank(), device)
+    values = torch.ones(4, device=device)
+    backend.allreduce([values], dist.AllreduceOptions()).wait()
+    assert values[0].item() == 2
+    torch.cuda.set_device(own)
+    dist.barrier()
 
 
 def _short_lived_group() -> dist.ProcessGroup:

@@ -23,6 +23,22 @@ def recorder_completes_entries_without_further_launches() -> None:
     assert not DEVICE.problem(), DEVICE.problem()
 
 
+def cpu_collectives_take_no_numbers_of_the_gpu() -> None:
+    for device in ("cuda", "cpu", "cpu", "cuda"):
+        dist.all_reduce(torch.ones(3, device=device))
+    assert [op.number for op in DEVICE.operations()] == [1, 2], DEVICE.operations()
+
+
+def blocking_wait_keeps_the_counters_or_the_recorder_is_refused() -> None:
+    dist.all_reduce(torch.ones(3, device="cuda"))
+    before = DEVICE.counters()
+    for _ in range(2):
+        dist.all_reduce(torch.ones(3, device="cuda"))
+    if not DEVICE.problem():
+        assert DEVICE.counters() != before
+        _wait_for("the end of all entries", lambda: all(op.has_ended for op in DEVICE.operations()))
+
+
 def batch_of_sends_is_pending_and_no_collective() -> None:
     values = _connected_values()
     store = dist.distributed_c10d._get_default_store()
