@@ -38,10 +38,10 @@ from lmres.rendezvous.agent.peer_monitor import MAX_FRAME_BYTES
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.plan import sanitize_text
 from lmres.system.addresses import current_addresses
-from lmres.system.networks import is_own
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader, frame
 from lmres.system.handshake import PEERS, perform_handshake
+from lmres.system.networks import is_own
 from lmres.system.sockets import run_in_daemon_thread
 
 T = TypeVar("T")
