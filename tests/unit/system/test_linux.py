@@ -106,7 +106,7 @@ def test_a_heartbeat_ends_with_its_process_on_a_kernel_without_pidfds() -> None:
 
 def test_no_mapping_of_a_segment_is_part_of_a_core_dump() -> None:
     segment = Segment(100, name="undumped")
-    with segment.view(), mapped.map_writable(segment.fd, 100), mapped._map_readonly(segment.fd, 100):
+    with segment.view(), mapped.map_writable(segment.fd, 100), mapped.map_readonly(segment.fd, 100):
         flags = re.findall(r"memfd:undumped.*?VmFlags:([^\n]*)", Path("/proc/self/smaps").read_text(), re.DOTALL)
     segment.close()
     assert ["dd" in each.split() for each in flags] == [True] * 3
