@@ -182,7 +182,8 @@ def _digest(secret: Secret | None, header: bytes) -> bytes:
 def allocate_prefaulted(size: int) -> torch.Tensor:
     """Allocate ``size`` bytes and touch every page, because page faults would take longer than filling the buffer."""
     memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
-    memory.madvise(mmap.MADV_DONTDUMP)
+    with contextlib.suppress(OSError):  # a sandbox may lack this advice
+        memory.madvise(mmap.MADV_DONTDUMP)
     with contextlib.suppress(OSError):  # not every kernel supports huge pages
         memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
     tensor = torch.frombuffer(memory, dtype=torch.uint8)
