@@ -21,14 +21,14 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(BATCH, BATCH))
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-2, momentum=0.5)
 sampler = DistributedSampler(range(ROWS))
 loader = DataLoader(range(ROWS), batch_size=BATCH, sampler=sampler, num_workers=int(os.environ.get("WORKERS", "0")))
-sys.steps_run = 0  # where no restore reaches
+sys.steps_run = []  # a restore reaches only the numbers in an installed module
 
 
 def note(step, rows, loss, total):
     digest = hashlib.sha256(model.module.weight.detach().numpy().tobytes()).hexdigest()[:12]
     found = {"step": step, "digest": digest, "rows": rows.tolist(), "loss": loss, "total": total}
     with open(f"{out}/{dist.get_rank()}.jsonl", "a") as notes:
-        notes.write(json.dumps(found | {"pid": os.getpid(), "run": sys.steps_run}) + "\n")
+        notes.write(json.dumps(found | {"pid": os.getpid(), "run": len(sys.steps_run)}) + "\n")
 
 
 def train(step):
@@ -44,7 +44,7 @@ def train(step):
             optimizer.step()
             step, value = step + 1, loss.item()
             total += value
-            sys.steps_run += 1
+            sys.steps_run.append(step)
             note(step, rows, value, total)
             told = torch.tensor(int(Path(out, "stop").exists()))
             dist.all_reduce(told, dist.ReduceOp.MAX)
