@@ -7,6 +7,7 @@ describes the protocol and its invariant.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple, dataclass, fields, replace
 from enum import IntEnum
@@ -27,6 +28,8 @@ MAX_GROUPS = 64
 """The maximum number of process groups in a program."""
 ANY_SLOT = -1
 """A replica that joins with this slot gets the lowest free one."""
+NO_TIMELINE = 0
+"""The timeline id of a state that is not from a snapshot, or whose snapshot is older than format 14."""
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 
@@ -202,6 +205,7 @@ class MemberProgress:
         held_state: The kind of state that the member holds.
         can_donate: Whether the state is at a step boundary, so that it can heal a joining replica.
         step: The step of that state.
+        timeline_id: The timeline to which that state belongs (see ``continued_timeline_id``).
         is_between_syncs: Whether the member has taken local steps since the last synchronization. It can then donate
             only the program's variables.
         is_in_loop: Whether the member is a joining replica that has already run its setup alone.
@@ -214,6 +218,7 @@ class MemberProgress:
     held_state: HeldState
     can_donate: bool
     step: int
+    timeline_id: int = NO_TIMELINE
     is_between_syncs: bool = False
     is_in_loop: bool = False
     variables_only: bool = False
@@ -314,6 +319,23 @@ def donor_timeout_s(progress: Sequence[MemberProgress], min_timeout_s: float) ->
     return min(STOPPED_MEMBER_TIMEOUT_S, max(min_timeout_s, *(member.donor_timeout_ms / 1000 for member in progress)))
 
 
+def continued_timeline_id(epoch: Epoch, progress: Sequence[MemberProgress]) -> int:
+    """Return the id of the timeline in which the participants of ``epoch`` train after their reconciliation.
+
+    A timeline is a sequence of steps during which some member always has the live training state. Each start or resume
+    of all replicas begins a new timeline, because it may repeat steps with other results.
+
+    The id is a positive 64-bit integer. Its high bits are the epoch's number, so a later timeline of the same job has a
+    higher id. Its low bits are a hash of the members' incarnations, because the next job counts its epochs from 1.
+    """
+    for member in progress:
+        if member.held_state is HeldState.TRAINED:
+            return member.timeline_id
+    incarnations = " ".join(member.life for member in epoch.members)
+    digest = hashlib.sha256(incarnations.encode()).digest()
+    return int.from_bytes((epoch.number % 2**23).to_bytes(3, "big") + digest[:5], "big")
+
+
 def plan_reconciliation(progress: Sequence[MemberProgress]) -> ReconciliationPlan:
     """Decide which members participate in the new epoch, and which results and states they must transfer.
 
@@ -341,8 +363,9 @@ def plan_reconciliation(progress: Sequence[MemberProgress]) -> ReconciliationPla
 
     up_to_date = [i for i, member in enumerate(progress) if member.held_state is best_state]
     if best_state is not HeldState.TRAINED:
-        newest_step = max(progress[i].step for i in up_to_date)
-        up_to_date = [i for i in up_to_date if progress[i].step == newest_step]
+        # Snapshots of the same step hold different weights if they belong to different timelines.
+        newest = max((progress[i].step, progress[i].timeline_id) for i in up_to_date)
+        up_to_date = [i for i in up_to_date if (progress[i].step, progress[i].timeline_id) == newest]
     if best_state is HeldState.INITIAL:
         up_to_date = up_to_date[:1]
 

@@ -34,7 +34,7 @@ from lmres.quorum.collectives.reductions import Reduction, ReductionBatch
 from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.endpoint import connect_replica, leave_quorum, resolve_placement
-from lmres.quorum.epoch import HeldState
+from lmres.quorum.epoch import NO_TIMELINE, HeldState
 from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
 from lmres.quorum.state_sizes import HealMemory, publish_state_sizes
@@ -455,6 +455,7 @@ class Manager:
                 if self._switch is not None and self._switch.is_trial_end(state.step):
                     self._snapshots.check_trial()
                     self._switch.end_trial()
+                self._snapshots.timeline_id = replicas.timeline_id
                 self._snapshots.on_boundary(state.step)
             if not self._has_published_sizes:
                 self._has_published_sizes = True
@@ -486,6 +487,7 @@ class Manager:
             received = replicas.rejoin(state.step)
         else:
             held_state = self._initial_held_state
+            timeline_id = NO_TIMELINE
             min_replicas = None
             worker = agent_link.current()
             if worker is not None and worker.manager_handoff is not None and state.state_dict_fns:
@@ -493,6 +495,7 @@ class Manager:
                 if self._snapshots.load(state.step, state.load, self._wrapped_optimizers):
                     # With STORED, this replica would continue alone after the quorum has finished training.
                     held_state = HeldState.IDENTICAL
+                    timeline_id = self._snapshots.timeline_id
                 self._switch = VersionSwitch(replicas, self._connection.store.store, self._connection.keys)
                 min_replicas = self._switch.wait_for_start()
             self._wrapped_optimizers = []
@@ -503,7 +506,9 @@ class Manager:
             heal_memory, self._heal_memory = self._heal_memory, None
             assert heal_memory is not None
             with heal_memory.joining(optimizers) as buffers:
-                request = JoiningQuorum(held_state=held_state, min_replicas=min_replicas, recv_buffer=buffers)
+                request = JoiningQuorum(
+                    held_state=held_state, timeline_id=timeline_id, min_replicas=min_replicas, recv_buffer=buffers
+                )
                 received = replicas.join(request, state.step, allow_fresh_start=has_lighthouse)
 
         self._phase = _Phase.JOINED

@@ -28,6 +28,8 @@ from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.settings import ResumeSettings
 
+TIMELINE_ID_KEY = "quorum_timeline_id"
+"""Key in ``learned`` for the id of the quorum's timeline. Present in snapshots since format 14."""
 _NO_VAULT_SETTINGS = ResumeSettings(
     vault="",
     run_id="",
@@ -259,6 +261,17 @@ class ReplicaEngine:
         )
         self._attachment.checkpointer.replays.set_player(replayer)
         return ReplayControl(replayer)
+
+    def read_stored_timeline_id(self) -> int | None:
+        """Return the timeline id in ``stored_snapshot``, or None if there is no snapshot or it has no id."""
+        if self.stored_snapshot is None:
+            return None
+        timeline_id: int | None = SnapshotReader(self.stored_snapshot).metadata.learned.get(TIMELINE_ID_KEY)
+        return timeline_id
+
+    def set_timeline_id(self, timeline_id: int) -> None:
+        """Store this id with all later snapshots. Call this after ``resume_together`` or ``catch_up``."""
+        self._engine.learned[TIMELINE_ID_KEY] = timeline_id
 
     def ignore_snapshot_until(self, step: int) -> None:
         """Heal without the stored snapshot if it is not newer than ``step``, because another code version took it."""

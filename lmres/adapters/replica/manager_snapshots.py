@@ -41,6 +41,7 @@ from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.messages import Seal
 from lmres.system.advice import option_names
 
+_TIMELINE_KEY = "quorum_timeline"
 _HYPERPARAMETERS_KEY = "hyperparameters"
 _UPDATE_DIFFERS = "lmres.errors.UpdateDiffers"
 _STATE_KEY = "manager"
@@ -62,6 +63,9 @@ class ManagerSnapshots:
         session: The connection to the agent.
         get_state: Returns the program's state dict.
         all_reduce_max: Computes the maximum of a value over the ranks of this replica group.
+
+    Attributes:
+        timeline_id: The id of the quorum's timeline, which ``load`` reads and each snapshot stores. 0 if it is unknown.
     """
 
     def __init__(
@@ -69,6 +73,7 @@ class ManagerSnapshots:
     ) -> None:
         self._settings, self.counter = session.manager_handoff
         session.set_manager_handoff(None)  # only for the first Manager, because a later one counts different steps
+        self.timeline_id = 0
         self._session = session
         self._get_state = get_state
         self._reporter = Reporter(session)
@@ -128,6 +133,8 @@ class ManagerSnapshots:
             return False
 
         self._step = 0
+        timeline = values.decode(dict(loaded.meta["states"]).get(_TIMELINE_KEY), lambda item, _: loaded.tensors[item])
+        self.timeline_id = timeline["id"] if timeline else 0
         if self._settings.is_update:
             self._load_for_update(functools.partial(load_state, state), loaded, stored)
         else:
@@ -267,7 +274,9 @@ class ManagerSnapshots:
 
         stateful = SimpleNamespace(state_dict=get_state, load_state_dict=self.load)
         hyperparameters = SimpleNamespace(state_dict=self._hyperparameters.state_dict, load_state_dict=self.load)
-        snapshot = collect(TrainingState(states={_STATE_KEY: stateful, _HYPERPARAMETERS_KEY: hyperparameters}))
+        timeline = SimpleNamespace(state_dict=lambda: {"id": self.timeline_id}, load_state_dict=self.load)
+        states = {_STATE_KEY: stateful, _HYPERPARAMETERS_KEY: hyperparameters, _TIMELINE_KEY: timeline}
+        snapshot = collect(TrainingState(states=states))
         shared = TensorItem(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
         snapshot = replace(snapshot, shared=(shared,))
         layout = plan_layout(snapshot)

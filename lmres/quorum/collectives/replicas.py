@@ -51,9 +51,11 @@ from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import CollectiveGate, Contributors, UnitTracker
 from lmres.quorum.epoch import (
     MAX_GROUPS,
+    NO_TIMELINE,
     HeldState,
     MemberProgress,
     StateLost,
+    continued_timeline_id,
     has_mixed_phases,
     joiner_is_ahead,
     joining_members,
@@ -143,12 +145,14 @@ class _ReconciliationOutcome:
         received: The state or variables that the donor sent, if any.
         source: The progress of the member whose state this process must load, or None if it loads no state.
         any_skipping: Whether any member was skipping its step.
+        timeline_id: The timeline in which the participants continue.
     """
 
     has_joined: bool = False
     received: object = None
     source: MemberProgress | None = None
     any_skipping: bool = False
+    timeline_id: int = NO_TIMELINE
 
 
 class QuorumSession:
@@ -168,6 +172,7 @@ class QuorumSession:
     Attributes:
         rank: The rank of this process within its replica.
         step: The number of completed steps at the last step boundary.
+        timeline_id: The timeline in which this process trains. Each of its snapshots must store this id.
         can_donate: Whether the training state is unchanged since the step boundary at which all members enter the
             newest epoch, so that a joining replica can be healed from it.
         awaits_variables: Whether this joining process has requested the program's variables, and not received them yet.
@@ -192,6 +197,7 @@ class QuorumSession:
         self.rank = membership.rank
         self.state: ReplicaState = NotJoined()
         self.step = 0
+        self.timeline_id = NO_TIMELINE
         self.compare_interval = 1
         self.can_donate = False
         self.awaits_variables = False
@@ -657,6 +663,7 @@ class QuorumSession:
         if self.ranks.size == 1 or not outcome.any_skipping:
             self.connector.entered.close_agreement()
         if self.connector.entered.is_participating:
+            self.timeline_id = outcome.timeline_id
             self._continue_from(outcome.source)
         self._is_reconfiguring = False
         return outcome.received
@@ -759,6 +766,7 @@ class QuorumSession:
             received=received,
             source=source,
             any_skipping=any(member.held_state is HeldState.SKIPPING for member in progress),
+            timeline_id=continued_timeline_id(connected.epoch, progress),
         )
 
     def _local_progress(self) -> MemberProgress:
@@ -768,6 +776,7 @@ class QuorumSession:
             held_state=HeldState.TRAINED,
             can_donate=self.can_donate,
             step=self.step,
+            timeline_id=self.timeline_id,
             is_between_syncs=self._is_between_syncs,
             compare_interval=self.compare_interval,
             donor_timeout_ms=round(self.state_transfer.requested_timeout_s * 1000),
@@ -776,7 +785,11 @@ class QuorumSession:
         if not isinstance(state, JoiningQuorum):
             return progress
         return replace(
-            progress, held_state=state.held_state, is_in_loop=state.is_in_loop, variables_only=state.variables_only
+            progress,
+            held_state=state.held_state,
+            timeline_id=state.timeline_id,
+            is_in_loop=state.is_in_loop,
+            variables_only=state.variables_only,
         )
 
     def _check_members(self, connected: ConnectedEpoch, progress: Sequence[MemberProgress]) -> None:

@@ -12,7 +12,7 @@ import torch
 from lmres.quorum.collectives.buffers import ReceiveBuffers
 from lmres.quorum.collectives.direct_link import HealAddresses
 from lmres.quorum.collectives.nccl import NcclAvailability
-from lmres.quorum.epoch import HeldState, MemberProgress
+from lmres.quorum.epoch import NO_TIMELINE, HeldState, MemberProgress
 from lmres.system.time_limit import TimeLimit
 
 
@@ -55,6 +55,7 @@ class JoiningQuorum:
 
     Attributes:
         held_state: The kind of training state that the process already has.
+        timeline_id: The timeline id in the snapshot from which that state comes.
         min_replicas: The number of members to wait for. Overrides ``QuorumConfig.min_replicas``.
         is_in_loop: Whether the program has run its setup alone. If so, the process participates only after
             ``QuorumSession.start_participating``.
@@ -64,6 +65,7 @@ class JoiningQuorum:
     """
 
     held_state: HeldState = HeldState.NOTHING
+    timeline_id: int = NO_TIMELINE
     min_replicas: int | None = None
     is_in_loop: bool = False
     variables_only: bool = False

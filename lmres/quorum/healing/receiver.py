@@ -25,7 +25,7 @@ from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.collectives.transport import allocate_prefaulted
 from lmres.quorum.collectives.units import UnitTracker
-from lmres.quorum.epoch import HeldState, StateLost
+from lmres.quorum.epoch import NO_TIMELINE, HeldState, StateLost
 from lmres.quorum.healing.sender import TrainingRecords
 
 log = logging.getLogger("lmres")
@@ -62,6 +62,7 @@ class HealReceiver:
         self._records = records
         self._setup_results = setup_results
         self._snapshot = engine.stored_snapshot
+        self._snapshot_timeline_id = engine.read_stored_timeline_id() or NO_TIMELINE
         self._last_state: DonorState | None = None
         self._recv_buffer: torch.Tensor | None = None
         self._num_catch_ups = 0
@@ -83,6 +84,7 @@ class HealReceiver:
             os._exit(RESTART_EXIT_CODE)
         self._replicas.disallow_donation()  # the program has no state yet
         self._engine.resume_together(self, received)
+        self._engine.set_timeline_id(self._replicas.timeline_id)
 
     def join_running_quorum(self) -> None:
         """Arrange for the program to run its setup alone, and then to join a quorum that has already started."""
@@ -180,6 +182,7 @@ class HealReceiver:
         self._recv_buffer = None
         self._replicas.disallow_donation()
         self._replicas.start_participating()
+        self._engine.set_timeline_id(self._replicas.timeline_id)
 
     def _join(self, request: JoiningQuorum) -> DonorState | None:
         """Join the quorum, offering the stored snapshot if there is one. Return the donor's state, if any."""
@@ -196,7 +199,9 @@ class HealReceiver:
                     parts.append(torch.empty(0, device="cpu"))
             return DonorState(snapshot.step, tuple(parts))
 
-        request = replace(request, held_state=HeldState.STORED, load_snapshot=load_snapshot)
+        request = replace(
+            request, held_state=HeldState.STORED, timeline_id=self._snapshot_timeline_id, load_snapshot=load_snapshot
+        )
         return self._request_state(lambda: self._replicas.join(request, snapshot.step))
 
     def _request_state(self, send_request: Callable[[], object]) -> DonorState | None:

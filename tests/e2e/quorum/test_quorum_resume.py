@@ -1,5 +1,6 @@
 """``mode: quorum``: a new replica repeats no step, and keeps its own share of the data."""
 
+import json
 import os
 import shutil
 import signal
@@ -11,6 +12,9 @@ from typing import Any
 import pytest
 from torch.utils.data import BatchSampler, DistributedSampler
 
+from lmres.adapters.capture.layout import read
+from lmres.adapters.replica.engine import TIMELINE_ID_KEY
+from lmres.export.directory import CheckpointDirectory
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
 from tests.e2e.kit.replicas import Run, training
@@ -48,6 +52,20 @@ def first_after(run: Run, rank: int, *victims: int) -> dict[str, Any]:
     """Return the first note of the process that came after these."""
     run.wait_back(rank, *victims)
     return next(note for note in run.notes(rank) if note["pid"] not in victims)
+
+
+def stored_timeline_ids(states: Path) -> list[int]:
+    """Return the timeline id in the newest checkpoint of each replica."""
+    directory = CheckpointDirectory(str(states))
+    newest = {step.run_id: step for step in sorted(directory.steps(), key=lambda step: step.key.step)}
+    ids = []
+    for step in newest.values():
+        with directory.source(step) as source:
+            own = memoryview(bytearray(source.snapshot_info(0).own.length))
+            source.read(0, "own", 0, own)
+        metadata = json.loads(read(own, memoryview(b""), own_only=True).meta["extra"])
+        ids.append(metadata["learned"][TIMELINE_ID_KEY])
+    return ids
 
 
 def check_sought(note: dict[str, Any]) -> None:
@@ -100,15 +118,21 @@ def test_the_next_job_seeks_the_same_step_on_all_replicas(tmp_path: Path, resume
         for node in run.agents.nodes.values():
             node.signal(signal.SIGTERM)
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [1, 1]
+    first_ids = stored_timeline_ids(states)
+    assert first_ids[0] == first_ids[1]
     for folder in sorted(states.iterdir())[files:]:
         shutil.rmtree(folder)
     shutil.copytree(tmp_path / "first" / "notes", tmp_path / "next" / "notes")
+    settings["more"] = f"durable: {{directory: {states}, interval_steps: 20, keep: 1000}}"
     with aged(tmp_path / "next", resume, **settings) as run:
         run.lost = pids
         notes = [first_after(run, rank, *pids) for rank in range(2)]
         check_sought(notes[0])
         assert notes[0]["step"] == notes[1]["step"]
+        wait_until("new checkpoints", lambda: sum(found != first_ids[0] for found in stored_timeline_ids(states)) == 2)
         run.end()
+    next_ids = stored_timeline_ids(states)
+    assert next_ids[0] == next_ids[1] != first_ids[0]
 
 
 @pytest.mark.parametrize(("trainer", "is_lost"), [("lightning", False), ("transformers", True)])

@@ -37,12 +37,12 @@ def _patch(owner: object, name: str, new: object) -> Patch:
 
 PLANTED: dict[str, tuple[Patch, str, int]] = {
     "any_plan_stops_all": (_patch(Agent, "_worker_commands", _stop_for_any_plan), "groups_apart", 2),
-    "one_group_ends_the_run": (_patch(GroupRules, "donors", ()), "groups_apart", 10),
-    "drained_without_asking": (_patch(GroupRules, "_request_leave", _drain_at_once), "last_state_stays", 43),
+    "one_group_ends_the_run": (_patch(GroupRules, "donors", ()), "groups_apart", 52),
+    "drained_without_asking": (_patch(GroupRules, "_request_leave", _drain_at_once), "last_state_stays", 72),
     "the_last_one_leaves": (
         _patch(epoch, "leaving_members", lambda now, present: tuple(i for i in present if now.members[i].leaves)),
         "last_state_stays",
-        43,
+        72,
     ),
     "replicas_count_their_stop": (_patch(SilenceTimer, "is_expired", _on_plain_clock), "stops_are_no_silence", 29),
     "agents_count_their_stop": (
@@ -56,7 +56,7 @@ PLANTED: dict[str, tuple[Patch, str, int]] = {
         "newest_state_wins",
         60,
     ),
-    "the_last_sender_gives_up": (_patch(epoch, "has_alternative_donor", lambda *_: True), "newest_state_wins", 32),
+    "the_last_sender_gives_up": (_patch(epoch, "has_alternative_donor", lambda *_: True), "newest_state_wins", 8),
     "sender_has_no_limit": (_patch(epoch, "donor_timeout_s", lambda *_: 1e9), "hand_overs_end", 12),
     "newcomer_spares_any_sender": (_patch(epoch, "eviction_timeout_s", lambda **_: 45.0), "hand_overs_end", 16),
     "variables_only_at_averages": (
@@ -64,6 +64,7 @@ PLANTED: dict[str, tuple[Patch, str, int]] = {
         "prompt_return",
         76,
     ),
+    "all_timelines_are_equal": (_patch(epoch, "continued_timeline_id", lambda *_: epoch.NO_TIMELINE), "one_result", 97),
 }
 """Name to patch, invariant, and the seed at which the search begins: the one that found the bug last time."""
 MUTANTS = {name: patch for name, (patch, _, _) in PLANTED.items()}

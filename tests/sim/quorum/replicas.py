@@ -63,6 +63,7 @@ class Replica:
     variable_requests: int = 0
     least: int = 1
     step: int = 0
+    timeline_id: int = rules.NO_TIMELINE
     state: str = "new"
     is_stopped: bool = False
     is_blocked: bool = False
@@ -104,7 +105,8 @@ class Replicas:
         """The last epoch, the sender, the other replicas with the state, and the limit in seconds."""
         self._by_workers: dict[Workers, Replica] = {}
         self._running: list[Replica] = []
-        self._captured: dict[tuple[int, SnapshotKey], str] = {}
+        self._captured: dict[tuple[int, SnapshotKey], tuple[str, int]] = {}
+        """The state and the timeline id in each snapshot of each group."""
         self._trained: set[Group] = set()
         self._epoch: Epoch | None = None
         self._met: Epoch | None = None
@@ -269,7 +271,7 @@ class Replicas:
         replica.phase, replica.holds, replica.least = "member", holds, least
         if stored is not None and stored.step:
             replica.holds, replica.step = HeldState.STORED, stored.step
-            replica.state = self._captured[replica.group, stored]
+            replica.state, replica.timeline_id = self._captured[replica.group, stored]
         self._put(rules.add_member(self._epoch, EpochMember(slot=replica.group, life=replica.life, pulses=("",))))
 
     def _watch(self, replica: Replica) -> None:
@@ -362,6 +364,7 @@ class Replicas:
         self.present = [members[i] for i in agreed.participants if members[i].phase == "member"]
         self.step = first.step
         for replica in self.present:
+            replica.timeline_id = rules.continued_timeline_id(epoch, progress)
             replica.holds, replica.is_in_loop, replica.least = HeldState.TRAINED, False, self.world.quorum.min_replicas
         self.world.log(f"epoch {epoch.number}: {[r.life for r in self.present]} go on from step {self.step}")
         if is_start and self.world.quorum.world == "fixed":
@@ -377,6 +380,7 @@ class Replicas:
             held_state=replica.holds,
             can_donate=True,
             step=replica.step,
+            timeline_id=replica.timeline_id,
             is_between_syncs=replica.holds is HeldState.TRAINED and replica.step % self.world.quorum.sync_every != 0,
             is_in_loop=replica.is_in_loop,
             variables_only=replica.holds < HeldState.TRAINED and replica.variable_requests > 0,
@@ -454,6 +458,7 @@ class Replicas:
                 process.stepped = Stepped(generation=workers.generation, node_id="", incarnation="", step=self.step)
                 process.wake(1)
             if workers.vault is not None:
-                self._captured[replica.group, SnapshotKey(self.step, workers.vault.origin)] = replica.state
+                key = SnapshotKey(self.step, workers.vault.origin)
+                self._captured[replica.group, key] = replica.state, replica.timeline_id
                 if is_captured:
                     workers.vault.capture(self.step)

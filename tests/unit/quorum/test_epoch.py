@@ -6,12 +6,14 @@ import pytest
 
 from lmres.errors import RecordError
 from lmres.quorum.epoch import (
+    NO_TIMELINE,
     HeldState,
     MemberProgress,
     ReconciliationPlan,
     ResultTransfer,
     StateLost,
     add_member,
+    continued_timeline_id,
     has_lost_member,
     is_outdated,
     joining_members,
@@ -199,6 +201,40 @@ def test_replicas_that_begin_alike_may_have_loaded_different_checkpoints() -> No
     assert plan_reconciliation([first, newest, first]) == ReconciliationPlan(
         result_transfers=(), participants=(0, 1, 2), donor=1, receivers=(0, 2)
     )
+
+
+def state_of(holds: HeldState, step: int, timeline_id: int) -> MemberProgress:
+    return MemberProgress(held_state=holds, can_donate=True, step=step, timeline_id=timeline_id, finished_units=())
+
+
+@pytest.mark.parametrize("holds", [HeldState.STORED, HeldState.IDENTICAL])
+@pytest.mark.parametrize(
+    ("snapshots", "donor", "receivers"),
+    [
+        pytest.param([(30, 5), (30, 5), (30, 5)], None, (), id="one timeline"),
+        pytest.param([(30, NO_TIMELINE)] * 3, None, (), id="no ids"),
+        pytest.param([(30, 5), (30, 8), (30, 8)], 1, (0,), id="two timelines"),
+        pytest.param([(30, NO_TIMELINE), (30, NO_TIMELINE), (30, 8)], 2, (0, 1), id="a timeline after an upgrade"),
+        pytest.param([(20, 8), (30, 5), (20, 8)], 1, (0, 2), id="a later step of an earlier timeline"),
+    ],
+)
+def test_only_the_newest_snapshots_of_one_timeline_are_up_to_date(
+    holds: HeldState, snapshots: list[tuple[int, int]], donor: int | None, receivers: tuple[int, ...]
+) -> None:
+    assert plan_reconciliation([state_of(holds, *snapshot) for snapshot in snapshots]) == ReconciliationPlan(
+        result_transfers=(), participants=(0, 1, 2), donor=donor, receivers=receivers
+    )
+
+
+def test_a_timeline_continues_only_while_a_member_has_the_live_state() -> None:
+    stored = state_of(HeldState.STORED, 30, 8)
+    assert continued_timeline_id(epoch(0, 1), [stored, state_of(HeldState.TRAINED, 20, 5)]) == 5
+
+    first = continued_timeline_id(epoch(0, 1, number=2), [stored, stored])
+    later = continued_timeline_id(epoch(0, 1, number=2**23 - 1), [stored, stored])
+    next_job = Epoch(number=2, members=(replica(0, "next 0"), replica(1, "next 1")))
+    assert NO_TIMELINE < first < later < 2**63
+    assert continued_timeline_id(next_job, [stored, stored]) not in (first, stored.timeline_id)
 
 
 def test_a_lost_state_is_an_error() -> None:
