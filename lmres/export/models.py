@@ -20,6 +20,7 @@ import msgspec
 from lmres.adapters.capture.program import WRAPPED_MODULE_NAMES
 from lmres.adapters.capture.state import StateDictInfo
 from lmres.adapters.capture.stored import RootMeta, StoredMeta
+from lmres.adapters.spi.registry import flattened_by, sharded_by
 from lmres.errors import ConfigError
 from lmres.export.stages import LazyTensor, PipelineStages, Stage, StageItem
 from lmres.system.formatting import join_truncated
@@ -246,8 +247,8 @@ def _unsupported_reason(root: RootMeta, naming: StateDictInfo, parameters: Seque
     parts = (part for path, _ in root["parameters"] for part in path.split("."))
     if naming.slices is None and any(part in _FSDP1_NAMES for part in parts):
         return "FSDP1 stored the parameters as flattened shards of unknown position"
-    if root["class"] == "DeepSpeedEngine" and all(len(parameter.shape) == 1 for parameter in parameters):
-        return "DeepSpeed's ZeRO 3 stores the parameters as flattened shards"
+    if (label := flattened_by(root["class"])) and all(len(parameter.shape) == 1 for parameter in parameters):
+        return f"{label} stores the parameters as flattened shards"
     return ""
 
 
@@ -398,7 +399,7 @@ def _parameter_names(
     optimizer = stage.meta["optimizers"][index]
     first_layout = _optimizer_layout(stage.meta, index)
     is_sharded = any(_optimizer_layout(stages.stored.header(rank).meta, index) != first_layout for rank in stage.ranks)
-    if optimizer["class"] == "ZeroRedundancyOptimizer" or is_sharded:
+    if sharded_by(optimizer["class"]) or is_sharded:
         raise ConfigError(
             f"{label} is sharded across ranks, as with ZeRO, and lmres cannot merge it; {_MODEL_ONLY_HINT}"
         )

@@ -9,6 +9,7 @@ from pathlib import Path
 from torch.utils._pytree import tree_leaves
 
 from lmres.adapters.capture.tensors import DTYPE_NAMES, SAFETENSORS_CODES, readonly_view
+from lmres.adapters.frameworks import builtin
 from lmres.errors import ConfigError
 from lmres.export.models import ExportableModel, choose_model, optimizer_state_dict
 from lmres.export.stages import LazyTensor, PipelineStages
@@ -51,6 +52,7 @@ def export(
         ConfigError: If the step cannot be exported with these options.
         VaultError: If reading or writing fails.
     """
+    builtin.register()  # the adapters interpret the stored class names
     linux.set_mmap_threshold(1 << 20)  # otherwise freed tensors would fragment the heap
     stages = PipelineStages(source, only_rank=rank)
     with stages.stored.verify_on_error():  # a damaged header must not be reported as a layout that cannot be exported

@@ -132,7 +132,7 @@ FEATURES = {
     "frameworks": Feature(
         "Transformers, Accelerate, Lightning, DeepSpeed, Megatron Core, TorchTitan, trackers and user adapters",
         """*/adapters/frameworks */adapters/megatron */adapters/registry */adapters/user_adapter
-        */adapters/engine_interfaces */adapters/untested_version""",
+        */adapters/engine_interfaces */adapters/untested_version */adapters/framework_names""",
     ),
     "gpu": Feature(
         "CUDA and NCCL, on the simulated GPU",

@@ -35,19 +35,12 @@ from lmres.adapters.capture.state import ItemMetadata, ShardSpec
 from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.adapters.capture.subclasses import primary_tensor
 from lmres.adapters.capture.tensors import REPLICATE, shard_spec_of
+from lmres.adapters.spi.registry import sharded_by
 from lmres.errors import CaptureError, ReshardRefused
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, donor_rank
 from lmres.gemini.reading import StepSource
 from lmres.system.formatting import pluralize
 
-_CUSTOM_SHARDING_FRAMEWORKS = {
-    "ZeroRedundancyOptimizer": "ZeroRedundancyOptimizer",
-    "FullyShardedDataParallel": "FSDP1",
-    "DeepSpeedEngine": "DeepSpeed",
-    "PipelineEngine": "DeepSpeed",
-    "Megatron's random generators": "Megatron",
-}
-"""Frameworks whose shards do not record their position, keyed by a class or state name that identifies them."""
 _GRADIENT_PREFIX = "grad."
 _MODEL_AND_OPTIMIZER_PREFIXES = ("r", "o")
 _FIRST_FORMAT_WITH_GRAPH = 5
@@ -91,8 +84,8 @@ class Resharding:
 
         classes = (entry["class"] for entry in (*donor.meta["roots"], *donor.meta["optimizers"]))
         for name in (*classes, *dict(donor.meta["states"])):
-            if name in _CUSTOM_SHARDING_FRAMEWORKS:
-                raise self.refusal(f"{_CUSTOM_SHARDING_FRAMEWORKS[name]} keeps shards that are not DTensors")
+            if label := sharded_by(name):
+                raise self.refusal(f"{label} keeps shards that are not DTensors")
 
         self._divisors = [divisor for divisor in range(1, self.old_world_size) if self.old_world_size % divisor == 0]
         self.loaded = donor

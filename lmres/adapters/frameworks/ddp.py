@@ -46,6 +46,7 @@ class Ddp(Framework):
     name = "ddp"
     packages: ClassVar = {"torch": "torch"}
     versions = (MIN_TORCH_VERSION, MAX_TORCH_VERSION)
+    sharded_by: ClassVar = {"ZeroRedundancyOptimizer": "ZeroRedundancyOptimizer"}
 
     def manages(self, module: Module) -> bool:
         return isinstance(module, DistributedDataParallel)

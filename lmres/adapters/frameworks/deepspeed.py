@@ -59,6 +59,9 @@ class DeepSpeed(Framework):
         *("pre_bwd_fn", "post_bwd_fn", "applied_pre_backward_ref_cnt", "_original_parameters", "_external_params"),
         "all_parameters",
     )
+    parallel_packages = ("deepspeed",)
+    sharded_by: ClassVar = {"DeepSpeedEngine": "DeepSpeed", "PipelineEngine": "DeepSpeed"}
+    flattened_by: ClassVar = {"DeepSpeedEngine": "DeepSpeed's ZeRO 3"}
 
     def manages(self, module: Module) -> bool:
         return hasattr(type(module), "zero_optimization_stage")

@@ -38,6 +38,7 @@ class Fsdp1(Framework):
     name = "fsdp1"
     packages: ClassVar = {"torch": "torch"}
     versions = (MIN_TORCH_VERSION, MAX_TORCH_VERSION)
+    sharded_by: ClassVar = {"FullyShardedDataParallel": "FSDP1"}
 
     def manages(self, module: Module) -> bool:
         return isinstance(module, getattr(sys.modules.get(_MODULE), "FullyShardedDataParallel", ()))

@@ -28,6 +28,7 @@ from lmres.adapters.variables import names
 from lmres.adapters.variables.scopes import treat_as_installed
 
 _MOE_PACKAGE = "megatron.core.transformer.moe"
+_RNG_STATE_NAME = "Megatron's random generators"
 _MATMUL_LAYER_NAMES = ("Linear", "Router")
 """Class name fragments that identify matmul layers. Megatron and Transformer Engine have no common base class."""
 _TORCH_LAYERS = (torch.nn.Embedding, torch.nn.LayerNorm, torch.nn.RMSNorm)
@@ -41,6 +42,8 @@ class Megatron(Framework):
     packages: ClassVar = {"megatron.core": "megatron-core"}
     versions = ("0.16", "0.21")
     cost = "exactness"
+    parallel_packages = ("megatron",)
+    sharded_by: ClassVar = {_RNG_STATE_NAME: "Megatron"}
 
     def manages(self, module: Module) -> bool:
         return "bucket_groups" in vars(module)
@@ -124,7 +127,7 @@ class Megatron(Framework):
 
         @patches.replacing(table.MEGATRON, module, "initialize_rng_tracker")
         def initialize_rng_tracker(*args: object, **kwargs: object) -> object:
-            self.keep(engine, "Megatron's random generators", _RngTrackerState(module, self.fit))
+            self.keep(engine, _RNG_STATE_NAME, _RngTrackerState(module, self.fit))
             self.keep(engine, "Megatron's losses of the experts", _ExpertLosses(self.fit))
             return original(*args, **kwargs)
 

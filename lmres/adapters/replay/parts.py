@@ -35,7 +35,14 @@ from lmres.adapters.replay.stand_ins import (
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.forms import SHARDED_REASON, TensorSpec, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of, is_layer_list, managed_modules, plain_layer_class
+from lmres.adapters.spi.registry import (
+    PLAIN_PYTORCH,
+    framework_of,
+    is_layer_list,
+    is_parallel_package,
+    managed_modules,
+    plain_layer_class,
+)
 from lmres.adapters.spi.side_effects import is_compiled
 
 MAX_PARAMETER_FRACTION = 0.25
@@ -49,7 +56,7 @@ _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "
 # The torch packages whose modules are replayed. Torch's other module classes are wrappers that act on their children.
 _TORCH_LAYER_PACKAGES = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
-_PARALLELISM_LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
+_PARALLEL_PACKAGES_WITHOUT_ADAPTER = frozenset({"fairscale", "apex", "horovod", "colossalai"})
 _DISTRIBUTED_TENSOR_CLASSES = frozenset({"DTensor", "AsyncCollectiveTensor"})
 """The tensor classes that tensor parallelism passes between modules."""
 _FSDP_ATTRIBUTES = ("_handle", "_flat_param", "_fsdp_wrapped_module")
@@ -523,7 +530,8 @@ def _check_wrapper(module: Module) -> str:
                 return SHARDED_REASON
             return f"{base.__name__} communicates with other ranks"
         is_torch_wrapper = import_path.startswith("torch.") and not import_path.startswith(_TORCH_LAYER_PACKAGES)
-        if import_path.partition(".")[0] in _PARALLELISM_LIBRARIES or is_torch_wrapper:
+        package = import_path.partition(".")[0]
+        if package in _PARALLEL_PACKAGES_WITHOUT_ADAPTER or is_parallel_package(package) or is_torch_wrapper:
             return f"{base.__name__} is not a plain module"
 
     if any(isinstance(value, _PROCESS_GROUP_TYPES) for value in attributes.values()):

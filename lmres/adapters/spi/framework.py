@@ -95,6 +95,12 @@ class Framework(ReleasedFramework):
     """The default cost of a patch: the guarantee that is lost if the patch is incompatible with the framework."""
     added_attributes: tuple[str, ...] = ()
     """The attributes that the framework adds to the modules of the program's model. Replay ignores them."""
+    parallel_packages: tuple[str, ...] = ()
+    """The top-level packages whose module classes may communicate with other ranks. Replay skips these classes."""
+    sharded_by: ClassVar[Mapping[str, str]] = {}
+    """Built-in adapters only: the stored class and state names that imply shards other than DTensors, with labels."""
+    flattened_by: ClassVar[Mapping[str, str]] = {}
+    """Built-in adapters only: the stored names of model classes that may flatten all parameters, with labels."""
 
     @functools.cached_property
     def fit(self) -> AdapterCompatibility:

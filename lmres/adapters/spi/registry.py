@@ -1,6 +1,6 @@
 """The registry of this process's framework adapters, and queries across all of them.
 
-The registry starts empty. Worker startup and ``lmres.enable`` fill it through ``frameworks.builtin.register``.
+The registry starts empty. Workers, ``lmres.enable`` and exports fill it through ``frameworks.builtin.register``.
 """
 
 import contextlib
@@ -57,6 +57,21 @@ def plain_layer_class(module: Module) -> type[Module] | None:
 def is_layer_list(module: Module) -> bool:
     """Return whether a module belongs to a framework, and only calls its children in order."""
     return any(framework.is_layer_list(module) for framework in _frameworks)
+
+
+def is_parallel_package(package: str) -> bool:
+    """Return whether the module classes of a top-level package may communicate with other ranks."""
+    return any(package in framework.parallel_packages for framework in _frameworks)
+
+
+def sharded_by(name: str) -> str:
+    """Return what keeps shards other than DTensors if a snapshot has this class or state name, or an empty string."""
+    return next((framework.sharded_by[name] for framework in _frameworks if name in framework.sharded_by), "")
+
+
+def flattened_by(name: str) -> str:
+    """Return what may have flattened the parameters of a model with this class name, or an empty string."""
+    return next((framework.flattened_by[name] for framework in _frameworks if name in framework.flattened_by), "")
 
 
 def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:

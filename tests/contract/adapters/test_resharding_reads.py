@@ -94,3 +94,21 @@ def test_some_rank_finds_a_replica_with_other_values(tmp_path: Path, is_reversed
     with pytest.raises(ReshardRefused, match=rf"\b{wrong}\b.* had different values"):
         for rank in range(7):
             resharding(Watched(tmp_path), rank, 7)
+
+
+def test_shards_of_unknown_position_are_refused(tmp_path: Path) -> None:
+    def model(class_name: str) -> TrainingState:
+        return TrainingState(roots=(type(class_name, (nn.Linear,), {})(2, 2),))
+
+    zero = type("ZeroRedundancyOptimizer", (torch.optim.SGD,), {})([torch.zeros(2)])
+    cases = [
+        ("DeepSpeed", model("DeepSpeedEngine")),
+        ("DeepSpeed", model("PipelineEngine")),
+        ("FSDP1", model("FullyShardedDataParallel")),
+        ("ZeroRedundancyOptimizer", TrainingState(roots=(nn.Linear(2, 2),), optimizers=(zero,))),
+        ("Megatron", TrainingState(roots=(nn.Linear(2, 2),), states={"Megatron's random generators": torch.zeros(2)})),
+    ]
+    for index, (label, state) in enumerate(cases):
+        kit.save_all(tmp_path / str(index), state, state)
+        with pytest.raises(ReshardRefused, match=f": {label} keeps shards that are not DTensors"):
+            resharding(Watched(tmp_path / str(index)), 0, 1)

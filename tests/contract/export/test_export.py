@@ -255,6 +255,21 @@ def test_a_replica_with_a_damaged_file_is_no_other_layout(tmp_path):
     lmres("export", tmp_path, "--to", tmp_path / "out", code=75)
 
 
+def test_a_new_process_knows_the_sharding_classes(tmp_path, monkeypatch):
+    engine = type("DeepSpeedEngine", (nn.ParameterList,), {})([torch.zeros(4)])
+    model = nn.Linear(3, 3)
+    zero = type("ZeroRedundancyOptimizer", (torch.optim.SGD,), {})(model.parameters())
+    states = {
+        "DeepSpeed's ZeRO 3 stores the parameters as flattened shards": TrainingState(roots=(engine,)),
+        "(ZeroRedundancyOptimizer) is sharded across ranks": TrainingState(roots=(model,), optimizers=(zero,)),
+    }
+    for index, (reason, state) in enumerate(states.items()):
+        kit.save(tmp_path / str(index), state)
+        monkeypatch.setattr(registry, "_frameworks", [])
+        found = lmres("export", tmp_path / str(index), "--to", tmp_path / "out", "--format", "dcp", code=64)
+        assert reason in found["error"]
+
+
 def test_an_optimizer_with_its_own_parameters_is_refused(export):
     model = nn.Linear(3, 3).bfloat16()
     state = TrainingState(
