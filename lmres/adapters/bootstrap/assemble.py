@@ -9,12 +9,9 @@ from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program.engine import ProgramEngine, ResumeListener
-from lmres.adapters.program.graphed_steps import GraphedSteps
-from lmres.adapters.program.limits import InternalTimeLimit
 from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.program.outputs import tensorboard
 from lmres.adapters.program.outputs.trackers import ExperimentTrackers
-from lmres.adapters.program.patches import ForwardPatch, patch_steps
 from lmres.adapters.resume.resumer import Failure, Resumer
 from lmres.adapters.runtime import agent_link, cuda_graphs
 from lmres.adapters.runtime.reporter import Reporter
@@ -24,6 +21,9 @@ from lmres.adapters.snapshots.pause import SNAPSHOTS_PER_PAUSE
 from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
 from lmres.adapters.snapshots.training_end import TrainingEndHandler
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
+from lmres.adapters.steps.graphed_steps import GraphedSteps
+from lmres.adapters.steps.limits import InternalTimeLimit
+from lmres.adapters.steps.patches import ForwardPatch, patch_steps
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier

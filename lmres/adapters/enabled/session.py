@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.capture import restore
+from lmres.adapters.capture import restore, rng_seeds
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.fingerprint import fingerprint
@@ -29,7 +29,6 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.interpose.tracing import TraceHandler, Tracing
 from lmres.adapters.numbers.inspection import has_nan
-from lmres.adapters.program import rng_seeds
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.session import Session, validate_state

@@ -18,8 +18,8 @@ from lmres.adapters.capture.collect import MASKED_PARAMETER_IDS
 from lmres.adapters.capture.program import named_tensors, sharded_parameters
 from lmres.adapters.capture.subclasses import primary_tensor
 from lmres.adapters.capture.tensors import is_finite, plain_tensor_ops, scalar
-from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.steps.registry import ProgramObjects
 from lmres.errors import CaptureError
 
 PARAMETER = "parameter"

@@ -36,23 +36,23 @@ import torch
 from torch.autograd import profiler
 
 from lmres.adapters.interpose import patches, training_thread
-from lmres.adapters.program.boundaries import (
-    CROSSED_BOUNDARY_REASON,
-    MAX_BACKWARDS_WITHOUT_STEP,
-    NO_STEP_REASON,
-    BoundaryTracker,
-)
 from lmres.adapters.program.call_path import LoopTracker
 from lmres.adapters.program.loop_end import LoopExit
-from lmres.adapters.program.model_search import find_owners
-from lmres.adapters.program.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
-from lmres.adapters.program.skips import SkippedSteps
 from lmres.adapters.program.source import StatementId
 from lmres.adapters.runtime import device_waits, step_hooks
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.steps import MultiOptimizerCounter
 from lmres.adapters.spi.engine import Phase
 from lmres.adapters.spi.released import ReleasedEngine
+from lmres.adapters.steps.boundaries import (
+    CROSSED_BOUNDARY_REASON,
+    MAX_BACKWARDS_WITHOUT_STEP,
+    NO_STEP_REASON,
+    BoundaryTracker,
+)
+from lmres.adapters.steps.model_search import find_owners
+from lmres.adapters.steps.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
+from lmres.adapters.steps.skips import SkippedSteps
 from lmres.adapters.variables.scopes import program_stack
 from lmres.errors import ResumeError
 from lmres.system.torch_support import explain_error

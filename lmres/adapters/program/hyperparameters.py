@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiStepLR, OneCycl
 
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import merge_functions
-from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import same_value
 

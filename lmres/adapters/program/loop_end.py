@@ -40,7 +40,7 @@ _EXIT_STATEMENTS = (
     "raise SystemExit(0)",
     "raise SystemExit",
 )
-_STEP_WRAPPER_PACKAGES = ("lmres.adapters.program.", "torch.optim.")
+_STEP_WRAPPER_PACKAGES = ("lmres.adapters.program.", "lmres.adapters.steps.", "torch.optim.")
 JUMPED = 0
 CANNOT_JUMP = -1
 

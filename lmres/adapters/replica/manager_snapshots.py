@@ -30,9 +30,9 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.snapshots.pause import WorkerPause
-from lmres.adapters.snapshots.retry import CaptureRetry, is_permanent
 from lmres.adapters.snapshots.schedule import create_interval_tuner
 from lmres.adapters.snapshots.writer import POLL_S, RESERVE_EXTRA_BYTES
+from lmres.adapters.steps.retry import CaptureRetry, is_permanent
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway

@@ -16,8 +16,8 @@ from torch.utils._pytree import tree_leaves
 from lmres.adapters.capture.fingerprint import signature_elements
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.program import hyperparameters
-from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.resume.update import limit_lines
+from lmres.adapters.steps.registry import ProgramObjects
 from lmres.link.messages import UpdatedSettings
 
 

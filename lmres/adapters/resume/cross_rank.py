@@ -19,8 +19,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import rng
-from lmres.adapters.program import rng_seeds
+from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.resume.progress import CapturedLoop
 from lmres.adapters.snapshots.captured import SnapshotReader

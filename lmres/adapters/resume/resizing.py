@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.resume.cross_rank import CrossRankRules
 from lmres.adapters.resume.progress import ProgressRescaler
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
+from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import Kind

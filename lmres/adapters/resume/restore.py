@@ -15,10 +15,10 @@ from lmres.adapters.capture import restore
 from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.program.registry import REGISTRY_NAMES, ProgramObjects
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.spi.registry import managed_modules
+from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind

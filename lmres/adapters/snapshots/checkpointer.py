@@ -19,6 +19,8 @@ from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.detectors.divergence import DivergenceDetector
+from lmres.adapters.detectors.replays import ReplayRunner
 from lmres.adapters.numbers.monitor import NumericsMonitor
 from lmres.adapters.program.engine import (
     INFERRED_FORWARDS_KEY,
@@ -35,18 +37,16 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
 from lmres.adapters.snapshots.code_history import record_code_version
 from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.snapshots.divergence import DivergenceDetector
 from lmres.adapters.snapshots.gradients import GradientDropTracker
 from lmres.adapters.snapshots.identity import IDENTITY_KEY, describe_setup
 from lmres.adapters.snapshots.passive_ranks import StepAlignment
 from lmres.adapters.snapshots.pause import CannotSave, WorkerPause
-from lmres.adapters.snapshots.replays import ReplayRunner
-from lmres.adapters.snapshots.retry import CaptureRetry, failure_reason, is_permanent
 from lmres.adapters.snapshots.schedule import SnapshotSchedule, Urgency
 from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks, optimizer_step_count
 from lmres.adapters.snapshots.writer import POLL_S, SnapshotWriter, WriterState, verify_assumptions
 from lmres.adapters.spi.released import ReleasedCheckpointer
+from lmres.adapters.steps.retry import CaptureRetry, failure_reason, is_permanent
 from lmres.adapters.variables.scopes import scope_of
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, hash_batch, resolve_hash

@@ -27,13 +27,13 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import rng
+from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, ParameterSample, pick_evenly
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup, pinned_path
-from lmres.adapters.program import hyperparameters, process, rng_seeds
+from lmres.adapters.program import hyperparameters, process
 from lmres.adapters.program.call_path import CallPath
 from lmres.adapters.program.engine import (
     ITERATION_START_KEY,
@@ -47,13 +47,13 @@ from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.program.loaders.sources import SourceTracker
 from lmres.adapters.program.outputs import places
 from lmres.adapters.program.program_text import ProgramText
-from lmres.adapters.program.registry import REGISTRY_NAMES
 from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
 from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SetupMetadata, SnapshotMetadata
 from lmres.adapters.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.adapters.snapshots.handovers import Handovers
 from lmres.adapters.spi.registry import exposed_state, framework_of, managed_modules
+from lmres.adapters.steps.registry import REGISTRY_NAMES
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, reachable_nodes

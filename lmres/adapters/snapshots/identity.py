@@ -13,7 +13,7 @@ import torch
 from lmres.adapters.capture.fingerprint import pick_evenly, signature_elements, strided_sample
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.program.inputs import MAX_FILES, SetupInputs, hash_files
-from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError
 from lmres.link.referenced_env import value_digests

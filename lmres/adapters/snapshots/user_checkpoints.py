@@ -14,11 +14,11 @@ import torch
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.interpose import checkpoints, patches, table, training_thread
-from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.scopes import module_of, scopes

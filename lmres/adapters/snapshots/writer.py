@@ -17,12 +17,12 @@ from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import Layout, plan_layout, replica_signature
 from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.detectors.divergence import DivergenceDetector
 from lmres.adapters.numbers.monitor import NumericsMonitor
 from lmres.adapters.numbers.validation import SnapshotVerdict
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.divergence import DivergenceDetector
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import PLAIN_PYTORCH, compatibility_warnings, framework_of

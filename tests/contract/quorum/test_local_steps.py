@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.program.registry import WeakRegistry
+from lmres.adapters.steps.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent.local_steps import ModelAverager

@@ -6,5 +6,5 @@ import torch
 import torch.distributed as dist
 
 dist.init_process_group("gloo")
-sys.modules["lmres.adapters.program.patches"].is_compiling = None
+sys.modules["lmres.adapters.steps.patches"].is_compiling = None
 torch.nn.Linear(1, 1)(torch.ones(1))

@@ -1,6 +1,6 @@
 """Recognise boundaries whose state cannot be restored, because a later backward needs an older graph."""
 
-from lmres.adapters.program.boundaries import MAX_DISCARDED_SNAPSHOTS, MAX_SKIPPED_BOUNDARIES, BoundaryTracker
+from lmres.adapters.steps.boundaries import MAX_DISCARDED_SNAPSHOTS, MAX_SKIPPED_BOUNDARIES, BoundaryTracker
 
 CRITIC, MAKER = 1, 2
 

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from lmres.adapters.program.limits import TookTooLong
-from lmres.adapters.snapshots.retry import CaptureRetry
+from lmres.adapters.steps.limits import TookTooLong
+from lmres.adapters.steps.retry import CaptureRetry
 
 
 @pytest.mark.parametrize(("error", "first_s"), [(MemoryError(), 2), (TookTooLong(30), 30)])

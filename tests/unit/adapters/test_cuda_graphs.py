@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.program.graphed_steps import GraphedSteps
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.adapters.steps.graphed_steps import GraphedSteps
 from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
 
 

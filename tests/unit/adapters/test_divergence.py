@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from lmres.adapters.detectors.divergence import ChangeCounter
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.snapshots.checkpointer import Checkpointer
-from lmres.adapters.snapshots.divergence import ChangeCounter
 from lmres.gemini.client.worker import NoVault
 from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 from tests.unit.adapters.test_schedule import RARE

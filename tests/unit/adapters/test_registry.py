@@ -1,6 +1,6 @@
 """Number the program's objects without keeping them alive."""
 
-from lmres.adapters.program.registry import WeakRegistry
+from lmres.adapters.steps.registry import WeakRegistry
 
 
 class Thing:

@@ -6,8 +6,8 @@ import time
 import pytest
 import torch
 
-from lmres.adapters.program import limits
-from lmres.adapters.program.limits import InternalTimeLimit, TookTooLong
+from lmres.adapters.steps import limits
+from lmres.adapters.steps.limits import InternalTimeLimit, TookTooLong
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.adapters.program import rng_seeds
+from lmres.adapters.capture import rng_seeds
 from lmres.adapters.resume.cross_rank import _shift_range
 from lmres.adapters.variables.nodes import GraphNode, Kind
 

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 import lmres
-from lmres.adapters.program import limits
+from lmres.adapters.steps import limits
 
 TRAIT = sys.argv[1]
 RANK = int(os.environ["RANK"])

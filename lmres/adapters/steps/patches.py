@@ -28,12 +28,12 @@ from lmres.adapters.interpose import compiled_steps, patches, table, training_th
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import DISABLED_DEPTH, ProgramEngine
 from lmres.adapters.program.hyperparameters import read_hyperparameters
-from lmres.adapters.program.registry import WeakRegistry
 from lmres.adapters.runtime import cuda_graphs, step_hooks
 from lmres.adapters.runtime.step_hooks import BACKWARD, OPTIMIZER, cost
 from lmres.adapters.runtime.steps import wrap_optimizer_steps
 from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.side_effects import nested_code
+from lmres.adapters.steps.registry import WeakRegistry
 from lmres.adapters.variables.scopes import is_user_file, module_of
 
 _R = TypeVar("_R")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import torch
 
 from lmres.adapters.capture.tensors import plain_tensor_ops
-from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.steps.registry import ProgramObjects
 
 
 class SkippedSteps:

@@ -16,8 +16,8 @@ from dataclasses import replace
 import torch
 
 from lmres.adapters.capture.program import walk_modules
+from lmres.adapters.detectors.rewrites import RewriteCounter
 from lmres.adapters.runtime import agent_link
-from lmres.adapters.snapshots.rewrites import RewriteCounter
 from lmres.adapters.spi.registry import managed_modules
 from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
 

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-from lmres.adapters.program.limits import TookTooLong
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.steps.limits import TookTooLong
 from lmres.errors import CaptureError, LmresError, UnsupportedState, VaultError
 from lmres.system.torch_support import explain_error
 

@@ -1,0 +1,1 @@
+"""The detectors that run in a worker, as listeners of its steps."""
