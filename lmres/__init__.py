@@ -48,6 +48,10 @@ def enable(
         ValueError: If an argument has an invalid value.
         ConfigError: If the checkpoints in the directory do not match the program.
     """
+    from lmres.adapters.session import attached_session
+
+    if (attached := attached_session()) is not None:
+        return attached
     from lmres.adapters.enabled.session import enable as start_session
 
     return start_session(model, optimizer, directory)

@@ -29,12 +29,12 @@ OWN_TABLES = {"fault_detected": "a-fault", "plan_committed": "a-plan", "recovery
 
 
 def patches_table() -> str:
-    lines = ["| patched object | when | purpose | why a hook is not enough | name |", "| --- " * 5 + "|"]
+    lines = ["| patched object | mode | when | purpose | why a hook is not enough | name |", "| --- " * 6 + "|"]
     for row in TABLE:
         groups = itertools.groupby((each.rpartition(".") for each in row.targets), key=lambda parts: parts[0])
         names = "; ".join(f"`{owner}`: " + ", ".join(f"`{each[2]}`" for each in found) for owner, found in groups)
         name = f"`{row.name}`" if row.name else "essential"
-        lines.append(f"| {names} | {row.when} | {row.purpose} | {row.reason} | {name} |")
+        lines.append(f"| {names} | {row.mode} | {row.when} | {row.purpose} | {row.reason} | {name} |")
     lines += ["", "| name in `workers.disable` | what happens without it |", "| --- | --- |"]
     lines += [f"| `{name}` | {loss} |" for name, loss in OPTIONAL.items()]
     return "\n".join(lines) + "\n"

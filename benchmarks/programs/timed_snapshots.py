@@ -21,7 +21,7 @@ from torch.nn import functional
 
 import lmres
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.adapters.snapshots.collection import StateCollection
 from lmres.adapters.snapshots.writer import SnapshotWriter
 
 VOCABULARY, LENGTH, WIDTH, HEADS = 128, 16, 32, 4
@@ -36,7 +36,7 @@ class SnapshotTimer:
         self._is_timing = False
         for name in ("capture", "seal_if_done", "seal"):
             setattr(SnapshotWriter, name, self._timed(getattr(SnapshotWriter, name)))
-        Checkpointer._check_gradients = self._timed(Checkpointer._check_gradients)
+        StateCollection._check_gradients = self._timed(StateCollection._check_gradients)
         Reporter.report_snapshot = self._counted(Reporter.report_snapshot)
 
     def _timed(self, method: Callable[..., Any]) -> Callable[..., Any]:

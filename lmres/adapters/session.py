@@ -30,7 +30,8 @@ class Session:
     def resume_step(self) -> int:
         """The step from which this generation of workers resumed, or 0 on a fresh start.
 
-        The program may start its loop at this step. Otherwise lmres advances the loop to it.
+        Under ``workers.resume: declared`` the program must start its loop at this step. Otherwise it may, or lmres
+        advances the loop to it.
         """
         return int(os.environ.get("LMRES_RESUME_STEP", "0"))
 
@@ -45,7 +46,7 @@ class Session:
         attachment = self._inner.attachment
         if attachment is None:
             return False
-        return attachment.engine.is_protected and not attachment.checkpointer.retry.reason
+        return attachment.engine.is_protected and not attachment.guard.retry.reason
 
     @property
     def live_replicas(self) -> int | None:
@@ -73,22 +74,19 @@ class Session:
     def add_state(self, name: str, obj: object) -> None:
         """Capture and restore ``obj`` together with the training state.
 
-        Call this before the first training forward pass. It has no effect if the worker is not protected.
+        Call this before the first training forward pass. It has no effect if the worker is not protected. Under
+        ``workers.resume: declared`` it restores the object at once, so call it before you iterate over a loader.
 
         Args:
             name: The name to store the object under. It must be the same in every run of the program.
-            obj: A tensor, or an object with ``state_dict`` and ``load_state_dict``.
+            obj: A tensor, a random generator, or an object with ``state_dict`` and ``load_state_dict``.
 
         Raises:
             ValueError: If ``obj`` is anything else, or the name is already used for a different object.
         """
-        validate_state(name, obj)
         attachment = self._inner.attachment
-        if attachment is None:
-            return
-        registered = attachment.checkpointer.states.setdefault(name, obj)
-        if registered is not obj:
-            raise ValueError(f"add_state({name!r}): this name is already used for another object")
+        if register_state({} if attachment is None else attachment.contents.added_states, name, obj) and attachment:
+            attachment.on_state_added(name)
 
     def checkpoint(self) -> None:
         """Capture the state before the next step. Call this in the same step on all ranks."""
@@ -102,14 +100,33 @@ def _quorum_session() -> Any:
     return worker_session.replicas if worker_session is not None else None
 
 
-def validate_state(name: str, obj: object) -> None:
-    """Raise ValueError if ``add_state`` cannot capture this object."""
-    is_tensor = hasattr(obj, "data_ptr")
-    if not is_tensor and not (hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")):
+def register_state(states: dict[str, object], name: str, obj: object) -> bool:
+    """Add an object to ``states`` for ``add_state``, and return whether it is new. Raises ValueError like that."""
+    from lmres.adapters.capture import rng  # this module must not import torch
+
+    is_generator = rng.is_generator(obj)
+    is_stateful = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
+    if not (hasattr(obj, "data_ptr") or is_generator or is_stateful):
         raise ValueError(
-            f"add_state({name!r}): expected a tensor, or an object with state_dict and load_state_dict, found a"
-            f" {type(obj).__name__}"
+            f"add_state({name!r}): expected a tensor, a random generator, or an object with state_dict and"
+            f" load_state_dict, found a {type(obj).__name__}"
         )
+    if name not in states:
+        states[name] = rng.GeneratorState(obj) if is_generator and not is_stateful else obj
+        return True
+    registered = states[name]
+    if (registered.generator if isinstance(registered, rng.GeneratorState) else registered) is not obj:
+        raise ValueError(f"add_state({name!r}): this name is already used for another object")
+    return False
+
+
+def attached_session() -> Session | None:
+    """Return the session of a protected worker for ``lmres.enable``, whose caller starts its loop at the resume step."""
+    worker = agent_link.current()
+    if worker is None or worker.attachment is None:
+        return None
+    worker.attachment.start_at_step()
+    return Session(worker)
 
 
 def session() -> Session | None:

@@ -86,3 +86,8 @@ def find_launcher(command: Sequence[str]) -> tuple[str, Sequence[str]]:
         if not name.startswith("python") and name not in ("-u", "-m"):
             break
     return "", ()
+
+
+def is_declared_mode(encoded_settings: str | None) -> bool:
+    """Return whether the value of ``CHECKPOINT_VARIABLE`` selects ``workers.resume: declared``, without parsing it."""
+    return '"resume": "declared"' in (encoded_settings or "")

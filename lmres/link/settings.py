@@ -9,7 +9,7 @@ from typing import Literal
 
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 
-ResumeMode = Literal["auto", "env", "none"]
+ResumeMode = Literal["auto", "env", "declared", "none"]
 
 USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
 """A reason for a failed verification. After it, all ranks run their next setup with the user checkpoint hidden."""

@@ -166,6 +166,11 @@ def unsupported_reason(policy: Policy) -> str | None:
             "recovery.on_no_standby: 'shrink' is incompatible with workers.resume: exact, because a run cannot resume"
             " exactly on fewer nodes; allowed: wait, fail"
         )
+    if policy.mode == "quorum" and policy.workers.resume == "declared":
+        return (
+            "workers.resume: 'declared' is not available with mode: quorum, where a replica heals with the variables of"
+            " another one; use auto, or declare the state with lmres.quorum.Manager and quorum.world: dynamic"
+        )
     directory = policy.checkpoint.durable.directory or ""
     if storage_url.is_url(directory) and (missing := storage_url.missing_backend_message(directory)):
         return f"{DIRECTORY_FIELD}: {missing}"

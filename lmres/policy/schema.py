@@ -147,11 +147,12 @@ class Workers(Section):
     disable: tuple[Intervention, ...] = setting(
         (), "Optional interventions to turn off, by their names in the table of patches."
     )
-    resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
+    resume: Literal["auto", "exact", "framework", "hop", "env", "declared", "fast_forward", "none"] = setting(
         "auto",
         "auto: seek to the saved position in the training loop; exact: the same, but end the run if the resume is not"
-        " exact (restart mode only); env: the program starts its loop at LMRES_RESUME_STEP; none: take no snapshots."
-        " The other values are aliases of auto.",
+        " exact (restart mode only); declared: the program starts its loop at LMRES_RESUME_STEP and registers its data"
+        " loader, and lmres does not touch its variables (restart mode only); env: the program starts its loop there,"
+        " and its variables are restored as with auto; none: take no snapshots. The other values are aliases of auto.",
     )
 
 

@@ -187,6 +187,7 @@ class Trial:
     ) -> None:
         self._nursery = nursery
         self._folder = folder
+        self.images = folder / "images"
         self._program = next(p for p in (PROGRAMS / name, COMMON / name) if p.exists())
         self._arguments = arguments
         self.ranks = ranks
@@ -205,7 +206,7 @@ class Trial:
         return life
 
     def recorded(self, *steps: int, **given: Any) -> Life:
-        life = self.live("record", "record", keep=steps, images=self._folder / "images", **given)
+        life = self.live("record", "record", keep=steps, images=self.images, **given)
         assert life.codes == [0] * self.ranks, life.err
         assert not life.noted("off"), life.noted("off")
         assert len(life.noted("numbers")) <= 1, life.noted("numbers")
@@ -213,7 +214,7 @@ class Trial:
 
     def resumed(self, step: int, *, files: int = 0, **given: Any) -> Life:
         """Resume in a copy of the folder as it was at that step, or at the later step ``files``."""
-        images = self._folder / "images"
+        images = self.images
         for rank in range(self.ranks):
             shutil.copytree(images / f"{files or step}-r{rank}", self._folder / f"resume{step}" / f"r{rank}")
         return self.live("resume", f"resume{step}", step=step, images=images, **given)
@@ -289,7 +290,11 @@ def _import_all() -> None:
     import torch.optim.swa_utils
     import torch.utils.data  # noqa: F401
 
-    for name in (*sys.argv[1:], "lmres.adapters.bootstrap.assemble"):  # as for a warm worker; it patches nothing yet
+    for name in (
+        *sys.argv[1:],
+        "lmres.adapters.bootstrap.assemble",
+        "lmres.adapters.program_attachment",
+    ):  # as for a warm worker; it patches nothing yet
         importlib.import_module(name)
     gc.freeze()  # else each fork would search and copy all these objects
 

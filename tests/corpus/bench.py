@@ -21,7 +21,11 @@ from tests.e2e.kit.forked import LAZY
 from tests.e2e.kit.frameworks import nursery_with
 from tests.support.s3_server import S3Server, running_s3
 
-IMPORTS = ("lmres.adapters.bootstrap.assemble", *[LAZY] * bool(importlib.util.find_spec(LAZY)))
+IMPORTS = (
+    "lmres.adapters.bootstrap.assemble",
+    "lmres.adapters.program_attachment",
+    *[LAZY] * bool(importlib.util.find_spec(LAZY)),
+)
 """Each fork would spend half of its time on them."""
 
 

@@ -31,7 +31,7 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import StateError
-from lmres.link.environment import ALONE_VARIABLE
+from lmres.link.environment import ALONE_VARIABLE, is_declared_mode
 from lmres.link.files import LOCAL_BUNDLES_DIR
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
 from lmres.link.settings import ResumeSettings, WatchSettings
@@ -65,7 +65,8 @@ def install(
         set_agent_log_sink(lambda text, level: session.send(LogLine(text, level)))
 
     on_step = _make_step_callback(session)
-    _warn_about_python(session)
+    if not is_declared_mode(checkpoint_config):
+        _warn_about_python(session)
     compiler.exclude_from_compilation()
     gloo_threads.install()
     group_store.install(session.environment)
@@ -196,8 +197,9 @@ def _start_protection(encoded_settings: str, session: WorkerSession, counter: St
         if settings.is_managed:
             session.set_manager_handoff((settings, counter))
             return
-        from lmres.adapters.bootstrap.assemble import build
+        from lmres.adapters.bootstrap.assemble import attachment_entry_point, build
 
+        session.requested_modules.append(attachment_entry_point(settings).partition(":")[0])
         if ALONE_VARIABLE in os.environ:
             rank = os.environ.get("RANK", "0")
         else:

@@ -8,6 +8,7 @@ import random
 import sys
 from array import array
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -113,3 +114,21 @@ def set_generator_state(generator: Any, captured: Any) -> None:
         generator.bit_generator.state = state
     else:
         generator.set_state(state)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class GeneratorState:
+    """Gives a random generator of torch, of ``random`` or of NumPy the interface of an added state."""
+
+    generator: Any
+
+    def state_dict(self) -> object:
+        if isinstance(self.generator, torch.Generator):
+            return {"state": self.generator.get_state()}
+        return {"state": get_generator_state(self.generator)}
+
+    def load_state_dict(self, state: Any) -> None:
+        if isinstance(self.generator, torch.Generator):
+            self.generator.set_state(state["state"].cpu())
+        else:
+            set_generator_state(self.generator, state["state"])

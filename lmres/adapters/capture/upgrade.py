@@ -18,7 +18,8 @@ format release     differences from the next row
 10                 no structure changes, no source counts, and no completed futures
 11     0.7.0       no training identity or code versions; no setup loops, late objects and hooks, or DDP hook states
 12     0.8.0       stores the strings of the setup instead of their digests (``variables.withheld``)
-13     0.9.0
+13     0.9.0       no snapshots without variables (``adapters.declared``)
+14     0.10.0
 ====== =========== ===================================================================================================
 
 Two releases wrote format 1, so the snapshot's contents distinguish them. This module spells out the names of the notes,

@@ -10,7 +10,7 @@ mismatch that appears with it is attributed to the program (``lmres.gemini.proto
 """
 
 import operator
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 import torch
@@ -43,22 +43,14 @@ class ChangeCounter:
         self._totals = ProgramChanges()
         self._learning_rate_hash = 0
         self._updates = 0
-        self._watched: list[torch.Tensor] | None = None
+        self.watched: list[torch.Tensor] | None = None
+        """The parameters whose writes are counted, or None until ``watch`` is called for the current model."""
         self._versions: list[int] | None = None
         self._previously_written: set[int] = set()
         self._reductions = 0
         self._was_reduced = False
         self._rewrites = RewriteCounter()
         self._session = agent_link.current()
-
-    @property
-    def has_parameters(self) -> bool:
-        """Whether ``watch`` has been called for the current model."""
-        return self._watched is not None
-
-    def is_ready(self, optimizers: Sized) -> bool:
-        """Return whether the parameters to watch are known, or there is no optimizer to take them from."""
-        return self.has_parameters or not optimizers
 
     def totals(self) -> ProgramChanges:
         """Return the counts so far, including writes since the last optimizer step. This may block on the GPU."""
@@ -82,7 +74,7 @@ class ChangeCounter:
         averaged, for example because the program bypasses DDP, each rank updates its whole model independently.
         """
         with torch._C.DisableTorchFunction():
-            self._versions = list(map(_version, self._watched or ()))
+            self._versions = list(map(_version, self.watched or ()))
         self._rewrites.after_update()
         if isinstance(optimizer, torch.optim.Optimizer):
             # Rates that are tensors are left out, because reading them may wait for the GPU.
@@ -108,7 +100,7 @@ class ChangeCounter:
         self._rewrites.before_update()
         if self._versions is not None:
             with torch._C.DisableTorchFunction():
-                is_unchanged = list(map(_version, self._watched or ())) == self._versions
+                is_unchanged = list(map(_version, self.watched or ())) == self._versions
             written = set() if is_unchanged else self._written_indices()
             if written:
                 self._totals = self._totals_including(written)
@@ -118,7 +110,7 @@ class ChangeCounter:
     def drop_references(self) -> None:
         """Release the watched parameters after the program has created or dropped a model."""
         self._totals = self._totals_including(self._written_indices())
-        self._watched = None
+        self.watched = None
         self._rewrites.watch(())
         self._versions = None
         self._previously_written = set()
@@ -128,7 +120,7 @@ class ChangeCounter:
         before = self._versions
         if before is None:
             return set()
-        current = _version_counters(self._watched or ())
+        current = _version_counters(self.watched or ())
         if current == before:
             return set()
         return {index for index, (old, new) in enumerate(zip(before, current, strict=False)) if old != new}
@@ -159,7 +151,7 @@ class ChangeCounter:
         ]
 
         stride = len(plain) // MAX_WATCHED_PARAMETERS + 1
-        self._watched = plain[::stride]
+        self.watched = plain[::stride]
         self._rewrites.watch(plain)
 
 

@@ -1,15 +1,16 @@
 """Run replays (``adapters.replay``) at the steps that the group agrees on, to detect silent data corruption."""
 
 import contextlib
-import math
 import time
 from collections.abc import Callable
+from types import FrameType
 
-from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
 from lmres.adapters.replay.player import Replayer
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
 from lmres.errors import VaultError
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.replay_pace import ReplayLoad
@@ -17,7 +18,7 @@ from lmres.link.settings import ResumeSettings
 from lmres.system.torch_support import explain_error
 
 
-class ReplayRunner:
+class ReplayRunner(StepListener):
     """Drives a ``Replayer`` from the training loop. An error in a replay disables replays but not snapshots.
 
     Args:
@@ -27,12 +28,14 @@ class ReplayRunner:
         reporter: Tells the agent how much of the model the replays cover.
     """
 
-    def __init__(self, engine: ProgramEngine, settings: ResumeSettings, vault: WorkerVault, reporter: Reporter) -> None:
+    def __init__(self, engine: StepEngine, settings: ResumeSettings, vault: WorkerVault, reporter: Reporter) -> None:
         self._engine = engine
         self._withholds = settings.withholds
         self._vault = vault
         self._reporter = reporter
         self._replayed_step = -1
+        self.on_cost: Callable[[float], None] = lambda _: None
+        """Called with the seconds that each replay has cost."""
         self.player: Replayer | None = None
         if settings.replay_every:
             # Under an overhead budget, a restarted worker first makes up for the lost steps.
@@ -52,25 +55,28 @@ class ReplayRunner:
         """Return the measured work of a replay pass, from which this rank requests its replay interval."""
         return ReplayLoad() if self.player is None else self.player.load
 
-    def on_forward(self, player: Replayer, arguments: ForwardArguments) -> float:
-        """Run a replay if it is due at this step's first forward pass. Return its cost in seconds."""
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        """Run a replay if it is due at this step's first forward pass."""
+        player = self.player
+        if player is None:
+            return
         step = self._engine.steps
         player.pace = self._vault.agreed_steps.replays or player.pace
         if player.is_recording_inputs:
             self._run_guarded(player.stop_recording_inputs)
         if not step or not player.is_due(step) or step == self._replayed_step or self._withholds(step):
-            return 0.0
+            return
 
         self._replayed_step = step
         start_s = time.perf_counter()
         with profiled("lmres::replay"):
             self._run_guarded(lambda: player.on_step_boundary(step, list(self._engine.objects.roots), arguments))
-        return time.perf_counter() - start_s + player.take_device_s()
+        self.on_cost(time.perf_counter() - start_s + player.take_device_s())
 
     def next_due_step(self, step: int) -> float:
         """Return the first step from ``step`` on after which ``on_forward`` has work to do."""
         if self.player is None:
-            return math.inf
+            return NEVER
         self.player.pace = self._vault.agreed_steps.replays or self.player.pace
         return self.player.next_due_step(step)
 
@@ -87,7 +93,16 @@ class ReplayRunner:
     def on_step(self, step: int) -> None:
         """Record the peak device memory at the end of the step in which a replay ran."""
         if step == self._replayed_step + 1 and self.player is not None and self.player.devices:
-            self.player.record_peak_memory()
+            self._run_guarded(self.player.record_peak_memory)
+
+    def on_new_model(self) -> None:
+        if self.player is not None:
+            self.player.reset()
+
+    def on_drop(self) -> None:
+        player = self.player
+        if player is not None and self._engine.outside() and len(self._engine.objects.roots) < player.model_count:
+            player.reset()
 
     def _report_coverage(self, covered: int, modules: int, reason: str) -> None:
         self._reporter.report_replay_coverage(covered, modules, reason)

@@ -31,7 +31,7 @@ from lmres.adapters.interpose.tracing import TraceHandler, Tracing
 from lmres.adapters.numbers.inspection import has_nan
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.session import Session, validate_state
+from lmres.adapters.session import Session, register_state
 from lmres.errors import CaptureError
 from lmres.gemini.files.storage_path import to_storage_path
 from lmres.gemini.memory import MemoryRefused, measure_headroom
@@ -49,20 +49,13 @@ def enable(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     directory: str | os.PathLike[str],
 ) -> Session:
-    """Restore the newest checkpoint in ``directory`` and start saving checkpoints there. See ``lmres.enable``.
-
-    If an agent already protects this worker, return a session for that worker and leave ``directory`` unused.
-    """
+    """Restore the newest checkpoint in ``directory`` and start saving checkpoints there. See ``lmres.enable``."""
     models = _as_tuple(torch.nn.Module, "model", model)
     optimizers = list(_as_tuple(torch.optim.Optimizer, "optimizer", optimizer))
     for index in range(len(optimizers)):
         while not hasattr(optimizers[index], "_optimizer_step_pre_hooks"):  # Accelerate's wrapper has no hooks
             optimizers[index] = optimizers[index].optimizer
 
-    worker = agent_link.current()
-    if worker is not None and worker.attachment is not None:
-        worker.attachment.start_at_step()
-        return Session(worker)
     if Session.enabled is not None:
         raise ValueError("lmres.enable was already called: pass all models and optimizers in one call")
 
@@ -280,13 +273,11 @@ class EnabledSession(Session):
             worker.mark_progress()
 
     def add_state(self, name: str, obj: Any) -> None:
-        validate_state(name, obj)
-        if self._added_states.setdefault(name, obj) is not obj:
-            raise ValueError(f"add_state({name!r}): this name is already used for another object")
+        register_state(self._added_states, name, obj)
         if self._restored is None:
             return
         if name in dict(self._restored.loaded.meta["states"]):
-            self._apply_restored(TrainingState(states={name: obj}))
+            self._apply_restored(TrainingState(states={name: self._added_states[name]}))
         else:
             log_once(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
 

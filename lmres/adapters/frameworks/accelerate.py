@@ -17,8 +17,8 @@ from torch.nn import Module
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Framework, Running, objects_on_stack
+from lmres.adapters.spi.engine import Engine, Forwards, Running
+from lmres.adapters.spi.framework import Framework, objects_on_stack
 
 
 class Accelerate(Framework):

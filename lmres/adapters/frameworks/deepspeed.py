@@ -23,13 +23,12 @@ import torch
 from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program import call_path
+from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.engine import Engine, Forwards, Running
 from lmres.adapters.spi.forms import TensorSpec
-from lmres.adapters.spi.framework import Counters, Framework, Running, objects_on_stack, shield
+from lmres.adapters.spi.framework import Counters, Framework, objects_on_stack, shield
 from lmres.adapters.spi.layers import PlainLinear
-from lmres.adapters.variables import names, views
 
 _ENGINE_MODULE = "deepspeed.runtime.engine"
 _PIPELINE_MODULE = "deepspeed.runtime.pipe.module"
@@ -76,10 +75,10 @@ class DeepSpeed(Framework):
             _patch_engine_step(engine, self.fit, module.DeepSpeedEngine)
 
         def limit_zero_state(module: ModuleType) -> None:
-            views.walk_only(module.ZeROOptimizer, _ZERO_STATE_ATTRIBUTES)
+            hints.WALKED_ATTRIBUTES[module.ZeROOptimizer] = _ZERO_STATE_ATTRIBUTES
 
         def register_pipeline(module: ModuleType) -> None:
-            call_path.INTRA_STEP_FUNCTIONS.add(module.PipelineEngine._exec_schedule.__code__)
+            hints.INTRA_STEP_FUNCTIONS.add(module.PipelineEngine._exec_schedule.__code__)
 
         def patch_cpu_adam(module: ModuleType) -> None:
             powers.patch_optimizer(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _CPU_ADAM_MODULE, powers))
@@ -89,7 +88,7 @@ class DeepSpeed(Framework):
         self.after_import(engine, "deepspeed.runtime.base_optimizer", limit_zero_state)
         self.after_import(engine, "deepspeed.runtime.pipe.engine", register_pipeline)
         self.after_import(engine, _CPU_ADAM_MODULE, patch_cpu_adam)
-        names.EXCLUDED_MODULES.update(f"deepspeed.{name}" for name in _PROCESS_LOCAL_MODULES)
+        hints.EXCLUDED_MODULES.update(f"deepspeed.{name}" for name in _PROCESS_LOCAL_MODULES)
 
     def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         for parameter in module.parameters():

@@ -31,11 +31,11 @@ from torch.nn import Module
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.any_source import any_source
+from lmres.adapters.runtime.call_stack import treat_as_installed
+from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Engine, Forwards, Memory
-from lmres.adapters.spi.framework import Counters, Framework, Running
-from lmres.adapters.variables import names
-from lmres.adapters.variables.scopes import treat_as_installed
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Engine, Forwards, Memory, Running
+from lmres.adapters.spi.framework import Counters, Framework
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
 
@@ -128,9 +128,9 @@ class Lightning(Framework):
                 _patch_csv_writer(engine, self.fit, module._ExperimentWriter)
 
         for trainer, fabric in _PACKAGES:
-            names.EXCLUDED_MODULES.add(f"{trainer}.callbacks.progress")
+            hints.EXCLUDED_MODULES.add(f"{trainer}.callbacks.progress")
             # A restored ``Throughput`` would raise when a new job reports less elapsed time.
-            names.EXCLUDED_MODULES.add(f"{fabric}.utilities.throughput")
+            hints.EXCLUDED_MODULES.add(f"{fabric}.utilities.throughput")
             on_import(f"{fabric}.utilities.throughput", lambda module: _patch_throughput(engine, module.Throughput))
             on_import(trainer, treat_as_installed)
             on_import(fabric, treat_as_installed)

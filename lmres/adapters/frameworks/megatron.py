@@ -20,12 +20,11 @@ import torch
 from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program import call_path
+from lmres.adapters.runtime.call_stack import treat_as_installed
+from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility
-from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Counters, Framework, Running
-from lmres.adapters.variables import names
-from lmres.adapters.variables.scopes import treat_as_installed
+from lmres.adapters.spi.engine import Engine, Forwards, Running
+from lmres.adapters.spi.framework import Counters, Framework
 
 _MOE_PACKAGE = "megatron.core.transformer.moe"
 _RNG_STATE_NAME = "Megatron's random generators"
@@ -52,7 +51,7 @@ class Megatron(Framework):
         def register_schedules(module: ModuleType) -> None:
             for name, function in vars(module).items():
                 if name.startswith("forward_backward_"):
-                    call_path.INTRA_STEP_FUNCTIONS.add(function.__code__)
+                    hints.INTRA_STEP_FUNCTIONS.add(function.__code__)
 
         on_import = functools.partial(self.after_import, engine)
         on_import("megatron.core", treat_as_installed)
@@ -60,7 +59,7 @@ class Megatron(Framework):
         on_import("megatron.core.optimizer.optimizer", functools.partial(_patch_optimizer_steps, engine, self.fit))
         on_import("megatron.core.pipeline_parallel.schedules", register_schedules)
         on_import("megatron.core.distributed.fsdp.mcore_fsdp_adapter", functools.partial(_refuse_fsdp, engine))
-        names.EXCLUDED_MODULES.update(f"megatron.core.{name}" for name in _PROCESS_LOCAL_MODULES)
+        hints.EXCLUDED_MODULES.update(f"megatron.core.{name}" for name in _PROCESS_LOCAL_MODULES)
 
     def release(self, module: Module) -> None:
         """Reset the parameter all-gather, so that every rank starts it again in the next forward pass.

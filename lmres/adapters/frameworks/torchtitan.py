@@ -17,8 +17,8 @@ from torch import nn
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Counters, Framework, Running, shield
+from lmres.adapters.spi.engine import Engine, Forwards, Running
+from lmres.adapters.spi.framework import Counters, Framework, shield
 from lmres.adapters.spi.layers import PlainLinear
 from lmres.adapters.spi.registry import framework_of
 

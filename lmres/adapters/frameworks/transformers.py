@@ -11,10 +11,9 @@ from typing import Any, ClassVar
 
 from torch.nn import Module
 
-from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Counters, Framework, Running
+from lmres.adapters.spi.engine import Engine, Forwards, Running
+from lmres.adapters.spi.framework import Counters, Framework
 from lmres.adapters.spi.registry import framework_of
-from lmres.adapters.variables.scopes import module_of, program_stack, scope_of
 
 _config_cache: weakref.WeakKeyDictionary[Module, tuple[object, dict[str, str]]] = weakref.WeakKeyDictionary()
 """Each model's configuration files. Serializing takes milliseconds, so it is only redone if shapes or dtypes change."""
@@ -28,7 +27,7 @@ class Transformers(Framework):
     versions = ("4.57", "5.27")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        engine.hooks.restored.append(_clear_stop_flag)
+        engine.hooks.restored.append(lambda: _clear_stop_flag(engine))
 
     def has_finished(self, thing: Any) -> bool:
         """Return whether the object shows that the ``Trainer`` stopped early or reached ``max_steps``."""
@@ -97,11 +96,9 @@ def _has_stopped_early(callback: Any) -> bool:
     return bool(callback.early_stopping_patience_counter >= callback.early_stopping_patience)
 
 
-def _clear_stop_flag() -> None:
+def _clear_stop_flag(engine: Engine) -> None:
     """Let a restored ``Trainer`` continue if its ``max_steps`` was raised, unless early stopping ended the training."""
-    frames = (frame for frame in program_stack(sys._getframe()) if module_of(frame) == "transformers.trainer")
-    scopes = (scope_of(frame).variables() for frame in frames)
-    trainers = [scope["self"] for scope in scopes if "self" in scope]
+    trainers = [variables["self"] for _, variables in engine.running("transformers.trainer") if "self" in variables]
     if not trainers:
         return
 

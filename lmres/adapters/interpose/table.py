@@ -13,6 +13,11 @@ ON_GPU = "once CUDA is used"
 RECORDED = "in the steps whose collectives are recorded"
 IMPORTED = "once it is imported"
 
+BOTH_MODES = "both"
+AUTO = "auto"
+"""The mode of a patch that a worker never has under ``workers.resume: declared``."""
+DECLARED = "declared"
+
 ESSENTIAL = ""
 """The name of a patch that cannot be turned off by itself."""
 OPTIONAL = {
@@ -43,14 +48,17 @@ class Patch:
         targets: The dotted names of the replaced attributes, separated by spaces. A name that starts with a dot belongs
             to the same module or class as the previous name.
         name: A key of ``OPTIONAL``, or ``ESSENTIAL``.
+        mode: Under which value of ``workers.resume`` the patch may be installed.
         when: When the patch is installed.
         purpose: What lmres uses the patch for.
         reason: Why a hook cannot be used instead.
     """
 
-    __slots__ = ("name", "purpose", "reason", "targets", "when")
+    __slots__ = ("mode", "name", "purpose", "reason", "targets", "when")
 
-    def __init__(self, targets: str, *, name: str, when: str = ALWAYS, purpose: str, reason: str) -> None:
+    def __init__(
+        self, targets: str, *, name: str, mode: str = BOTH_MODES, when: str = ALWAYS, purpose: str, reason: str
+    ) -> None:
         self.targets: list[str] = []
         for target in targets.split():
             if target.startswith("."):
@@ -59,6 +67,7 @@ class Patch:
             else:
                 self.targets.append(target)
         self.name = name
+        self.mode = mode
         self.when = when
         self.purpose = purpose
         self.reason = reason
@@ -163,6 +172,7 @@ FILE_STORE = Patch(
 SETUP_READS = Patch(
     "builtins.open io.open",
     name=ESSENTIAL,
+    mode=AUTO,
     when=DURING_SETUP,
     purpose="under `lmres run --checkpoints` without `--id`: record the files that the setup reads",
     reason="an audit hook cannot be removed, and would slow every step",
@@ -176,6 +186,7 @@ DESTROY_GROUPS = Patch(
 TRACERS = Patch(
     "sys.settrace .gettrace",
     name=ESSENTIAL,
+    mode=AUTO,
     when="during a resume, and between a step and the next iteration if a snapshot is due or the mode is quorum",
     purpose="let a debugger or `coverage` attach and detach while `lmres` traces",
     reason="a thread has only one trace function",
@@ -253,6 +264,7 @@ PINNED_CHILDREN = Patch(
 IMPORTS = Patch(
     "builtins.__import__",
     name=ESSENTIAL,
+    mode=AUTO,
     when=DURING_SETUP,
     purpose="after a warm start, check that the program sets the environment variables with which its modules were"
     " pre-imported",
@@ -282,6 +294,7 @@ INHERITED_STEPS = Patch(
 PERSISTENT_WORKERS = Patch(
     "torch.utils.data.dataloader._BaseDataLoaderIter._reset",
     name=ESSENTIAL,
+    mode=AUTO,
     when="once a loader has persistent workers",
     purpose="detect the start of the loader's next pass",
     reason="the loader reuses its iterator",
@@ -290,6 +303,7 @@ FETCHERS = Patch(
     "torch.utils.data._utils.fetch._MapDatasetFetcher.fetch"
     " torch.utils.data._utils.fetch._IterableDatasetFetcher.fetch multiprocessing.sharedctypes.Synchronized.value",
     name=ESSENTIAL,
+    mode=AUTO,
     when="in a loader's worker",
     purpose="send that worker's state, and its changes to shared values, back with a batch",
     reason="`worker_init_fn` runs only once",
@@ -344,6 +358,7 @@ STATE_INIT_STEPS = Patch(
 TENSORBOARD = Patch(
     "torch.utils.tensorboard.writer.FileWriter.add_event",
     name="tensorboard",
+    mode=AUTO,
     when=f"{IMPORTED}, on rank 0",
     purpose="avoid duplicate data points for steps that are repeated after a restart",
     reason="the writer has no hooks",
@@ -352,6 +367,7 @@ TRACKERS = Patch(
     "wandb.init mlflow.start_run mlflow.tracking.fluent.start_run mlflow.tracking.client.MlflowClient.log_param"
     " .log_batch",
     name="trackers",
+    mode=AUTO,
     when=IMPORTED,
     purpose="resume the experiment tracker's run after a restart",
     reason="an environment variable would merge all runs of a process, and MLflow raises if a parameter changes",
@@ -378,12 +394,31 @@ REPLAY_WARNINGS = Patch(
     reason="torch reports them only through a warning",
 )
 
+# -- a program that starts at its resume step --------------------------------------------------------------------------
+
+STEP_READS = Patch(
+    "os.environ.encodekey .decodekey",
+    name=ESSENTIAL,
+    mode=DECLARED,
+    when=DURING_SETUP,
+    purpose="notice whether the program reads its resume step; also in the other modes, to resume from such a snapshot",
+    reason="reading an environment variable has no hook",
+)
+EXIT_CODE = Patch(
+    "sys.exit",
+    name=ESSENTIAL,
+    mode=DECLARED,
+    purpose="take no final snapshot of a program that exits with an error",
+    reason="an exit handler is not told the exit code",
+)
+
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 SANDBOX = Patch(
     "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace tarfile.bltn_open"
     " torch.serialization._open_zipfile_writer safetensors.torch.serialize_file",
     name=ESSENTIAL,
+    mode=AUTO,
     when="in a restarted worker, until its state is restored",
     purpose="protect the files that the training loop wrote before the restart",
     reason="an audit hook can reject a call, but cannot redirect or skip it",
@@ -391,6 +426,7 @@ SANDBOX = Patch(
 SOCKET_SENDS = Patch(
     "socket.socket.send .sendall .sendto .sendmsg ssl.SSLSocket.send",
     name=ESSENTIAL,
+    mode=AUTO,
     when="in a restarted worker that runs a profiler written in C, until its state is restored",
     purpose="prevent rerun code from sending its messages again",
     reason="the profiler occupies the profile function, which normally intercepts these calls",
@@ -398,6 +434,7 @@ SOCKET_SENDS = Patch(
 BREAKPOINTS = Patch(
     "bdb.Bdb.set_trace",
     name="breakpoints",
+    mode=AUTO,
     when="during the warm-up iteration of a resume",
     purpose="skip `breakpoint()`, whose prompt would be hidden with the rest of that iteration's output",
     reason="`sys.breakpointhook` does not cover `pdb.set_trace`",
@@ -405,6 +442,7 @@ BREAKPOINTS = Patch(
 HIDDEN_CHECKPOINTS = Patch(
     "os.stat os.lstat os.listdir os.scandir os.mkdir",
     name=ESSENTIAL,
+    mode=AUTO,
     when="in a restarted worker, until its state is restored; in a loader worker, for the first batch of a stream"
     " that is reread",
     purpose="hide this run's output from a check that would refuse it, and its checkpoints from a failed setup",
@@ -413,6 +451,7 @@ HIDDEN_CHECKPOINTS = Patch(
 DEFERRED_READS = Patch(
     "torch.distributed.checkpoint.filesystem.FileSystemReader.read_data",
     name="deferred_reads",
+    mode=AUTO,
     when="in a restarted worker, until its state is restored",
     purpose="defer reading checkpoint tensors that the restore will overwrite",
     reason="the program chooses its reader and its planner",
@@ -420,6 +459,7 @@ DEFERRED_READS = Patch(
 DEFERRED_MEMORY_ACCESS = Patch(
     "torch.Tensor.data_ptr .untyped_storage .numpy .tolist .__dlpack__",
     name="deferred_reads",
+    mode=AUTO,
     when="while a tensor's checkpoint read is deferred",
     purpose="load the tensor before its memory is accessed",
     reason="a dispatch mode sees only operators",
@@ -434,6 +474,7 @@ PRECOMPILED_HEADERS = Patch(
 REPEATED_FILE_OPS = Patch(
     "os.remove .unlink .mkdir .rename .replace .link .symlink .rmdir shutil.rmtree .move pathlib.Path.unlink",
     name="repeated_file_ops",
+    mode=AUTO,
     when="after a restore",
     purpose="let the program create a path that a lost step has created, and delete or rename a path that is gone."
     " Delete a checkpoint's links in earlier output folders with it",
@@ -508,6 +549,7 @@ ELASTIC_GROUPS = Patch(
     "torch.distributed.distributed_c10d._new_process_group_helper ._tensor_to_object"
     " torch.distributed.rendezvous._rendezvous_handlers",
     name=ESSENTIAL,
+    mode=AUTO,
     when=QUORUM,
     purpose="provide process groups that survive the loss of a replica",
     reason="a registered backend would require a different backend name in the program",
@@ -515,6 +557,7 @@ ELASTIC_GROUPS = Patch(
 BACKENDS = Patch(
     "torch.distributed.distributed_c10d.ProcessGroupGloo .ProcessGroupNCCL .ProcessGroupNCCL2 .ProcessGroupNCCLLazy",
     name=ESSENTIAL,
+    mode=AUTO,
     when=f"{QUORUM}, while a process group is created",
     purpose="make torch create a fault-tolerant process group instead of its built-in one",
     reason="torch chooses the class by the name of the backend",
@@ -524,6 +567,7 @@ ELASTIC_DDP = Patch(
     " ._find_common_rank torch.nn.parallel.distributed._DDPJoinHook.main_hook"
     " torch.distributed.algorithms.join.Join.__enter__ .notify_join_context",
     name=ESSENTIAL,
+    mode=AUTO,
     when=QUORUM,
     purpose="average gradients over the live replicas, including inside `join()`",
     reason="DDP allows only one communication hook, which is left to the program",
@@ -533,6 +577,7 @@ ELASTIC_CHECKPOINTS = Patch(
     " ._ProcessBasedAsyncCheckpointExecutor torch.distributed.checkpoint.state_dict_loader._DistWrapper"
     " torch.distributed.checkpoint.utils._DistWrapper.gather_object .scatter_object",
     name=ESSENTIAL,
+    mode=AUTO,
     when=f"{QUORUM}, {IMPORTED}",
     purpose="save only when all replicas are present; load independently of other replicas",
     reason="a checkpoint planner cannot control this",

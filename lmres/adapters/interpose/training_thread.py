@@ -1,7 +1,7 @@
 """Track which thread runs the training loop.
 
 Initially this is the thread that imports torch. Another thread can take over until the first step; see
-``ProgramEngine.on_other_thread``. Patches pass calls from all other threads through unchanged.
+``steps.threads``. Patches pass calls from all other threads through unchanged.
 """
 
 from threading import get_ident, main_thread

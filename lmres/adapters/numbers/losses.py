@@ -8,8 +8,8 @@ import math
 import time
 from dataclasses import dataclass
 
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.verification import ranks
 from lmres.link.messages import Losses, NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings
@@ -21,7 +21,7 @@ MAX_BUFFERED_LOSSES = 256
 SEND_INTERVAL_S = 1.0
 _MAX_REPORTED_UPDATE = 1e18
 SPIKE_DETECTOR_KEY = "the level of the loss"
-"""The key of the spike detector's state in ``ProgramEngine.learned``."""
+"""The key of the spike detector's state in ``StepEngine.learned``."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -48,7 +48,7 @@ class LossMonitor:
         fault: The loss spike for which the worker must exit, or None.
     """
 
-    def __init__(self, engine: ProgramEngine, settings: ResumeSettings, reporter: Reporter) -> None:
+    def __init__(self, engine: StepEngine, settings: ResumeSettings, reporter: Reporter) -> None:
         self.fault: NumericalFaultDetected | None = None
         self._engine = engine
         self._settings = settings

@@ -23,9 +23,9 @@ from lmres.adapters.numbers.losses import LossMonitor, StepMetrics
 from lmres.adapters.numbers.readings import AsyncMetricReader
 from lmres.adapters.numbers.recovery import SelfRecovery
 from lmres.adapters.numbers.validation import SnapshotValidator
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.verification import ranks
 from lmres.link.messages import NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings
@@ -51,7 +51,7 @@ class NumericsMonitor:
     """
 
     def __init__(
-        self, engine: ProgramEngine, settings: ResumeSettings, reporter: Reporter, on_masks_changed: Callable[[], None]
+        self, engine: StepEngine, settings: ResumeSettings, reporter: Reporter, on_masks_changed: Callable[[], None]
     ) -> None:
         self.report_only = settings.on_nonfinite == "report"
         """Whether non-finite values are only reported and never stop this worker."""
@@ -129,17 +129,12 @@ class NumericsMonitor:
         self._damage.recovery.release_parameter()
 
     def is_calm(self, step: int) -> bool:
-        """Return whether the steps after ``step`` need only ``on_quiet_backward`` and ``on_quiet_update``."""
+        """Return whether the steps after ``step`` need only ``read_loss`` and ``read_update``."""
         is_known = self.is_model_inspected and self._known_optimizer_ids is not None
         is_suspected = self._damage.is_suspected or self._damage.recovery.is_pending
         return is_known and not is_suspected and step >= self._repeated_steps.stop - 1
 
-    def on_backward(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Read the loss at the start of a backward pass, and use it to decide whether suspect values are harmless."""
-        self.on_quiet_backward(tensors)
-        self.review_loss()
-
-    def on_quiet_backward(self, tensors: Sequence[torch.Tensor]) -> bool:
+    def read_loss(self, tensors: Sequence[torch.Tensor]) -> bool:
         """Begin to read the loss. Return False if it is known not to be finite, and so needs ``review_loss`` now."""
         steps = self._engine.steps
         self._has_backward = True
@@ -166,15 +161,13 @@ class NumericsMonitor:
             if not self._damage.is_suspected:
                 self.validator.clear_bad_sample()
 
-    def on_optimizer_step(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
-        """Sample the parameters after an optimizer step, and scan all tensors if the step needs an inspection.
+    def review_update(self, step: int, optimizer: torch.optim.Optimizer | None) -> None:
+        """Evaluate the readings that have arrived, and scan all tensors if the step needs an inspection.
 
         Args:
             step: The number of the training step.
             optimizer: The optimizer that stepped, or None if the step was counted without an optimizer.
-            is_new_step: Whether this is the first update of the training step.
         """
-        self.on_quiet_update(step, optimizer, is_new_step=is_new_step)
         self.readings.poll()
         if self._known_optimizer_ids is None:
             self._known_optimizer_ids = self._optimizer_ids()
@@ -183,8 +176,8 @@ class NumericsMonitor:
             self.readings.poll(block=True)
             self._damage.inspect_update(applied_step)
 
-    def on_quiet_update(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> bool:
-        """Begin to read the parameter sample. Return False if it is known not to be finite, and so needs a poll now.
+    def read_update(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> bool:
+        """Begin to read the parameter sample. Return False if it is known not to be finite, and so needs a review now.
 
         Args:
             step: The number of the training step.

@@ -21,16 +21,16 @@ from lmres.adapters.interpose.tracing import TraceHandler, Tracing
 from lmres.adapters.program.loop_end import LoopExit, LoopExitWatcher
 from lmres.adapters.program.setup_loops import SetupLoopDetector
 from lmres.adapters.program.source import SourceLoop, Statement, StatementId, function_for_frame
+from lmres.adapters.runtime.call_stack import is_user_file, program_stack
+from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import NUMBERS
-from lmres.adapters.variables.scopes import is_user_file, program_stack, scope_of, setup_depth
+from lmres.adapters.variables.scopes import scope_of, setup_depth
 
 MAX_CACHED_STACKS = 1024
 NO_LOOP_REASON = "the training steps do not run in a for or while loop"
 _IN_COMPREHENSION = "the training steps run in a comprehension"
-INTRA_STEP_FUNCTIONS: set[CodeType] = set()
-"""Framework functions whose loops iterate within a single step, such as a pipeline schedule."""
 _ITERATING_FUNCTIONS = ("map", "starmap", "reduce", "accumulate", "filter")
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 

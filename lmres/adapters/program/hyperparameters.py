@@ -13,15 +13,21 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiStepLR, OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import merge_functions
 from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.steps.settings import (
+    PATH_SEPARATOR,
+    as_number,
+    is_plain,
+    named_instances,
+    read_hyperparameters,
+)
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import same_value
 
-_PATH_SEPARATOR = " of "
 _RATE_KEYS = ("lr", "base_lrs")
 _SCALED_GROUP_KEYS = ("lr", "initial_lr", "max_lr", "min_lr")
 _ParamGroups = list[dict[str, Any]]
@@ -59,49 +65,6 @@ class EpochChange(NamedTuple):
         return int(steps * self.ratio)
 
 
-def read_hyperparameters(instance: Optimizer | LRScheduler) -> dict[str, object]:
-    """Return the plain-data settings of a newly created scheduler or optimizer.
-
-    For an optimizer with several parameter groups, each value is a list with one item per group.
-    """
-    groups = getattr(instance, "param_groups", None)
-    if groups:
-        keys = [key for key in groups[0] if not str(key).startswith("param")]
-        settings = {key: [_as_number(group.get(key)) for group in groups] for key in keys}
-        settings = {key: values[0] if len(values) == 1 else values for key, values in settings.items()}
-    else:
-        settings = {key: value for key, value in vars(instance).items() if not key.startswith(("_", "last_"))}
-        for function in settings.get("lr_lambdas", ()):  # Transformers builds its schedules from partial functions
-            settings |= getattr(function, "keywords", {})
-        settings |= _indirect_settings(instance)
-    return {key: copy.copy(value) for key, value in settings.items() if _is_plain(value)}
-
-
-def _indirect_settings(scheduler: LRScheduler) -> dict[str, Any]:
-    """Return the arguments of torch's schedulers that they do not keep as plain attributes."""
-    if type(scheduler) is MultiStepLR:
-        counts = scheduler.milestones
-        are_plain = all(type(step) in (int, float) and type(count) is int for step, count in counts.items())
-        return {"milestones": sorted(counts.elements())} if are_plain else {}
-    if type(scheduler) is not OneCycleLR:
-        return {}
-
-    rising_steps = scheduler._schedule_phases[0]["end_step"] + 1
-    settings = {"pct_start": round(rising_steps / scheduler.total_steps, 9)}
-    group = scheduler.optimizer.param_groups[0]
-    if type(group.get("min_lr")) is float and group["min_lr"]:
-        settings["div_factor"] = round(group["max_lr"] / group["initial_lr"], 6)
-        settings["final_div_factor"] = round(group["initial_lr"] / group["min_lr"], 6)
-    return settings
-
-
-def _as_number(value: Any) -> Any:
-    """Unwrap a scalar tensor, which a compiled optimizer takes as its learning rate. Pass other values through."""
-    if type(value) is Tensor and value.numel() == 1 and not value.is_meta:
-        return value.item()
-    return value
-
-
 def _assign(holder: Any, key: object, value: Any) -> None:
     """Set an item. A tensor is updated in place, because a compiled graph may refer to it."""
     if isinstance(holder[key], Tensor):
@@ -110,30 +73,14 @@ def _assign(holder: Any, key: object, value: Any) -> None:
         holder[key] = value
 
 
-def initial_settings(objects: ProgramObjects) -> dict[str, object]:
-    """Return the initial settings of all optimizers and schedulers, by a display name like "lr of optimizer 0"."""
-    return {
-        f"{key}{_PATH_SEPARATOR}{name}": value
-        for name, _, settings in _named_instances(objects)
-        for key, value in settings.items()
-    }
-
-
-def _named_instances(objects: ProgramObjects) -> Iterator[tuple[str, Any, dict[str, object]]]:
-    """Yield each optimizer and scheduler between its display name and its initial settings."""
-    for kind, registry in (("optimizer", objects.optimizers), ("scheduler", objects.schedulers)):
-        for index, (number, _, instance) in enumerate(registry.entries()):
-            yield f"{kind} {index}", instance, registry.initial_settings.get(number, {})
-
-
 def key_of(change: VariableDifference) -> str:
     """Return the name of a changed setting within its optimizer or scheduler."""
-    return change.path.partition(_PATH_SEPARATOR)[0]
+    return change.path.partition(PATH_SEPARATOR)[0]
 
 
 def owner_name(change: VariableDifference) -> str:
     """Return the display name of the optimizer or scheduler that has a changed setting."""
-    return change.path.partition(_PATH_SEPARATOR)[2]
+    return change.path.partition(PATH_SEPARATOR)[2]
 
 
 def diff_settings(old: Mapping[str, object], new: Mapping[str, object]) -> list[VariableDifference]:
@@ -168,10 +115,10 @@ class HyperparameterUpdater:
         outermost = [scheduler for scheduler in schedulers if id(scheduler) not in nested_ids]
         self._initial_scheduler_states = [(scheduler, _copy_state(scheduler)) for scheduler in outermost]
         self._schedulers = schedulers
-        self._instances = {name: instance for name, instance, _ in _named_instances(objects)}
+        self._instances = {name: instance for name, instance, _ in named_instances(objects)}
         self._assignments: list[_Assignment] = []
         self._built_keys: dict[int, set[str]] = {}
-        for _, instance, built in _named_instances(objects):
+        for _, instance, built in named_instances(objects):
             if isinstance(instance, Optimizer):
                 self._built_keys[id(instance.param_groups)] = set(built)
                 self._assignments += self._find_assignments(instance, built)
@@ -194,7 +141,7 @@ class HyperparameterUpdater:
 
     def learning_rates(self) -> list[object]:
         """Return the current learning rate of each optimizer's first parameter group."""
-        return [_as_number(optimizer.param_groups[0].get("lr")) for optimizer, groups in self._initial_groups if groups]
+        return [as_number(optimizer.param_groups[0].get("lr")) for optimizer, groups in self._initial_groups if groups]
 
     def regroup(self, captured_counts: Sequence[int]) -> list[str]:
         """Give each optimizer whose number of groups has changed the settings of this setup, at the restored step.
@@ -276,8 +223,8 @@ class HyperparameterUpdater:
         for index, (group, old, new) in enumerate(_changes_by_group(optimizer, change)):
             if old == new:
                 continue
-            base = _as_number(group.get("initial_lr", old))
-            rates = {key: _as_number(group[key]) for key in _SCALED_GROUP_KEYS if key in group and key not in own_keys}
+            base = as_number(group.get("initial_lr", old))
+            rates = {key: as_number(group[key]) for key in _SCALED_GROUP_KEYS if key in group and key not in own_keys}
             for key, rate in rates.items():
                 _assign(group, key, new if rate == base or not base else new * (rate / base))
             for scheduler in schedulers:
@@ -303,7 +250,7 @@ class HyperparameterUpdater:
             initial_values = values if len(groups) > 1 and isinstance(values, list) else [values]
             for index, (group, initial) in enumerate(zip(groups, initial_values, strict=False)):
                 value = group.get(key)
-                if not _is_plain(value) or same_value(value, initial):
+                if not is_plain(value) or same_value(value, initial):
                     continue
                 if not ((key == "lr" and value in scheduled) or (cycles_momentum and key in ("momentum", "betas"))):
                     yield optimizer, index, key, value
@@ -392,7 +339,7 @@ def _update_groups(
     """Apply changed settings to the parameter groups of an optimizer that has no scheduler."""
     for index, (group, new_group) in enumerate(zip(optimizer.param_groups, new_groups, strict=False)):
         restored_lr = group.get("lr")
-        group.update({key: value for key, value in new_group.items() if key in change_by_key and _is_plain(value)})
+        group.update({key: value for key, value in new_group.items() if key in change_by_key and is_plain(value)})
         if "lr" not in change_by_key or not isinstance(restored_lr, float):
             continue
 
@@ -456,7 +403,7 @@ def _step_to(
         targets: The step count that each scheduler must reach.
     """
     for group, new_group in zip(optimizer.param_groups, groups, strict=False):
-        group.update({key: value for key, value in new_group.items() if key != "params" and _is_plain(value)})
+        group.update({key: value for key, value in new_group.items() if key != "params" and is_plain(value)})
     for (scheduler, state), target in zip(schedulers, targets, strict=True):
         scheduler.load_state_dict(merge_functions(copy.deepcopy(state), scheduler.state_dict()))
         if isinstance(scheduler, LambdaLR) and target > 0:  # a user checkpoint may have advanced it past the target
@@ -476,9 +423,3 @@ def _step_count(scheduler: LRScheduler) -> int:
     if hasattr(scheduler, "last_epoch"):
         return int(scheduler.last_epoch)
     return int(scheduler._schedulers[0].last_epoch)
-
-
-def _is_plain(value: Any) -> bool:
-    if type(value) in (list, tuple):
-        return all(map(_is_plain, value))
-    return type(value) in (bool, int, float, str)

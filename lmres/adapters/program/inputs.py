@@ -18,7 +18,7 @@ import xxhash
 from lmres.adapters.code.session import pinned_path
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.builtin_wrapper import BuiltinWrapper
-from lmres.adapters.variables.scopes import is_user_file, is_user_module
+from lmres.adapters.runtime.call_stack import is_user_file, is_user_module
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import MAX_FILE_BYTES, referenced_env_variables
 

@@ -8,8 +8,8 @@ such an object by rerunning the iteration that created it (see ``structure``), a
 import sys
 from collections.abc import Collection
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.variables import names, views
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.walk import WalkResult
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import xxhash
 
 from lmres.adapters.code import session as code_sessions
-from lmres.adapters.variables.scopes import is_user_file
+from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.link.code import MAX_FILE_BYTES
 from lmres.link.referenced_env import referenced_env_variables
 

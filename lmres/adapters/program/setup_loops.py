@@ -26,10 +26,11 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from lmres.adapters.program.source import function_for_frame
+from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
 from lmres.adapters.variables import frames, scopes
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import ATOMS
-from lmres.adapters.variables.scopes import Calls, calls_of, common_depth, program_stack, scope_of
+from lmres.adapters.variables.scopes import Calls, calls_of, common_depth, scope_of
 from lmres.adapters.verification import ranks
 
 _DATABASE_PACKAGES = frozenset({"sqlite3", "sqlalchemy"})
@@ -109,9 +110,7 @@ class SetupLoopDetector:
         self._may_follow_sweep = True
         for depth in loop_depths:
             caller = call_stack[depth]
-            is_launcher = _is_non_torch_library(caller) and scopes.is_user_file(
-                call_stack[loop_depths[-1]].f_code.co_filename
-            )
+            is_launcher = _is_non_torch_library(caller) and is_user_file(call_stack[loop_depths[-1]].f_code.co_filename)
             is_outer_call = depth != loop_depths[-1] and (_is_retry_loop(caller) or is_launcher)
             is_setup_loop = depth < creation_depth or is_outer_call
             if depth >= self.max_depth or not is_setup_loop:
@@ -232,8 +231,8 @@ def _is_retry_loop(frame: FrameType) -> bool:
 
 def _is_non_torch_library(frame: FrameType) -> bool:
     """Return whether the frame belongs to an installed library that does not import torch."""
-    package = scopes.module_of(frame).partition(".")[0]
-    return not scopes.is_user_file(frame.f_code.co_filename) and not _imports_any(package, frozenset({"torch"}))
+    package = module_of(frame).partition(".")[0]
+    return not is_user_file(frame.f_code.co_filename) and not _imports_any(package, frozenset({"torch"}))
 
 
 @functools.cache

@@ -17,8 +17,8 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from lmres.adapters.code.session import pinned_path
+from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.variables.bytecode import ControlFlow, control_flow
-from lmres.adapters.variables.scopes import module_of
 
 MAX_TEXT_LENGTH = 200
 MIN_SIMILARITY = 0.5

@@ -7,14 +7,15 @@ from typing import NamedTuple
 
 import torch
 
-from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture.layout import plan_layout, to_byte_tensors
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import writable_view
 from lmres.adapters.program.call_path import CallPath
-from lmres.adapters.program.engine import ForwardArguments
+from lmres.adapters.program_attachment import ProgramAttachment
 from lmres.adapters.replica.buckets import BucketOrders
-from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG
+from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH
+from lmres.adapters.snapshots.metadata import INITIAL_RNG
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.gemini.client.mapped import RestoredSnapshot
 
 MAX_VARIABLE_BYTES = 1 << 20
@@ -62,7 +63,7 @@ class StepBoundary:
         arguments: The forward arguments if the boundary is at a forward pass, or None if it is at the loop head.
     """
 
-    _attachment: Attachment
+    _attachment: ProgramAttachment
     frame: FrameType
     arguments: ForwardArguments | None
 
@@ -81,7 +82,7 @@ class StepBoundary:
 
     def snapshot(self) -> LiveSnapshot:
         """Collect the training state at this boundary without copying its tensors."""
-        return LiveSnapshot(self._attachment.checkpointer.collect_state((self.frame, self.arguments)))
+        return LiveSnapshot(self._attachment.checkpointer.collection.collect((self.frame, self.arguments)))
 
 
 class DonorState(NamedTuple):

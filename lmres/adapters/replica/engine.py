@@ -10,19 +10,19 @@ import torch
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.bootstrap.install import open_vault
-from lmres.adapters.program.engine import ForwardArguments
+from lmres.adapters.program_attachment import ProgramAttachment
 from lmres.adapters.replay.player import Replayer
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.checks import ReplayControl
 from lmres.adapters.replica.joining import Donors, JoiningReplica
 from lmres.adapters.replica.rank_local_variables import RankLocalVariables, VariableStore
-from lmres.adapters.resume.resumer import Resumer
 from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.call_stack import is_user_file, module_of
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.user_checkpoints import optimizer_step_count
-from lmres.adapters.variables.scopes import is_user_file, module_of
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.program_changes import ProgramChanges
@@ -95,7 +95,7 @@ class ReplicaEngine:
         self._settings = replace(settings, adapter=adapter)
         # Healing always transfers the state at the loop head, even if the program can start its loop at a given step.
         settings = replace(self._settings, resume="auto")
-        self._attachment = build(
+        attachment = build(
             settings,
             vault,
             None,
@@ -104,7 +104,9 @@ class ReplicaEngine:
             on_failure=self._fail,
             before_fault_exit=before_fault_exit,
         )
-        session.set_attachment(self._attachment)
+        assert isinstance(attachment, ProgramAttachment)
+        self._attachment = attachment
+        session.set_attachment(attachment)
         self._attachment.training_end.has_vault = not isinstance(vault, NoVault)
         self._attachment.verifier.verify_locally()
 
@@ -160,14 +162,14 @@ class ReplicaEngine:
     @property
     def replicas_may_diverge(self) -> bool:
         """Whether the program itself allows its replicas to diverge, so that their states must not be compared."""
-        divergence = self._attachment.checkpointer.divergence
+        divergence = self._attachment.divergence
         divergence.check_frameworks()
         return bool(divergence.reason)
 
     @property
     def changes(self) -> ProgramChanges:
         """The changes made by the program so far that could cause its replicas to diverge."""
-        return self._attachment.checkpointer.divergence.changes.totals()
+        return self._attachment.divergence.changes.totals()
 
     def call_site(self) -> str:
         """Format the current call stack, starting at the outermost user frame and omitting lmres frames."""
@@ -207,7 +209,7 @@ class ReplicaEngine:
 
     def add_state(self, name: str, owner: object) -> None:
         """Add an object with ``state_dict`` and ``load_state_dict`` to the snapshots."""
-        self._attachment.checkpointer.states[name] = owner
+        self._attachment.contents.added_states[name] = owner
 
     def track_local_variables(
         self,
@@ -228,7 +230,7 @@ class ReplicaEngine:
 
     def check_numerics(self) -> None:
         """Terminate this worker if a numerical fault has corrupted its parameters."""
-        self._attachment.checkpointer.check_numerics()
+        self._attachment.numerics.check()
 
     def disable_protection(self, reason: str) -> None:
         """Stop taking snapshots, and report the reason to the agent."""
@@ -252,14 +254,14 @@ class ReplicaEngine:
     def invalidate_snapshots(self, after: int) -> None:
         """Prevent future workers from restoring the snapshots of steps later than ``after``."""
         if self.is_protected:
-            self._attachment.checkpointer.before_step(range(after + 1, self._engine.steps + 1))
+            self._attachment.checkpointer.withdraw(range(after + 1, self._engine.steps + 1))
 
     def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> ReplayControl:
         """Replay a model part every ``interval_steps`` steps, passing the ``ReplayResult`` fields to ``on_result``."""
         replayer = Replayer(
             interval_steps, calibrates_from=None, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
         )
-        self._attachment.checkpointer.replays.set_player(replayer)
+        self._attachment.replays.set_player(replayer)
         return ReplayControl(replayer)
 
     def read_stored_timeline_id(self) -> int | None:
@@ -286,7 +288,6 @@ class ReplicaEngine:
             received: Another replica's stored snapshot. If None, this worker's stored snapshot is used, if it has one.
         """
         stored = self.stored_snapshot
-        attachment = self._attachment
         state = received.as_restored() if received is not None else stored
 
         if received is not None and SnapshotReader(received.as_restored()).has_graph:
@@ -294,19 +295,8 @@ class ReplicaEngine:
         elif state is not None:  # as after a restart
             self._engine.set_resume_step(state.step)
             resume = "auto" if SnapshotReader(state).call_path.running else self._settings.resume
-            attachment.resumer = Resumer(
-                self._engine,
-                attachment.contents,
-                attachment.user_checkpoints,
-                attachment.verifier,
-                attachment.hashes,
-                replace(self._settings, resume=resume, distrusts_log=not self._settings.must_repeat_results),
-                state,
-                self.reporter,
-                on_restored=attachment.checkpointer.reserve_for,
-                fail=self._fail,
-            )
-            self._engine.set_resumer(attachment.resumer)
+            distrusts_log = not self._settings.must_repeat_results
+            self._attachment.resume(state, replace(self._settings, resume=resume, distrusts_log=distrusts_log))
         self.stored_snapshot = None
 
     def catch_up(self, donors: Donors, received: DonorState | None = None) -> None:

@@ -18,19 +18,18 @@ from typing import Any, NoReturn, Protocol
 
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program.call_path import CallPath, LoopSite
-from lmres.adapters.program.engine import ForwardArguments
 from lmres.adapters.program.hyperparameters import HyperparameterUpdater
 from lmres.adapters.program.outputs import clearing, places, repeated_file_ops
 from lmres.adapters.program.source import SourceLoop
+from lmres.adapters.program_attachment import ProgramAttachment
 from lmres.adapters.replica import buckets
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.rank_local_variables import RankLocalVariables
 from lmres.adapters.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
 from lmres.adapters.resume import restore
-from lmres.adapters.resume.arrival import ArrivingSnapshot
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.cross_rank import CrossRankRules
 from lmres.adapters.resume.deferred_reads import DeferredReads
@@ -41,10 +40,12 @@ from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.resume.update import ProgramUpdate, read_edit
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT
+from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
 from lmres.adapters.spi.registry import incompatibilities, managed_modules
-from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.steps.engine import ResumeListener
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import RestoredSnapshot
@@ -99,7 +100,7 @@ class Donors(Protocol):
         """Start using the quorum's process groups, now that the state has been restored."""
 
 
-class JoiningReplica:
+class JoiningReplica(ResumeListener):
     """Steers a joining replica's program to the restore point, and restores the donor's state there.
 
     Create this object before any program code runs.
@@ -117,7 +118,7 @@ class JoiningReplica:
 
     def __init__(
         self,
-        attachment: Attachment,
+        attachment: ProgramAttachment,
         donors: Donors,
         reporter: Reporter,
         stored: RestoredSnapshot | None,
@@ -472,7 +473,7 @@ class JoiningReplica:
             raise ResumeError(self._uneven_batches_message)
 
         live_objects = restore.find_targets(captured, written, objects, search_heap=True, is_matched=writer.is_matched)
-        self._attachment.checkpointer.drop_references()
+        self._attachment.engine.announce_new_model()
         if self._donor_state is not None and not self._donor_state.is_complete:  # the donor has already trained
             buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
         if is_complete:
@@ -490,7 +491,7 @@ class JoiningReplica:
             restore_rng()
         writer.release()
 
-    def _restore_internals(self, captured: SnapshotReader, live_objects: restore.RestoreTargets) -> None:
+    def _restore_internals(self, captured: SnapshotReader, live_objects: RestoreTargets) -> None:
         """Restore the frameworks' internal state, and adopt the donor's process group ids and bucket orders."""
         ddp_modules = self._donors.ddp_modules().values()
         if not self._resumes_together:  # replicas that resume together agree on the bucket order with a collective
@@ -502,7 +503,7 @@ class JoiningReplica:
                         is_agreed = state[1]  # ``state`` is ``[order, is_agreed]``, from ``Ddp.internals``
                         if not is_agreed:
                             state[0] = None
-        restore.load_framework_state(captured, live_objects)
+        load_framework_state(captured, live_objects)
         self._donors.adopt_groups()
 
     def _start_participating(

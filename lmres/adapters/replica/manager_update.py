@@ -18,6 +18,7 @@ from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.program import hyperparameters
 from lmres.adapters.resume.update import limit_lines
 from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.steps.settings import initial_settings, read_hyperparameters
 from lmres.link.messages import UpdatedSettings
 
 
@@ -34,7 +35,7 @@ class ManagerHyperparameters:
         objects = ProgramObjects()
         arguments = ProgramObjects()
         for optimizer in optimizers:
-            settings = hyperparameters.read_hyperparameters(optimizer)
+            settings = read_hyperparameters(optimizer)
             if "initial_lr" in settings:
                 settings["lr"] = settings.pop("initial_lr")
             defaults = {key: value for key, value in getattr(optimizer, "defaults", {}).items() if key in settings}
@@ -42,11 +43,11 @@ class ManagerHyperparameters:
             arguments.optimizers.initial_settings[arguments.optimizers.record_use(optimizer, 0)] = defaults
         for scheduler in _find_schedulers(optimizers):
             number = objects.schedulers.record_use(scheduler, 0)
-            objects.schedulers.initial_settings[number] = hyperparameters.read_hyperparameters(scheduler)
+            objects.schedulers.initial_settings[number] = read_hyperparameters(scheduler)
 
         self._objects = objects
-        self._settings = {} if has_loaded else hyperparameters.initial_settings(objects)
-        self._arguments = hyperparameters.initial_settings(arguments)
+        self._settings = {} if has_loaded else initial_settings(objects)
+        self._arguments = initial_settings(arguments)
 
     def state_dict(self) -> dict[str, dict[str, object]]:
         return {"settings": self._settings, "arguments": self._arguments}
@@ -88,9 +89,7 @@ def _find_schedulers(optimizers: Sequence[Optimizer]) -> Iterator[LRScheduler]:
         return
     schedulers = list(filter(hyperparameters.is_step_scheduler, gc.get_objects()))
     nested = {id(child) for scheduler in schedulers for child in getattr(scheduler, "_schedulers", ())}
-    schedulers.sort(
-        key=lambda scheduler: (type(scheduler).__name__, str(hyperparameters.read_hyperparameters(scheduler)))
-    )
+    schedulers.sort(key=lambda scheduler: (type(scheduler).__name__, str(read_hyperparameters(scheduler))))
     for optimizer in scheduled:
         for scheduler in schedulers:
             groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", None)  # a subclass may have none

@@ -24,12 +24,12 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from lmres.adapters.bootstrap.assemble import Attachment
+from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.program_attachment import ProgramAttachment
 from lmres.adapters.replica.restore_rules import equals_baseline
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.snapshots.captured import GRAPH, SnapshotReader
 from lmres.adapters.variables import compare, nodes, views
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Graph, Kind, is_node
 from lmres.adapters.variables.scopes import Scope, scopes, user_object_paths
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
@@ -88,7 +88,7 @@ class RankLocalVariables:
 
     def __init__(
         self,
-        attachment: Attachment,
+        attachment: ProgramAttachment,
         store: VariableStore,
         run_in_thread: Callable[[Callable[[], None], str], None],
         rank: int,

@@ -12,13 +12,13 @@ They extend the rules of ``lmres.adapters.resume.cross_rank`` in three ways:
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.program.loaders.passes import LoaderPosition, LoaderTracker, get_loader_pass, is_stream
 from lmres.adapters.resume.cross_rank import CrossRankRules, may_be_batch
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import compare, nodes
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node, same_value
 from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, TensorNodeData, ValueSource
 from lmres.adapters.variables.walk import WalkResult

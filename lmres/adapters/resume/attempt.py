@@ -16,9 +16,8 @@ import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
-from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.loaders.mover import LoaderRestorer
-from lmres.adapters.resume.arrival import ArrivingSnapshot
 from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.resizing import ResizeRules
 from lmres.adapters.resume.sandbox import Sandbox
@@ -26,10 +25,11 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.adapters.snapshots.contents import ENDED_LOOPS_ROOT, ProgramContents
 from lmres.adapters.snapshots.stop_cause import LoopStop
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write import TooShort

@@ -20,12 +20,12 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import rng, rng_seeds
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.resume.progress import CapturedLoop
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import values
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind, is_node
 from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
 from lmres.adapters.variables.walk import WalkResult

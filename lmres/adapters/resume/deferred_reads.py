@@ -44,8 +44,8 @@ from lmres.adapters.interpose import patches, profile_hook, table, training_thre
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.resume.pending_reads import Load, PendingReads, Region, metadata_version, save_id_of, storage_id
+from lmres.adapters.runtime.call_stack import is_user_file, module_of
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.scopes import is_user_file, module_of
 from lmres.system.thread_frames import current_frames
 
 if TYPE_CHECKING:

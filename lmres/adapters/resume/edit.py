@@ -16,8 +16,8 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.variables.compare import Description, VariableDifference
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS
 
 Token = float | str

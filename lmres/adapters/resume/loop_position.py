@@ -9,9 +9,10 @@ from types import FrameType
 from lmres.adapters.program.call_path import LoopSite
 from lmres.adapters.program.loaders.passes import LoaderPosition
 from lmres.adapters.program.source import function_for_frame
+from lmres.adapters.runtime.call_stack import module_of, program_stack
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import Graph, Kind, Part, is_node, same_value
-from lmres.adapters.variables.scopes import Scope, module_of, program_stack, scope_of
+from lmres.adapters.variables.scopes import Scope, scope_of
 
 
 def runs_loop_functions(frame: FrameType, running: Iterable[LoopSite]) -> bool:

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterator
 from types import BuiltinFunctionType, FrameType, MethodDescriptorType
 
+from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import control_flow
-from lmres.adapters.variables.scopes import module_of
 from lmres.system.internal_errors import SKIPPED_CALL
 
 _OPERATORS = "add sub mul matmul truediv floordiv mod pow lshift rshift and or xor"

@@ -20,9 +20,10 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from lmres.adapters.capture.nested import MISSING, nested_items
 from lmres.adapters.program import process
 from lmres.adapters.program.clock_analysis import ClockAnalyzer
-from lmres.adapters.program.engine import SETUP_DEPTH_KEY, ForwardArguments
+from lmres.adapters.program.engine import SETUP_DEPTH_KEY
 from lmres.adapters.program.loaders.mover import READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.adapters.program.loaders.passes import LoaderPosition
 from lmres.adapters.program.loaders.sources import SourceCount, are_threads_idle
@@ -46,10 +47,9 @@ from lmres.adapters.snapshots.contents import (
     optimizer_state_tensors,
 )
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables import compare, frames, nodes, opaque, shared_values, views, withheld
-from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.variables.bytecode import control_flow
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, GraphNode, Kind
 from lmres.adapters.variables.opaque import has_opaque_source
 from lmres.adapters.variables.scopes import scope_of, scopes

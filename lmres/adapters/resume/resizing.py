@@ -5,7 +5,6 @@ ranks may have the same donor. ``progress`` converts the donor's batch and step 
 variables are restored only if they can be resharded.
 """
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
@@ -14,7 +13,6 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.resume.cross_rank import CrossRankRules
 from lmres.adapters.resume.progress import ProgressRescaler
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.steps.registry import ProgramObjects
@@ -24,39 +22,9 @@ from lmres.adapters.variables.nodes import Kind
 from lmres.adapters.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
-from lmres.errors import ReshardRefused
-from lmres.gemini.reading import StepSource
-from lmres.link.settings import ResumeSettings
-from lmres.system.formatting import join_truncated, pluralize
+from lmres.system.formatting import join_truncated
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
-
-
-def prepare_resharding(
-    captured: SnapshotReader, source: StepSource, settings: ResumeSettings, reporter: Reporter
-) -> Resharding:
-    """Check that a snapshot can be resharded, and prepare it. Runs before the program creates its process group.
-
-    Args:
-        captured: The donor's snapshot.
-        source: Provides the shards of the old ranks.
-        settings: This worker's resume settings.
-        reporter: Is notified of progress during the resharding.
-
-    Raises:
-        StateError: If the stored state cannot be read.
-        ReshardRefused: If the layout cannot be resharded, or the policy requires an exact resume.
-    """
-    rank = int(os.environ.get("RANK", "0"))
-    world_size = int(os.environ.get("WORLD_SIZE", "1"))
-    resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=reporter.mark_progress)
-    if settings.exact_only:
-        raise ReshardRefused(
-            f"{resharder.change_text}, so the run would not continue exactly. Set workers.resume: auto, or start it"
-            f" with {pluralize(resharder.old_world_size, 'rank')}"
-        )
-    captured.reshard(resharder)
-    return resharder
 
 
 def make_resize_report(

@@ -1,33 +1,20 @@
-"""Restore the models, optimizers, schedulers and scalers of a snapshot into the program's objects.
+"""Restore the training objects of a snapshot (``snapshots.restoring``), using what its variables tell about them."""
 
-Parameters are matched by name, and the restore fails if they do not fit. Everything else is restored on a best-effort
-basis. A failure there is reported to the verifier and lowers the resume level, but the snapshot is still used.
-"""
-
-import gc
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any
 
 import torch
 
-from lmres.adapters.capture import restore
-from lmres.adapters.capture.program import walk_modules
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.capture.state import TrainingState
+from lmres.adapters.snapshots import restoring
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.spi.registry import managed_modules
+from lmres.adapters.snapshots.restoring import RestoreTargets
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
 from lmres.adapters.variables import compare, nodes
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
 from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
-from lmres.errors import ReshardRefused, StateMismatch
-
-_PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
-RestoreTargets = dict[str, list[Any]]
-"""For each name in ``REGISTRY_NAMES``, the live object for each captured object, or ``MISSING`` if there is none."""
+from lmres.errors import StateMismatch
 
 
 def check_parameter_shapes(captured: SnapshotReader, setup_graph: Graph) -> None:
@@ -73,62 +60,16 @@ def find_targets(
         may_unwrap: Whether a model may also stand in for its missing wrapper, as when a single rank needs no DDP.
         is_matched: Returns whether a live object is already matched to another captured object.
     """
-    meta = captured.loaded.meta
-    targets: RestoreTargets = {}
-    for kind in REGISTRY_NAMES:
-        targets[kind] = [written.get(f"{SYNTHETIC_PREFIX}{kind} {index}", MISSING) for index in range(len(meta[kind]))]
-
-    for kind in REGISTRY_NAMES[1:]:  # match by order; the restore reports an object of the wrong class
-        matched_ids = set(map(id, targets[kind]))
-        unmatched = [obj for obj in getattr(objects, kind) if id(obj) not in matched_ids and not is_matched(obj)]
-        missing_indices = [index for index, target in enumerate(targets[kind]) if target is MISSING]
-        if len(unmatched) == len(missing_indices):
-            for index, obj in zip(missing_indices, unmatched, strict=True):
-                targets[kind][index] = obj
-
-    models = targets["roots"]
-    for index, model in enumerate(models):
-        if model is MISSING and search_heap:
-            candidates = _find_matching_modules(meta["roots"][index], models, objects)
-            available = [module for module in candidates if not is_matched(module)]
-            if available:
-                models[index] = available[0]
-            elif may_unwrap and candidates:
-                models[index] = candidates[0]
-    return targets
-
-
-def _find_matching_modules(
-    captured: Mapping[str, Any], matched_models: Sequence[torch.nn.Module], objects: ProgramObjects
-) -> list[torch.nn.Module]:
-    """Search the heap for modules with the parameter names of a captured model. Return the best candidate first.
-
-    Modules that the program has called rank highest, then modules that an optimizer trains, then outermost modules.
-    """
-    expected_names = {restore.strip_wrapper_prefixes(name) for name, _ in captured["parameters"]}
-    groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
-    trained_ids = {id(parameter) for group in groups for parameter in group["params"]}
-    matched_ids = {id(module) for root in matched_models if root is not MISSING for _, module in walk_modules(root)}
-
-    candidates = []
-    for module in (obj for obj in gc.get_objects() if issubclass(type(obj), torch.nn.Module)):
-        if "_modules" not in vars(module) or id(module) in matched_ids:
-            continue
-        submodules = list(walk_modules(module))
-        parameters = {}
-        for prefix, submodule in submodules:
-            for name, parameter in submodule._parameters.items():
-                if parameter is not None:
-                    parameters[prefix + name] = parameter
-
-        if parameters and set(map(restore.strip_wrapper_prefixes, parameters)) == expected_names:
-            was_called = module in objects.roots
-            is_trained = not trained_ids.isdisjoint(map(id, parameters.values()))
-            priority = (was_called, is_trained, len(submodules))
-            candidates.append((priority, module))
-
-    candidates.sort(key=lambda candidate: candidate[0], reverse=True)
-    return [module for _, module in candidates]
+    known = {
+        kind: [
+            written.get(f"{SYNTHETIC_PREFIX}{kind} {index}", MISSING)
+            for index in range(len(captured.loaded.meta[kind]))
+        ]
+        for kind in REGISTRY_NAMES
+    }
+    return restoring.find_targets(
+        captured, objects, known, search_heap=search_heap, may_unwrap=may_unwrap, is_matched=is_matched
+    )
 
 
 def load_state(
@@ -157,46 +98,21 @@ def load_state(
         StateMismatch: If no model was found, or the parameters do not fit.
         ReshardRefused: If the state does not fit the program at the new world size.
     """
-    loaded = captured.loaded
-    extra_tensors = [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors]
-    meta = {**loaded.meta, "generators": [], "extra_tensors": extra_tensors}
-
-    for kind in REGISTRY_NAMES:
-        last_used = captured.metadata.used[kind]
-        # Objects that were not in use may have been garbage that Python had not collected.
-        missing = [
-            index
-            for index, target in enumerate(targets[kind])
-            if target is MISSING and last_used[index] >= captured.step - 1
-        ]
-        matched = [index for index, target in enumerate(targets[kind]) if target is not MISSING]
-        if missing and captured.has_graph and any(target is not MISSING for target in targets["optimizers"]):
-            missing = [index for index in missing if _is_reachable(captured.graph, f"{SYNTHETIC_PREFIX}{kind} {index}")]
-
-        if missing:
-            label = kind.replace("roots", "models")
-            problem = f"the number of {label} was {len(matched) + len(missing)}, but is {len(matched)} here"
-            if resharding is not None and kind == "optimizers":  # for example, one that was not sharded before
-                raise ReshardRefused(
-                    f"{resharding.change_text}, and the program's optimizers do not match the saved ones"
-                )
-            if kind == "roots" and not matched:
-                raise StateMismatch(problem)
-            problems.append(problem + restore.NOT_RESTORED if kind == "optimizers" else problem)
-
-        for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
-            meta[key] = [meta[key][index] for index in matched]
-        getattr(objects, kind).reset(
-            [targets[kind][index] for index in matched], [last_used[index] for index in matched]
-        )
-
-    objects_by_kind: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in REGISTRY_NAMES}
-    state = TrainingState(**objects_by_kind, extra_tensors=tensors, states=dict(contents.added_states))
-    try:
-        with contents.expose_framework_state():
-            restore.apply(state, replace(loaded, meta=meta), problems, resharding, before_copy)
-    except restore.Misfit as error:
-        raise StateMismatch(str(error)) from error
+    is_traced = captured.has_graph and any(target is not MISSING for target in targets["optimizers"])
+    restoring.load_state(
+        captured,
+        targets,
+        objects,
+        problems,
+        states=contents.added_states,
+        tensors=tensors,
+        resharding=resharding,
+        before_copy=before_copy,
+        expose_state=contents.expose_framework_state,
+        is_needed=lambda kind, index: (
+            not is_traced or _is_reachable(captured.graph, f"{SYNTHETIC_PREFIX}{kind} {index}")
+        ),
+    )
 
 
 def _is_reachable(graph: Graph, name: str) -> bool:
@@ -207,12 +123,3 @@ def _is_reachable(graph: Graph, name: str) -> bool:
     roots = graph[0].parts()
     scopes = (part for key, part in roots.items() if not key.startswith(SYNTHETIC_PREFIX))
     return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.reachable_nodes(graph, part))
-
-
-def load_framework_state(captured: SnapshotReader, targets: RestoreTargets) -> None:
-    """Restore the training frameworks' non-tensor state. All ranks must call this, after ``load_state``."""
-    for root, states in zip(targets["roots"], captured.metadata.internals, strict=False):
-        if root is MISSING:
-            continue
-        for (framework, part), state in zip(managed_modules(root), states, strict=False):
-            framework.restore_internals(part, state)

@@ -14,7 +14,6 @@ from typing import Any
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.program import hyperparameters
-from lmres.adapters.program.engine import ForwardArguments
 from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume import loop_position, resizing, restore
@@ -25,7 +24,9 @@ from lmres.adapters.runtime import device_waits
 from lmres.adapters.snapshots import stop_cause
 from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH
 from lmres.adapters.snapshots.contents import ENDED_LOOPS_ROOT
+from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
 from lmres.adapters.spi.registry import incompatibilities
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import join_findings
@@ -83,7 +84,7 @@ class RestorePoint:
 
     def restore_models(
         self, written: Mapping[str, object], problems: list[str], *, search_heap: bool
-    ) -> restore.RestoreTargets:
+    ) -> RestoreTargets:
         """Restore the models, optimizers, schedulers and scalers, and return them. See ``restore.find_targets``."""
         attempt = self._attempt
         captured = attempt.captured
@@ -144,7 +145,7 @@ class RestorePoint:
             with attempt.best_effort(VARIABLES_LABEL):
                 writer.write_optimizer_states(frame, arguments, targets["optimizers"])
             with attempt.best_effort("the training framework's state"):
-                restore.load_framework_state(attempt.captured, targets)
+                load_framework_state(attempt.captured, targets)
                 for hook in engine.hooks.restored:
                     hook()
             with attempt.best_effort(VARIABLES_LABEL):

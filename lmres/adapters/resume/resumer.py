@@ -26,18 +26,20 @@ from types import FrameType
 
 import torch
 
+from lmres.adapters.attachment import Failure
 from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program.call_path import CallPath, LoopSite
-from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.hyperparameters import HyperparameterUpdater
 from lmres.adapters.program.outputs import clearing, places, refusals, repeated_file_ops
 from lmres.adapters.program.source import SourceLoop
-from lmres.adapters.resume import resizing, restore, stateful_files, warmup
-from lmres.adapters.resume.arrival import ArrivingSnapshot
+from lmres.adapters.resume import restore, stateful_files, warmup
 from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.host_change import describe_host_change
 from lmres.adapters.resume.identity import IdentityCheck
+from lmres.adapters.resume.loaded_step import infer_loaded_step
 from lmres.adapters.resume.old.writer import LegacyWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.resizing import ResizeRules
@@ -47,29 +49,30 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.setup_changes import VARYING_KEY, SetupChanges
 from lmres.adapters.resume.strategy import choose_strategy
 from lmres.adapters.resume.update import ProgramUpdate, read_edit
+from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots import user_checkpoints
+from lmres.adapters.snapshots.captured import ArrivingSnapshot
 from lmres.adapters.snapshots.contents import ProgramContents, optimizer_state_tensors
+from lmres.adapters.snapshots.restoring import prepare_resharding
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
-from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.steps.engine import ResumeListener
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables.nodes import Kind
-from lmres.adapters.variables.scopes import program_stack
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write import TooShort
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
 from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
-from lmres.errors import ResumeError, StateError, StateMismatch, VaultError
+from lmres.errors import ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
-Failure = ResumeError | VaultError
 LAST_ATTEMPT = 2
 """The value of ``ResumeSettings.failures`` during the last resume attempt."""
 
@@ -109,7 +112,7 @@ class _Seeking:
         return self.warmup_controller.steps
 
 
-class Resumer:
+class Resumer(ResumeListener):
     """Brings a restarted program to the step of a snapshot. Must be created before any code of the program runs.
 
     The resumer is driven by callbacks from the seeker (``SeekListener``) and from the engine (``ResumeListener``).
@@ -157,7 +160,7 @@ class Resumer:
         reporter.report_state_loaded(restored.bytes)
         captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
         if restored.reshard_source:
-            resharding = resizing.prepare_resharding(captured, restored.reshard_source, settings, reporter)
+            resharding = prepare_resharding(captured, restored.reshard_source, settings, reporter)
         else:
             resharding = None
         # In quorum mode, the snapshot may come directly from another replica group instead of a vault.
@@ -653,7 +656,7 @@ class Resumer:
         if attempt.user_checkpoints.variables_before_load is not None:
             differences = writer.setup_differences if writer is not None else ()
             infer_step = functools.partial(
-                user_checkpoints.infer_loaded_step,
+                infer_loaded_step,
                 attempt.captured,
                 self._engine.objects,
                 setup_walk.objects,

@@ -42,10 +42,10 @@ from lmres.adapters.resume import silence, stateful_files
 from lmres.adapters.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
 from lmres.adapters.resume.scratch import ScratchFiles
 from lmres.adapters.runtime import device_waits
+from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.names import is_walked
-from lmres.adapters.variables.scopes import is_user_file, module_of, program_stack
 from lmres.link.code import CODE_DIR
 from lmres.system.linux import mtime_barrier
 

@@ -28,8 +28,8 @@ from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.placeholders import skip_instruction
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.untraced_setup import IMPORT_FUNCTION, UntracedSetup
+from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.scopes import module_of
 
 MAX_GUARDED_EVENTS = 5000
 """Maximum number of trace events for the sandbox in a function off the call path. Its callers stay guarded."""

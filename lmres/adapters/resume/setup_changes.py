@@ -26,13 +26,13 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program import process
 from lmres.adapters.program.clock_analysis import ClockAnalyzer
 from lmres.adapters.program.program_text import ProgramText
 from lmres.adapters.resume.edit import Edit, setting_name
-from lmres.adapters.snapshots.captured import SetupMetadata
+from lmres.adapters.snapshots.metadata import SetupMetadata
 from lmres.adapters.variables.compare import Description, VariableDifference
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.withheld import is_withheld
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from types import FrameType
 from typing import NamedTuple
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.restore import NOT_RESTORED
 from lmres.adapters.code.session import edited_files
 from lmres.adapters.program import hyperparameters
@@ -28,7 +29,6 @@ from lmres.adapters.resume.trial_evidence import OBSERVED_STEPS, RateEvidence
 from lmres.adapters.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.compare import VariableDifference
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import same_value
 from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification.verifier import join_findings

@@ -31,11 +31,12 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program import loop_end, structure
-from lmres.adapters.program.call_path import INTRA_STEP_FUNCTIONS, ActiveLoop, CallPath, LoopSite
-from lmres.adapters.program.engine import INFERRED_FORWARDS_KEY, ITERATION_START_KEY, ForwardArguments, ProgramEngine
+from lmres.adapters.program.call_path import ActiveLoop, CallPath, LoopSite
+from lmres.adapters.program.engine import ITERATION_START_KEY, ProgramEngine
 from lmres.adapters.program.source import SourceLoop, function_for_frame
 from lmres.adapters.program.structure import WarmupRange
 from lmres.adapters.resume.attempt import ResumeAttempt
@@ -45,13 +46,16 @@ from lmres.adapters.resume.placeholders import PLACEHOLDER, placeholder_for
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.sandbox import wrap_call
 from lmres.adapters.resume.seeker import Seeker, matches_loop
+from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.passive_ranks import PASSIVE_KEY
+from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
+from lmres.adapters.steps.inference import INFERRED_FORWARDS_KEY
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables import frames, nodes
-from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, control_flow, starts_yield_from
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
-from lmres.adapters.variables.scopes import program_stack, scopes
+from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import SKIP_WARMUP

@@ -9,8 +9,8 @@ from collections.abc import Collection
 
 import torch
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
 from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
 

@@ -4,14 +4,14 @@ Each of these calls has one wrapper. The engine provides it if the worker takes 
 through ``run_phase``, which records it on the progress page once the watch is installed.
 
 A model has thousands of submodules, and nothing happens in their calls. During a model's forward or backward pass, the
-engine may therefore give ``call_module`` the code of torch's own function. Replacing ``Module.__call__`` instead would
-invalidate the interpreter's caches for every subclass.
+engine may therefore hide them. ``call_module`` then does the work of torch's own ``Module.__call__``, so that a
+submodule needs no more Python calls than without lmres. Removing the patch instead would invalidate the interpreter's
+caches for every subclass.
 """
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from types import CodeType
 from typing import Any
 
 import torch
@@ -40,6 +40,14 @@ class HookCost:
     collectives_ns: int = 0
 
 
+@dataclass(slots=True)
+class SubmoduleCalls:
+    """Whether ``call_module`` currently ignores its calls, and whether it could (see ``review_submodules``)."""
+
+    are_hidden: bool = False
+    can_hide: bool = False
+
+
 def _run_unrecorded(
     phase: int, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
 ) -> object:
@@ -51,6 +59,7 @@ def _run_unrecorded(
 
 
 cost = HookCost()
+submodules = SubmoduleCalls()
 run_phase: PhaseRunner = _run_unrecorded
 phase_stack = [START]
 """The main thread's active phases, innermost last. The first entry is the base phase, and is never popped."""
@@ -64,14 +73,13 @@ _handle_forward: Callable[..., object] = _torch_call
 
 def call_module(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
     # When it records stacks, torch.profiler assumes without checking that this function's ``self`` is the module.
+    if submodules.are_hidden and self._compiled_call_impl is None:
+        return self._call_impl(*args, **kwargs)
     if is_dynamo_compiling():
         return _torch_call(self, *args, **kwargs)
     if phase_stack[-1] in (FORWARD, BACKWARD) or is_compiling():
         return _handle_forward(self, *args, **kwargs)
     return run_phase(FORWARD, _handle_forward, (self, *args), kwargs)
-
-
-WRAPPER_CODE = call_module.__code__
 
 
 def wrap_module_calls(
@@ -95,17 +103,17 @@ def record_phases(runner: PhaseRunner, stack: list[int]) -> None:
     phase_stack = stack
 
 
-def code_for_submodules() -> CodeType:
-    """Return the code that ``call_module`` may run while no module call needs to be seen.
+def review_submodules() -> None:
+    """Decide whether ``call_module`` may take the place of torch's function while no module call needs to be seen.
 
-    That is the wrapper's own code if another library has patched the function, or if Dynamo has compiled anything. Its
-    guards compare the code, so a change would recompile the model.
+    It may not if another library has patched that function, or if this version of torch does anything else in it. Nor
+    may it once Dynamo has compiled anything, because its guards read the flag, and a change would recompile the model.
     """
     has_compiled = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
-    if has_compiled or _torch_call is not torch.nn.Module._wrapped_call_impl or _torch_call.__closure__:
-        return WRAPPER_CODE
-    code: CodeType = _torch_call.__code__
-    return code
+    is_torchs = _torch_call is torch.nn.Module._wrapped_call_impl
+    submodules.can_hide = (
+        is_torchs and not has_compiled and _torch_call.__code__.co_names == ("_compiled_call_impl", "_call_impl")
+    )
 
 
 patches.skip_compilation(_run_unrecorded.__code__)

@@ -3,11 +3,11 @@
 import msgspec
 
 from lmres.adapters.code.session import version_digest
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.steps.engine import StepEngine
 from lmres.link.version_history import HISTORY_KEY, VersionSpan, extend_history
 
 
-def record_code_version(engine: ProgramEngine, version: int) -> None:
+def record_code_version(engine: StepEngine, version: int) -> None:
     """Attribute all steps since this process started training to its code version. Call it before each capture."""
     if engine.started_at is None:
         return

@@ -15,33 +15,24 @@ import os
 import re
 import socket
 import sys
-import time
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import replace
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 import torch
 
-from lmres.adapters.capture import rng, rng_seeds
+from lmres.adapters.capture import rng_seeds
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy_cuda import wait_for_streams
-from lmres.adapters.capture.fingerprint import AsyncFingerprint, ParameterSample, pick_evenly
+from lmres.adapters.capture.fingerprint import pick_evenly
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup, pinned_path
-from lmres.adapters.program import hyperparameters, process
+from lmres.adapters.program import process
 from lmres.adapters.program.call_path import CallPath
-from lmres.adapters.program.engine import (
-    ITERATION_START_KEY,
-    SETUP_DEPTH_KEY,
-    CapturePoint,
-    ForwardArguments,
-    ProgramEngine,
-)
+from lmres.adapters.program.engine import ITERATION_START_KEY, SETUP_DEPTH_KEY, ProgramEngine
 from lmres.adapters.program.inputs import SetupInputs
 from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.program.loaders.sources import SourceTracker
@@ -49,20 +40,24 @@ from lmres.adapters.program.outputs import places
 from lmres.adapters.program.program_text import ProgramText
 from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
-from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SetupMetadata, SnapshotMetadata
+from lmres.adapters.runtime.call_stack import is_user_file
+from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, SnapshotMetadata
 from lmres.adapters.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.adapters.snapshots.handovers import Handovers
-from lmres.adapters.spi.registry import exposed_state, framework_of, managed_modules
+from lmres.adapters.snapshots.metadata import SetupMetadata
+from lmres.adapters.snapshots.state import StateContents
+from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
 from lmres.adapters.steps.registry import REGISTRY_NAMES
+from lmres.adapters.steps.settings import initial_settings
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, reachable_nodes
-from lmres.adapters.variables.scopes import is_user_file, scopes
+from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import WalkResult, walk
 from lmres.adapters.verification.first_batch import FirstBatch
 from lmres.adapters.verification.step_hashes import hash_batch
-from lmres.errors import CaptureError
 from lmres.link.modules import InstallLocations
 
 ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
@@ -85,20 +80,19 @@ MAX_INPLACE_TENSOR_BYTES = 1 << 20
 _MAX_OPAQUE_NAMES = 3
 
 
-class ProgramContents:
+class ProgramContents(StateContents):
     """Walks the program's variables and assembles the ``TrainingState`` of a snapshot.
 
     Args:
         engine: Tracks the program's objects, loops and steps.
         passes: Tracks the program's data loader passes.
-        initial_rng: The packed RNG states from the first start of the run.
     """
 
-    def __init__(self, engine: ProgramEngine, passes: LoaderTracker, initial_rng: bytes) -> None:
-        self.added_states: dict[str, Any] = {}
-        """The objects registered with ``Session.add_state``, by name."""
+    _engine: ProgramEngine
+
+    def __init__(self, engine: ProgramEngine, passes: LoaderTracker) -> None:
+        super().__init__(engine)
         self.passes = passes
-        self.initial_rng = initial_rng
         self.baseline = Baseline()
         self.inputs = SetupInputs()
         self.text = ProgramText()
@@ -109,12 +103,8 @@ class ProgramContents:
         self.handovers = Handovers()
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
-        self.setup_metadata = SetupMetadata()
-        self.has_loaded_checkpoint: Callable[[], bool] = lambda: False
-        """Returns whether the setup has loaded a user checkpoint, which other ranks learn only after their setup."""
         self.opaque_summary = ""
         """Names a few opaque objects in the last snapshot, which change during training but cannot be restored."""
-        self._engine = engine
         self._encoded_baseline = b""
         self._epoch_start_step = 0
         self._baselines_by_depth: dict[int, Baseline] = {}
@@ -122,14 +112,7 @@ class ProgramContents:
         self._setup_settings: dict[str, object] = {}
         self._expected_folders: list[str] = []
         self._opaque_labels: list[str] = []
-        self._inplace_tensors: dict[int, torch.Tensor] = {}
         self._previous_candidates: Mapping[int, torch.Tensor] = {}
-        self._samples: dict[bool, tuple[weakref.ref[torch.nn.Module], ParameterSample]] = {}
-
-    def restore_initial_rng(self, initial_rng: bytes) -> None:
-        """Reset the random number generators to their states at the first start of the run."""
-        self.initial_rng = initial_rng
-        rng.set_rng(rng.unpack(initial_rng))
 
     def take_baseline(self, frame: FrameType) -> WalkResult:
         """Record the baseline object graph and ``setup_metadata`` at the end of setup, and return the baseline walk."""
@@ -158,7 +141,7 @@ class ProgramContents:
         source_hashes = _source_hashes(own + running)
         self.text = ProgramText(imported + running)
         self.setup_metadata = SetupMetadata(
-            built=hyperparameters.initial_settings(self._engine.objects),
+            built=initial_settings(self._engine.objects),
             numbers=numeric_cli_options(),
             life={**process_variables, "pid": str(os.getpid()), "host": socket.gethostname()},
             generators=rng_seeds.seed_digests(rng_seeds.collect_states({})),
@@ -188,7 +171,7 @@ class ProgramContents:
         return any(current.get(name, digest) != digest for name, digest in earlier.sources.items())
 
     def watch_sources(self, frame: FrameType, arguments: ForwardArguments) -> None:
-        """Update the tracking of the loop's data sources. Call it at the first forward pass of each step in a loop."""
+        """Look for new data sources of the loop. Call it at the first forward pass of a step, if that is needed."""
         engine = self._engine
         if len(engine.loops.training_loops) > 1 and engine.learned.get(ITERATION_START_KEY) == engine.steps:
             if engine.steps > self._epoch_start_step + 1:  # an outer iteration with a single step is not an epoch
@@ -198,7 +181,6 @@ class ProgramContents:
         if self.sources.needs_scan:
             batch_hash = functools.cache(lambda: hash_batch(arguments))
             self.sources.watch(self.walk(scopes(frame), []), batch_hash)
-        self.sources.on_forward()
 
     def structure_differences(
         self, changes: Sequence[StructureChange], frame: FrameType, *, has_new_settings: bool
@@ -259,10 +241,6 @@ class ProgramContents:
             wait_for_streams([obj for obj in walked.objects if issubclass(type(obj), torch.cuda.Stream)])
         return walked
 
-    def expose_framework_state(self) -> contextlib.AbstractContextManager[None]:
-        """Make each model's framework expose its complete state for the duration of a capture or restore."""
-        return exposed_state(self._engine.objects.roots)
-
     def training_state(
         self,
         capture_point: CapturePoint,
@@ -303,7 +281,6 @@ class ProgramContents:
         self.unfinished_futures = self._unfinished_futures(walked)
         places.record_created_dirs(engine, self._expected_folders)
 
-        stepped_positions = self._stepped_optimizer_positions()
         graphs = find_graphs(walked)
         changes = self.structure.record_changes(
             walked, call_path, encoded_graph, self._encoded_baseline, graph_steps={step for _, step in graphs}
@@ -314,35 +291,15 @@ class ProgramContents:
             changes=changes,
             taken=source_counts,
             updated=self.track_inplace_tensors(walked),
-            set_up=replace(self.setup_metadata, has_loaded=self.has_loaded_checkpoint()),
-            learned=engine.learned,
-            lost_times=engine.lost_times,
-            time=time.time(),
             lifetime=process.lifetime(),
             settings=process.changed_since(self._setup_settings),
-            used={kind: [last_used for _, last_used, _ in getattr(objects, kind).entries()] for kind in REGISTRY_NAMES},
-            stepped=stepped_positions,
-            evaluation_counts=engine.step_state.eval_is_training,
-            internals=[
-                [framework.internals(part) for framework, part in managed_modules(root)] for root in objects.roots
-            ],
-            process=process_id,
             unsought=seek_problem,
             graphs=graphs,
             static=self.graph_memory.find_static(walked),
+            **self.common_metadata(process_id),
         )
-
-        blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline, INITIAL_RNG: self.initial_rng}
-        return TrainingState(
-            **{kind: tuple(getattr(objects, kind)) for kind in REGISTRY_NAMES},
-            extra_tensors={
-                **{name: tensor.detach() for name, tensor in walked.tensors.items()},
-                **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in blobs.items()},
-            },
-            extra=metadata.encode(),
-            states=dict(self.added_states),
-            device_rows=walked.parts,
-        )
+        blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline}
+        return self.assemble(metadata, blobs, tensors=walked.tensors, device_rows=walked.parts)
 
     def name_variables(self, message: str, frame: FrameType) -> str:
         """Add the program's variable, or else the class, to each "model N" and "optimizer N" in an error message."""
@@ -368,12 +325,6 @@ class ProgramContents:
                 if not has_failed:
                     unfinished.append(obj)
         return unfinished
-
-    def _stepped_optimizer_positions(self) -> list[int]:
-        """Return the indices of the optimizers that performed the last step, with -1 for each dropped optimizer."""
-        live_numbers = [number for number, _, _ in self._engine.objects.optimizers.entries()]
-        stepped_numbers = (number for number in self._engine.step_state.stepped_optimizers if number >= 0)
-        return [live_numbers.index(number) if number in live_numbers else -1 for number in stepped_numbers]
 
     def _select_baseline(self) -> None:
         """Switch to the baseline that matches the current number of setup calls."""
@@ -450,36 +401,6 @@ class ProgramContents:
         self._inplace_tensors = updated
         self._previous_candidates = weakref.WeakValueDictionary({id(tensor): tensor for tensor in candidates.values()})
         return [(key, chosen[key]) for key in updated]
-
-    def fingerprint(self, *, with_buffers: bool = False) -> int | AsyncFingerprint:
-        """Hash a sample of the active model's parameters.
-
-        Args:
-            with_buffers: Also sample the buffers and the tensors selected by ``track_inplace_tensors``.
-
-        Returns:
-            The hash, an ``AsyncFingerprint`` if the values are on a device, or 0 if no model can be sampled.
-        """
-        root = self._engine.objects.roots.active_root()
-        cached = self._samples.get(with_buffers)
-        if root is None:
-            return 0
-
-        if cached is not None:
-            root_ref, sample = cached
-            if root_ref() is root and sample.is_valid():
-                return sample.read()
-
-        try:
-            sample = ParameterSample((root,), extra_tensors=self._inplace_tensors if with_buffers else None)
-        except CaptureError:
-            return 0
-        self._samples[with_buffers] = (weakref.ref(root), sample)
-        del cached  # release the previous sample before reading
-        return sample.read()
-
-    def drop_references(self) -> None:
-        self._samples = {}
 
 
 def _class_name(node: nodes.GraphNode) -> str:

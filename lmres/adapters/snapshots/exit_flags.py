@@ -16,8 +16,8 @@ from types import CodeType, FrameType
 from typing import Any
 
 from lmres.adapters.program.source import function_for_frame
+from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.variables.nodes import Kind, is_node
-from lmres.adapters.variables.scopes import program_stack
 from lmres.adapters.variables.walk import WalkResult
 
 VariableKey = tuple[str, str]

@@ -7,11 +7,11 @@ import torch
 from lmres.adapters.capture.async_reads import DeviceAssumption, read_any_bits
 from lmres.adapters.capture.subclasses import primary_tensor
 from lmres.adapters.capture.tensors import is_zero, plain_tensor_ops
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.steps.engine import StepEngine
 
 _DROPS_GRADIENTS_KEY = "the loop begins by dropping its gradients"
-"""The key in ``ProgramEngine.learned`` under which ``GradientDropTracker`` stores its result."""
+"""The key in ``StepEngine.learned`` under which ``GradientDropTracker`` stores its result."""
 
 
 class GradientDropTracker:
@@ -24,7 +24,7 @@ class GradientDropTracker:
     Each omission must be confirmed: if ``is_check_pending`` is set, call ``confirm_omission`` at the next forward pass.
     """
 
-    def __init__(self, engine: ProgramEngine) -> None:
+    def __init__(self, engine: StepEngine) -> None:
         self.is_check_pending = False
         self._were_omitted = False
         self._engine = engine

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 
 import torch
 
+from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.variables import views
-from lmres.adapters.variables.baseline import nested_items
 
 MAX_REPLIES = 16
 MAX_REPLY_ELEMENTS = 1 << 14

@@ -66,6 +66,9 @@ class OverheadMeter:
         """The seconds since the current span began."""
         return time.perf_counter() - self._span_start.wall_s
 
+    def add_replay(self, seconds: float) -> None:
+        self.replay_s += seconds
+
     def end_step(self, tuner: IntervalTuner, captured_step: int) -> bool:
         """Pass the duration of the step that has just ended to the tuner. Return whether it has chosen anew."""
         now_s = time.perf_counter()

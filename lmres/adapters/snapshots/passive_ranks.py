@@ -22,10 +22,11 @@ from typing import NamedTuple
 import torch
 
 from lmres.adapters.program.call_path import calling_statements
-from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.source import StatementId
 from lmres.adapters.runtime import agent_link, step_hooks
 from lmres.adapters.snapshots.writer import Assumption
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.adapters.watch.groups import MessageCounts
 

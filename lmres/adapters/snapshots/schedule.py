@@ -9,8 +9,12 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from lmres.adapters.runtime import device_waits
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.step_hooks import cost
 from lmres.adapters.snapshots.meter import OverheadMeter
+from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.guard import Guard
+from lmres.adapters.steps.listeners import StepListener
 from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
@@ -140,8 +144,8 @@ class SnapshotSchedule:
 
     # -- step and capture events
 
-    def on_step(self) -> int:
-        """Account for a completed step. Return the last step for which rank 0 has announced a snapshot, or -1."""
+    def on_step(self, step: int) -> bool:
+        """Account for a completed step. Return whether another rank may have changed what is due."""
         self._steps_since_capture += 1
         self.meter.hook_totals_ns.append(cost.steps_ns)
         if self._steps_since_capture == 1 and not self._is_measuring:
@@ -150,7 +154,7 @@ class SnapshotSchedule:
             self.report_interval()
         if self._follows_saves and not device_waits.devices:
             self.user_saves.on_step()
-        return self.user_saves.step
+        return self.user_saves.step >= step or self._vault.agreed_steps is not self.agreed
 
     def clear_request(self) -> None:
         """Clear a pending ``request``, because a capture is being attempted."""
@@ -310,3 +314,29 @@ class SnapshotSchedule:
         if self.tuner.is_overdue(steps=shortage.steps, work_s=shortage.work_s):
             self._has_reported_overdue = True
             self._vault.report(CaptureOverdue(steps=shortage.steps, work_s=shortage.work_s))
+
+
+class StepTiming(StepListener):
+    """Times each step for the schedule, and wakes the listeners if the group or the agent wants something new.
+
+    Args:
+        engine: Has the listeners to wake.
+        guard: Keeps errors away from the program.
+        reporter: Carries the agent's pause requests.
+        schedule: Is told of each step.
+    """
+
+    is_always_due = True
+
+    def __init__(self, engine: StepEngine, guard: Guard, reporter: Reporter, schedule: SnapshotSchedule) -> None:
+        self._engine = engine
+        self._guard = guard
+        self._reporter = reporter
+        self._schedule = schedule
+
+    def on_step(self, step: int) -> None:
+        try:
+            if self._schedule.on_step(step) or self._reporter.requested_pause_step():
+                self._engine.listeners.wake()
+        except Exception as error:
+            self._guard.handle_error(error)

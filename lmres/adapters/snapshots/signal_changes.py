@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime.signals import SIGNAL_EXPIRY_STEPS, SignalDeferrer
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.exit_flags import ExitFlags
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind, is_node, same_value
 from lmres.adapters.variables.scopes import Scope, scopes
 from lmres.adapters.variables.walk import WalkResult

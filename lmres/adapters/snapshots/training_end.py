@@ -11,6 +11,7 @@ A program that stops itself based on a clock (``stop_cause``) is captured at the
 from collections.abc import Callable
 from types import FrameType
 
+from lmres.adapters.detectors.numerics import NumericsChecks
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.loop_end import LoopExit
 from lmres.adapters.runtime.reporter import Reporter
@@ -27,6 +28,7 @@ class TrainingEndHandler:
     Args:
         engine: Tracks the program's loops and steps.
         checkpointer: Takes the final snapshot.
+        numerics: Checks the final state.
         contents: Reads the program's variables, to find out why a loop ended.
         reporter: Sends status messages to the agent.
         signals: The signals that this worker has received, or None if it has no agent.
@@ -37,24 +39,22 @@ class TrainingEndHandler:
         self,
         engine: ProgramEngine,
         checkpointer: Checkpointer,
+        numerics: NumericsChecks,
         contents: ProgramContents,
         reporter: Reporter,
         signals: SignalDeferrer | None,
         handlers: SignalChangeTracker,
     ) -> None:
         self.has_vault = True
-        self.has_failed = False
-        """Whether the program has raised an exception that it did not catch."""
-        self.on_forward: Callable[[FrameType], None] = signals.on_forward if signals is not None else lambda _: None
-        """Delivers the deferred signals at a training forward."""
         self._engine = engine
         self._checkpointer = checkpointer
+        self._numerics = numerics
         self._reporter = reporter
         self._signals = signals
         self._handlers = handlers
         self._on_empty_loop: Callable[[], None] | None = None
         self._classifier = LoopStopClassifier(contents)
-        self._has_completed_loop = False
+        self.has_completed_loop = False
         """Whether the training loop has run all its iterations."""
         self._captured_step = -1
         """The step at which the end of an inner loop was captured."""
@@ -80,14 +80,14 @@ class TrainingEndHandler:
                 self._capture_final_step(self._classifier.classify_inner, frame, loop_exit)
             return
 
-        self._has_completed_loop = loop_exit.is_count_exhausted
+        self.has_completed_loop = loop_exit.is_count_exhausted
         if signals is not None:
             changed_flag = self._handlers.changed_flag(frame)
             if changed_flag or signals.is_interrupted:
                 has_changes = bool(changed_flag) or self._handlers.has_changes(frame)
                 if self._was_ended_by_signal(signals, loop_exit, has_changes=has_changes):
                     if checkpointer.saved_step != step:  # a pending capture may hold values derived from an exit flag
-                        checkpointer.before_step([step])
+                        checkpointer.withdraw([step])
                     signals.report_interruption()
                     return
                 signals.clear_received()
@@ -101,8 +101,8 @@ class TrainingEndHandler:
         elif self._captured_step != step:
             self._capture_final_step(self._classifier.classify, frame, loop_exit)
 
-        if loop_exit.is_count_exhausted or not checkpointer.numerics.is_suspicion_recent:
-            checkpointer.check_numerics()
+        if loop_exit.is_count_exhausted or not self._numerics.monitor.is_suspicion_recent:
+            self._numerics.check()
         if signals is not None:
             signals.has_finished_training = True
             signals.deliver(frame)
@@ -116,13 +116,6 @@ class TrainingEndHandler:
         # The program handled a request such as "save now" long ago and continued training.
         was_handled = signals.has_expired and self._handlers.has_seen_changes and not has_changes
         return was_cut_short or not (loop_exit.is_count_exhausted or was_handled)
-
-    def on_exit(self) -> None:
-        """Run the final numerical check at interpreter exit, unless training was interrupted or has handled its NaN."""
-        is_interrupted = self._signals is not None and self._signals.is_interrupted
-        is_handled = self._checkpointer.numerics.recovery.is_handled(has_stopped_early=not self._has_completed_loop)
-        if not (is_interrupted or self.has_failed or is_handled):
-            self._checkpointer.check_numerics_at_end("at the end of the program")
 
     def _capture_final_step(
         self, classify: Callable[[FrameType, LoopExit, int], LoopStop | None], frame: FrameType, loop_exit: LoopExit

@@ -1,6 +1,5 @@
-"""Detect when the program loads or saves a user checkpoint, and infer the step of a loaded checkpoint."""
+"""Detect when the program loads or saves a user checkpoint."""
 
-import contextlib
 import io
 import os
 import sys
@@ -11,19 +10,12 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.fingerprint import fingerprint
-from lmres.adapters.capture.program import class_name
 from lmres.adapters.interpose import checkpoints, patches, table, training_thread
+from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.steps.registry import ProgramObjects
-from lmres.adapters.variables import frames
-from lmres.adapters.variables.compare import VariableDifference
-from lmres.adapters.variables.scopes import module_of, scopes
-from lmres.adapters.verification.step_hashes import StepHashes
-from lmres.errors import CaptureError
 
 
 class UserCheckpointHooks:
@@ -36,18 +28,18 @@ class UserCheckpointHooks:
         engine: Provides the program's current phase.
         reporter: Sends the paths to the agent.
         job_start_s: The job's start time in Unix seconds, to recognize the files that this job wrote.
-        on_load: Called before each load with its path, or with an empty string if the path is unknown.
 
     Attributes:
         variables_before_load: The names and values of the program's scalar variables before the first load during
             setup. None if the setup has loaded nothing.
     """
 
-    def __init__(
-        self, engine: Position, reporter: Reporter, job_start_s: float, *, on_load: Callable[[str], None] | None
-    ) -> None:
+    def __init__(self, engine: Position, reporter: Reporter, job_start_s: float) -> None:
         self.variables_before_load: set[tuple[str, object]] | None = None
-        self._on_load = on_load
+        self.on_load: Callable[[str], None] = lambda _: None
+        """Called before each load with its path, or with an empty string if the path is unknown."""
+        self.read_scalars: Callable[[], set[tuple[str, object]]] = set
+        """Returns the value for ``variables_before_load`` in a restarted program."""
         self.on_saved_contents: Callable[[Sequence[object]], None] = lambda _: None
         """Called with the arguments of every save, after the hooks."""
         self._save_hooks: list[Callable[[bool], None]] = []
@@ -94,15 +86,9 @@ class UserCheckpointHooks:
         return wrapper
 
     def _before_load(self, path: str) -> None:
-        if self._on_load is not None:
-            self._on_load(path)
-
+        self.on_load(path)
         if self._engine.phase == "setup" and self.variables_before_load is None:
-            active_scopes = scopes(sys._getframe()).values() if self._engine.resume_step else ()
-            variables = [item for scope in active_scopes for item in scope.variables().items()]
-            self.variables_before_load = {
-                (name, value) for name, value in variables if type(value) in (int, float, bool)
-            }
+            self.variables_before_load = self.read_scalars() if self._engine.resume_step else set()
 
         if path and self._engine.phase not in ("seek", "live"):
             try:
@@ -129,7 +115,7 @@ def _torch_save_contents(caller: FrameType) -> Iterable[object]:
         caller = caller.f_back
     if module_of(caller) != "torch.serialization":
         return ()
-    return frames.variables(caller, frozenset(caller.f_code.co_varnames[:1])).values()
+    return [caller.f_locals.get(name) for name in caller.f_code.co_varnames[:1]]
 
 
 def _is_pickling(frame: FrameType | None) -> bool:
@@ -152,71 +138,6 @@ def _extract_path(argument: Any) -> str:
     return os.path.abspath(argument) if is_path else ""  # noqa: PTH100
 
 
-def infer_loaded_step(
-    captured: SnapshotReader,
-    objects: ProgramObjects,
-    reachable: Iterable[Any],
-    hashes: StepHashes,
-    differences: Iterable[VariableDifference],
-) -> int:
-    """Infer the step of the user checkpoint that the setup loaded.
-
-    The evidence is tried in this order: fingerprints logged at earlier saves, optimizer step counts, the program's
-    counters, and equality with the snapshot's weights.
-
-    Args:
-        captured: The snapshot that the worker resumes from.
-        objects: The program's tracked models and optimizers.
-        reachable: All objects that are reachable from the program's variables.
-        hashes: The log with the model's fingerprint at each save.
-        differences: The variables whose live values differ from the snapshot.
-
-    Returns:
-        The step, or 0 if it cannot be determined.
-    """
-    models = [obj for obj in reachable if issubclass(type(obj), torch.nn.Module)]
-    captured_roots = captured.loaded.meta["roots"]
-    root_class = captured_roots[0]["class"] if captured_roots else ""
-    matching_models = [model for model in models if class_name(model) == root_class]
-    if matching_models:
-        with contextlib.suppress(CaptureError):
-            saved_step = hashes.step_saved_with(fingerprint(matching_models[:1]))
-            if saved_step is not None:
-                return saved_step
-
-    loaded_count = optimizer_step_count(objects, models)
-    captured_count = captured.optimizer_step_count()
-    if loaded_count and captured_count:  # use the difference: optimizers do not count steps skipped by a GradScaler
-        return captured.step + loaded_count - captured_count
-
-    counter_step = infer_step_from_counters(differences, captured.step)
-    if counter_step is not None:
-        return counter_step
-
-    has_weights = any(_has_captured_weights(model, captured) for model in matching_models)
-    return captured.step if has_weights else 0
-
-
-def _has_captured_weights(model: torch.nn.Module, captured: SnapshotReader) -> bool:
-    """Return whether all trained parameters of a model are equal to those of the snapshot's first model."""
-    items = dict(captured.loaded.meta["roots"][0]["parameters"])
-    trained = {
-        name: getattr(parameter, "_local_tensor", parameter).detach()
-        for name, parameter in model.named_parameters()
-        if parameter.requires_grad
-    }
-    for name, weights in trained.items():
-        stored = captured.loaded.tensors.get(items.get(name, ""))
-        if (
-            stored is None
-            or type(weights) is not torch.Tensor
-            or weights.is_meta
-            or not torch.equal(stored, weights.cpu())
-        ):
-            return False
-    return bool(trained)
-
-
 def optimizer_step_count(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:
     """Return the highest step count of the models' frameworks, else of the optimizers, or None if neither counts."""
     framework_counts = (framework_of(model).steps_made(model) for model in models)
@@ -225,31 +146,3 @@ def optimizer_step_count(objects: ProgramObjects, models: Iterable[torch.nn.Modu
         states = (state for optimizer in objects.optimizers for state in optimizer.state.values())
         counts = [int(state["step"]) for state in states if type(state) is dict and "step" in state]
     return max(counts, default=None)
-
-
-def infer_step_from_counters(differences: Iterable[VariableDifference], step: int) -> int | None:
-    """Estimate the step of a loaded user checkpoint from the program's counters.
-
-    A counter is an integer variable that had increased by the time of the snapshot, and that the load changed.
-
-    Args:
-        differences: The variables whose live values differ from the snapshot.
-        step: The step of the snapshot.
-
-    Returns:
-        None if there are no counters, and 0 if any counter is behind the snapshot. Otherwise the loaded value of the
-        step counter, or ``step + 1`` if no captured counter equals ``step``.
-    """
-    counters = []
-    for variable in differences:
-        if variable.is_from_setup:
-            continue
-        is_integer = type(variable.initial) is type(variable.saved) is type(variable.live) is int
-        if is_integer and variable.saved > variable.initial and variable.live != variable.initial:
-            counters.append(variable)
-
-    if not counters:
-        return None
-    if any(counter.live < counter.saved for counter in counters):
-        return 0
-    return next((counter.live for counter in counters if counter.saved == step), step + 1)

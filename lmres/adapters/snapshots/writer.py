@@ -20,12 +20,12 @@ from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.detectors.divergence import DivergenceDetector
 from lmres.adapters.numbers.monitor import NumericsMonitor
 from lmres.adapters.numbers.validation import SnapshotVerdict
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import PLAIN_PYTORCH, compatibility_warnings, framework_of
+from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.gemini.client.mapped import Grant
@@ -136,11 +136,12 @@ class SnapshotWriter:
         topology: Describes the group's nodes and ranks. It is stored with each snapshot.
         on_sealed: Called after each sealed snapshot.
         assumptions_at: Returns the assumptions of a step's capture, in addition to those about its contents.
+        parts: What the snapshots hold.
     """
 
     def __init__(
         self,
-        engine: ProgramEngine,
+        engine: StepEngine,
         vault: WorkerVault,
         reporter: Reporter,
         schedule: SnapshotSchedule,
@@ -151,6 +152,7 @@ class SnapshotWriter:
         topology: str,
         on_sealed: Callable[[], None],
         assumptions_at: Callable[[int], Sequence[Assumption]],
+        parts: Sequence[str],
     ) -> None:
         self.copier = Copier()
         self.nonfinite_step = -1
@@ -165,6 +167,7 @@ class SnapshotWriter:
         self._divergence = divergence
         self._on_sealed = on_sealed
         self._assumptions_at = assumptions_at
+        self._parts = parts
         self._reservation = _Reservation()
         self._capture: _PendingCapture | None = None
         self._sealed_steps: deque[int] = deque(maxlen=MAX_SEALED_HISTORY)
@@ -378,9 +381,7 @@ class SnapshotWriter:
         if not self._sealed_steps:
             frameworks = map(framework_of, self._engine.objects.roots)
             framework = next((candidate for candidate in frameworks if candidate is not PLAIN_PYTORCH), PLAIN_PYTORCH)
-            self._reporter.report_protection_on(
-                framework.name, ["model", "optimizer", "rng", "loader", "program"], self._compatibility_warnings
-            )
+            self._reporter.report_protection_on(framework.name, list(self._parts), self._compatibility_warnings)
         self._sealed_steps.append(capture.step)
         self._on_sealed()
         self._schedule.on_sealed(blocking_s=blocking_ms / 1000, background_s=copy_result.background_cpu_s)

@@ -1,11 +1,11 @@
 """The protocols through which a framework adapter accesses the engine.
 
-The engine (``program.engine``) tracks the program's steps. It implements the properties below as plain attributes, so
+The engine (``steps.engine``) tracks the program's steps. It implements the properties below as plain attributes, so
 reading them costs no function call. Adapters must not assign to them. ``released`` defines additional members for
 compatibility with earlier releases.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from typing import Any, Literal, Protocol, TypeVar
@@ -17,6 +17,8 @@ from lmres.system.deprecation import deprecate
 _R = TypeVar("_R")
 
 Phase = Literal["setup", "seek", "live"]
+Running = Sequence[tuple[str, Mapping[str, Any]]]
+"""The name and the local variables of each function on the stack, outermost first."""
 
 NO_REPEATED_STEPS_KEY = "the program has continued from a newer checkpoint of its own"
 """The key in ``learned`` that indicates that this process does not repeat any lost steps."""
@@ -108,6 +110,9 @@ class Engine(Memory, Protocol):
     @property
     def hooks(self) -> SimpleNamespace:
         """Lists of callbacks by event. Only ``hooks.restored`` is still called, after the state has been restored."""
+
+    def running(self, module: str) -> Running:
+        """Return the running functions of a module with their variables. Empty under ``workers.resume: declared``."""
 
     def before_step(
         self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None

@@ -39,7 +39,7 @@ import functools
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from importlib import metadata
@@ -53,12 +53,9 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.compatibility import COST_DESCRIPTIONS, AdapterCompatibility, Cost
-from lmres.adapters.spi.engine import Engine, Forwards, Position
+from lmres.adapters.spi.engine import Engine, Forwards, Position, Running
 from lmres.adapters.spi.forms import FlatSlice, TensorSpec
 from lmres.adapters.spi.released import ReleasedFramework
-
-Running = Sequence[tuple[str, Mapping[str, Any]]]
-"""The name and the local variables of each function on the stack, outermost first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,9 +16,10 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.cuda_graphs import Recording
+from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.listeners import ForwardArguments, StepListener
 
 _OptimizerRef = Callable[[], torch.optim.Optimizer | None]
 
@@ -30,7 +31,7 @@ class GraphedSteps:
     first forward's arguments, so that no later kernel of the graph reuses their memory.
     """
 
-    def __init__(self, engine: ProgramEngine) -> None:
+    def __init__(self, engine: StepEngine) -> None:
         self._engine = engine
         self._module_ids: set[int] = set()
         self._without_gradient: list[torch.Tensor] | None = None
@@ -39,6 +40,10 @@ class GraphedSteps:
     def install(self) -> None:
         cuda_graphs.before_recording.append(self._before_recording)
         cuda_graphs.after_recording.append(self._after_recording)
+
+    @property
+    def _listeners(self) -> Sequence[StepListener]:
+        return self._engine.listeners.all if self._engine.is_protected else ()
 
     @property
     def _recording(self) -> Recording:
@@ -62,8 +67,8 @@ class GraphedSteps:
             parameters = engine.objects.parameters(engine.objects.modules())
             self._without_gradient = [tensor for tensor in parameters if tensor.is_leaf and tensor.grad is None]
             self._recording.before_replay.append(self._if_outside(engine.infer_forward))
-            if engine.checkpointer is not None:
-                engine.checkpointer.on_recorded_backward()
+            for listener in self._listeners:
+                listener.on_recorded_backward()
 
         losses = [tensor.detach() for tensor in tensors if isinstance(tensor, torch.Tensor) and tensor.numel() == 1]
         on_backward = functools.partial(engine.on_backward, losses, accumulates_grad=accumulates_grad)
@@ -90,8 +95,8 @@ class GraphedSteps:
         if engine.outside():
             if engine.resumer is not None:
                 engine.resumer.before_recording()
-            if engine.checkpointer is not None:
-                engine.checkpointer.before_recording()
+            for listener in self._listeners:
+                listener.before_recording()
         engine.set_graph_listener(self)
 
     def _after_recording(self, recording: Recording | None) -> None:
@@ -104,8 +109,8 @@ class GraphedSteps:
                     recording.gradients[id(parameter)] = weakref.ref(parameter.grad)
         self._module_ids = set()
         self._without_gradient = None
-        if engine.checkpointer is not None:
-            engine.checkpointer.after_recording()
+        for listener in self._listeners:
+            listener.after_recording()
 
 
 def _weak_or_none(optimizer: torch.optim.Optimizer | None) -> _OptimizerRef:

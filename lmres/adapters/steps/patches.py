@@ -26,15 +26,17 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.interpose import compiled_steps, patches, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.program.engine import DISABLED_DEPTH, ProgramEngine
-from lmres.adapters.program.hyperparameters import read_hyperparameters
 from lmres.adapters.runtime import cuda_graphs, step_hooks
+from lmres.adapters.runtime.call_stack import is_user_file, module_of
 from lmres.adapters.runtime.step_hooks import BACKWARD, OPTIMIZER, cost
 from lmres.adapters.runtime.steps import wrap_optimizer_steps
 from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.side_effects import nested_code
+from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.internal import DISABLED_DEPTH
 from lmres.adapters.steps.registry import WeakRegistry
-from lmres.adapters.variables.scopes import is_user_file, module_of
+from lmres.adapters.steps.settings import read_hyperparameters
+from lmres.adapters.steps.threads import on_other_thread
 
 _R = TypeVar("_R")
 _CREATE_GRAPH_INDEX = 3
@@ -54,7 +56,7 @@ class _OuterCall:
 class ForwardPatch:
     """Patches ``Module.__call__`` to report the forwards of models, but not of their submodules, to the engine."""
 
-    def __init__(self, engine: ProgramEngine) -> None:
+    def __init__(self, engine: StepEngine) -> None:
         self._engine = engine
         self._is_in_forward = False
         self._outer_call: _OuterCall | None = None
@@ -93,7 +95,7 @@ class ForwardPatch:
                 result = engine.call_torch(0, original, (module, *args), kwargs, may_hide_modules=outer is None)
                 if outer is not None:
                     self._note_self_contained(outer)
-                if not engine.is_quiet or engine.objects.optimizers.count != 1:
+                if engine.objects.optimizers.count != 1 or not engine.objects.optimizers.references:
                     self.end(module, result)
             finally:
                 self._outer_call = enclosing_call
@@ -110,9 +112,9 @@ class ForwardPatch:
         engine = self._engine
         outer = self._outer_call
         if not training_thread.is_current():
-            is_thread_decided = engine.refusal_reason or (engine.loops.has_started and training_thread.is_main())
+            is_thread_decided = engine.refusal_reason or (engine.has_loop_started and training_thread.is_main())
             if not is_thread_decided and torch.is_grad_enabled() and self._is_optimized(module):
-                engine.on_other_thread()
+                on_other_thread(engine)
             return engine.outside()
         if not engine.inside:
             return True
@@ -258,7 +260,7 @@ class _NestedStepState:
     """Whether to skip the next compiled step. Dynamo guards on this flag, and recompiles when it changes."""
 
 
-def patch_steps(engine: ProgramEngine) -> None:
+def patch_steps(engine: StepEngine) -> None:
     """Patch optimizers, schedulers, gradient scalers and the backward pass to report to the engine."""
     objects = engine.objects
     step_state = _NestedStepState()
@@ -279,9 +281,10 @@ def patch_steps(engine: ProgramEngine) -> None:
 
     def on_optimizer_created(optimizer: Optimizer) -> None:
         if not training_thread.is_current():
-            engine.on_other_thread(builds_optimizer=True)
+            on_other_thread(engine, builds_optimizer=True)
         register(objects.optimizers, optimizer)
-        engine.loops.setup.record_optimizer(optimizer, has_trained=engine.loops.has_started)
+        for listener in engine.listeners.all:
+            listener.on_new_optimizer(optimizer)
 
         if not type(optimizer).__module__.startswith("torch.optim."):
             for base in set(type(optimizer).__mro__[1:]) - seen_bases:
@@ -302,7 +305,8 @@ def patch_steps(engine: ProgramEngine) -> None:
 
     def on_parameter_created(*_: object) -> None:
         if not is_compiling():
-            engine.loops.setup.record_parameter()
+            for listener in engine.listeners.all:
+                listener.on_new_parameter()
 
     register_module_parameter_registration_hook(on_parameter_created)
     seen_bases: set[type] = {torch.optim.Optimizer}
@@ -335,7 +339,7 @@ def _after_init(patch: table.Patch, cls: type[object], callback: Callable[[Any],
         callback(self)
 
 
-def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None:
+def _patch_backward(engine: StepEngine, step_state: _NestedStepState) -> None:
     """Patch autograd to report backward passes to the engine.
 
     If an optimizer steps in a backward hook, the backward pass counts as the step. A program without optimizers updates
@@ -364,15 +368,14 @@ def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None
 
             if stepped_optimizer is not None:
                 sites_with_step.add(_calling_site())
-            has_optimizers = (engine.is_quiet and engine.objects.optimizers.count) or engine.objects.optimizers
-            if stepped_optimizer is not None or not (has_optimizers or args[_CREATE_GRAPH_INDEX]):
+            if stepped_optimizer is not None or not (engine.objects.optimizers.references or args[_CREATE_GRAPH_INDEX]):
                 engine.before_step()
                 engine.attempted(stepped_optimizer)
                 return result
 
-            step_state.skips_compiled = not engine.is_quiet and engine.is_skipped(None)
-            if engine.checkpointer is not None and not engine.is_quiet:
-                engine.checkpointer.poll_capture()
+            step_state.skips_compiled = bool(engine.skips.last_step) and engine.is_skipped(None)
+            if not engine.listeners.is_quiet:
+                engine.poll()
             if step_state.is_compiled:
                 engine.before_step()
             return result
@@ -415,9 +418,7 @@ def _classify_step(step: Callable[..., object]) -> tuple[bool, bool]:
     return delegates_step, delegates_step or step_code.co_name != "step"
 
 
-def _wrap_step(
-    engine: ProgramEngine, step_state: _NestedStepState, original: Callable[..., Any]
-) -> Callable[..., object]:
+def _wrap_step(engine: StepEngine, step_state: _NestedStepState, original: Callable[..., Any]) -> Callable[..., object]:
     # Wrap an optimizer's ``step`` to notify the engine before and after the update, and to omit skipped updates.
     delegates_step, is_user_wrapper = _classify_step(original)
     is_traced_whole = not _breaks_graph(original)
@@ -460,7 +461,7 @@ def _wrap_step(
                 cost.steps_ns += perf_counter_ns() - start_ns
                 result = step_hooks.run_phase(OPTIMIZER, original, (self, *args), kwargs)
                 start_ns = perf_counter_ns()
-            elif not engine.is_quiet and engine.is_skipped(self):
+            elif engine.skips.last_step and engine.is_skipped(self):
                 with torch.enable_grad():
                     result = closure() if closure else closure
             else:
@@ -480,7 +481,7 @@ def _wrap_step(
 
 
 def _step_inside(
-    engine: ProgramEngine,
+    engine: StepEngine,
     step_state: _NestedStepState,
     original: Callable[..., object],
     args: tuple[object, ...],
@@ -505,7 +506,7 @@ def _step_inside(
 
 
 def _call_closure(
-    engine: ProgramEngine, optimizer: Optimizer | None, closure: Callable[..., object], *args: object, **kwargs: object
+    engine: StepEngine, optimizer: Optimizer | None, closure: Callable[..., object], *args: object, **kwargs: object
 ) -> object:
     """Run the closure of an optimizer step as program code, and then announce the update to the engine.
 
@@ -517,7 +518,7 @@ def _call_closure(
         engine.before_step(optimizer)
 
 
-def _wrap_scaler_step(engine: ProgramEngine, original: Callable[..., object]) -> Callable[..., object]:
+def _wrap_scaler_step(engine: StepEngine, original: Callable[..., object]) -> Callable[..., object]:
     """Wrap ``GradScaler.step`` to count the steps that it skips because of non-finite gradients."""
 
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: object, **kwargs: object) -> object:
@@ -537,8 +538,8 @@ for _method in (
     ForwardPatch._note_self_contained,
     ForwardPatch.begin,
     ForwardPatch.end,
-    ProgramEngine.on_backward,
-    ProgramEngine.infer_forward,
+    StepEngine.on_backward,
+    StepEngine.infer_forward,
 ):
     patches.skip_compilation(_method.__code__, recursive=True)
 patches.skip_compilation(_step_inside.__code__)

@@ -30,7 +30,8 @@ class WeakRegistry:
         self.first_seed: int | None = None
         """The seed of torch's default generator when the first object was created."""
         self._number_by_id: dict[int, int] = {}
-        self._references: dict[int, weakref.ref[Any]] = {}
+        self.references: dict[int, weakref.ref[Any]] = {}
+        """The live objects, by number."""
         self._last_used_steps: dict[int, int] = {}
         self._on_drop: Callable[[], None] | None = None
 
@@ -46,7 +47,7 @@ class WeakRegistry:
             self.count += 1
             number = self.count
             self._number_by_id[key] = number
-            self._references[number] = weakref.ref(instance, lambda _: self._drop(key, number))
+            self.references[number] = weakref.ref(instance, lambda _: self._drop(key, number))
         self._last_used_steps[number] = step
         return number
 
@@ -60,7 +61,7 @@ class WeakRegistry:
     def reset(self, instances: Sequence[object], last_used_steps: Sequence[int]) -> None:
         """Replace the contents with ``instances``, in order, each with the step of its last use."""
         self._number_by_id = {}
-        self._references = {}
+        self.references = {}
         self._last_used_steps = {}
         for instance, step in zip(instances, last_used_steps, strict=True):
             self.record_use(instance, step)
@@ -70,7 +71,7 @@ class WeakRegistry:
 
     def _drop(self, key: int, number: int) -> None:
         self._number_by_id.pop(key, None)
-        self._references.pop(number, None)
+        self.references.pop(number, None)
         self._last_used_steps.pop(number, None)
         if self._on_drop is not None:
             self._on_drop()
@@ -79,11 +80,11 @@ class WeakRegistry:
         return id(instance) in self._number_by_id
 
     def __len__(self) -> int:
-        return len(self._references)
+        return len(self.references)
 
     def __iter__(self) -> Iterator[Any]:
         instances = []
-        for reference in self._references.copy().values():  # a garbage collection may drop an object meanwhile
+        for reference in self.references.copy().values():  # a garbage collection may drop an object meanwhile
             instance = reference()
             if instance is not None:
                 instances.append(instance)
@@ -91,7 +92,7 @@ class WeakRegistry:
 
     def entries(self) -> list[tuple[int, int, Any]]:
         """Return (number, step of last use, object) for each live object, in order of registration."""
-        objects = [(number, reference()) for number, reference in sorted(self._references.items())]
+        objects = [(number, reference()) for number, reference in sorted(self.references.items())]
         return [
             (number, self._last_used_steps[number], instance) for number, instance in objects if instance is not None
         ]

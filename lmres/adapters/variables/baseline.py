@@ -8,8 +8,7 @@ often updated through ``.data``.
 
 import functools
 import weakref
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -18,6 +17,7 @@ import xxhash
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.fingerprint import assume_signature, value_signature
+from lmres.adapters.capture.nested import SEQUENCES, items_of, nested_items
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.variables.nodes import ATOMS, Graph
 from lmres.adapters.variables.withheld import SetupStrings
@@ -31,8 +31,6 @@ MAX_HASHED_BYTES = 16 << 20
 """Arrays up to this size are hashed in full. Larger arrays are only sampled."""
 SAMPLED_ELEMENTS = 4096
 _SAMPLED_TENSORS = 4
-_MAX_CHILDREN = 8
-_SEQUENCES = (list, tuple, deque)
 
 
 class Baseline:
@@ -128,37 +126,18 @@ def version_of(tensor: torch.Tensor) -> int:
     return 0 if tensor.is_inference() else int(tensor._version)
 
 
-def _items(container: Any) -> Any:
-    if isinstance(container, dict):
-        return dict.values(container)
-    return container
-
-
 def sample_of(container: Any) -> Sequence[object]:
     """Return a deterministic sample of the items in a long container."""
     if isinstance(container, (list, tuple, str, bytes)):
         stride = len(container) // SAMPLED_ITEMS + 1
         return [*container[::stride], container[-1]]
 
-    items = _items(container)
+    items = items_of(container)
     half = SAMPLED_ITEMS // 2
     sample = list(islice(items, half))
     if not isinstance(container, (set, frozenset)):
         sample.extend(islice(reversed(items), half))
     return sample
-
-
-def nested_items(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
-    """Yield the items and the first few children of each, recursively up to ``depth`` levels."""
-    for item in items:
-        yield item
-        cls = type(item)
-        if depth and cls not in ATOMS and not issubclass(cls, (torch.Tensor, type)):
-            if cls in _SEQUENCES or issubclass(cls, dict):
-                children = item
-            else:
-                children = getattr(item, "__dict__", ())
-            yield from nested_items(islice(_items(children), _MAX_CHILDREN), depth - 1)
 
 
 def objects_in(container: Any) -> Iterable[object]:
@@ -171,9 +150,9 @@ def objects_in(container: Any) -> Iterable[object]:
     sample = nested_items(sample_of(container), depth=1)
     if all(type(item).__module__ in ("builtins", "torch", "numpy") for item in sample):
         return ()
-    items = list(_items(container))
-    records = (item for item in items if issubclass(type(item), (*_SEQUENCES, dict)))
-    return [*items, *(part for record in records for part in _items(record))]
+    items = list(items_of(container))
+    records = (item for item in items if issubclass(type(item), (*SEQUENCES, dict)))
+    return [*items, *(part for record in records for part in items_of(record))]
 
 
 def _signature(container: Any, sample: Sequence[object]) -> object:
@@ -189,7 +168,7 @@ def _signature(container: Any, sample: Sequence[object]) -> object:
     if len(container) > MAX_COMPARED_ITEMS or isinstance(container, (str, bytes)):
         return len(container), parts
 
-    items = tuple(_items(container))
+    items = tuple(items_of(container))
     if set(map(type, items)) <= ATOMS:  # hash by value, since a new number may reuse the id of the old number
         items_hash = hash(items)
     else:
@@ -198,7 +177,7 @@ def _signature(container: Any, sample: Sequence[object]) -> object:
 
 
 def _size(value: Any) -> int:
-    if type(value) in (*_SEQUENCES, dict, set):
+    if type(value) in (*SEQUENCES, dict, set):
         return len(value)
     return 0
 

@@ -5,8 +5,9 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.runtime.call_stack import is_user_module
 from lmres.adapters.variables import nodes
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.nodes import (
     IMMUTABLE,
@@ -20,7 +21,7 @@ from lmres.adapters.variables.nodes import (
     same_value,
 )
 from lmres.adapters.variables.opaque import is_opaque
-from lmres.adapters.variables.scopes import GENERIC_MODULES, is_user_module
+from lmres.adapters.variables.scopes import GENERIC_MODULES
 from lmres.adapters.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.adapters.variables.values import SHARED_VALUE_LABEL
 from lmres.adapters.variables.views import WEAK_REFERENCE

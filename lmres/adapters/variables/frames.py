@@ -21,12 +21,11 @@ from collections.abc import Iterator, Mapping
 from types import CellType, CodeType, FrameType
 from typing import Any, BinaryIO, cast
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, control_flow
 from lmres.errors import UnsupportedState
 from lmres.system import python_support
 
-MISSING: Any = type("Missing", (), {"__repr__": lambda _: "(absent)"})()
-"""Sentinel for an absent value."""
 _WORD_BYTES = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
 _BORROWED_TAG = 0b1 if _VERSION >= (3, 14) else 0

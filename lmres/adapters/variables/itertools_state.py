@@ -13,8 +13,8 @@ import itertools
 import sys
 from typing import Any
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.frames import MISSING
 
 _WORD_BYTES = ctypes.sizeof(ctypes.c_void_p)
 _HAS_REDUCE = sys.version_info < (3, 14)

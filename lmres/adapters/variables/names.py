@@ -13,9 +13,11 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.runtime.call_stack import is_user_module, program_stack
+from lmres.adapters.spi.hints import EXCLUDED_MODULES
 from lmres.adapters.spi.side_effects import nested_code
-from lmres.adapters.variables.frames import MISSING, cell_contents
-from lmres.adapters.variables.scopes import is_user_module, program_stack
+from lmres.adapters.variables.frames import cell_contents
 from lmres.system.classes import subclasses
 
 _WALKED_STDLIB_MODULES = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
@@ -37,7 +39,7 @@ LOGGING_PACKAGES = frozenset(
         *("trackio", "opentelemetry", "prometheus_client", "matplotlib"),
     }
 )
-EXCLUDED_MODULES = {
+_LIBRARIES_WITHOUT_STATE = {
     *LOGGING_PACKAGES,
     *("lmres", "numpy", "scipy", "pandas", "pyarrow", "datasets", "h5py", "lmdb", "PIL", "cv2"),
     *("tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "yaml", "triton", "sympy", "typing_extensions"),
@@ -47,9 +49,9 @@ EXCLUDED_MODULES = {
 }
 """Modules whose objects are not walked.
 
-These objects hold per-process resources, such as connections, files and threads, or are only used for logging. An
-adapter can add modules of its framework with ``opaque.exclude_modules``.
+These objects hold per-process resources, such as connections, files and threads, or are only used for logging.
 """
+EXCLUDED_MODULES.update(_LIBRARIES_WITHOUT_STATE)
 _MATH_MODULES = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
 _OPERATOR_PREFIX = "torch:_VariableFunctionsClass."
 _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, str, list, dict, set, tuple)}

@@ -2,7 +2,8 @@
 
 from collections.abc import Collection, Iterator
 
-from lmres.adapters.variables.names import EXCLUDED_MODULES, LOGGING_PACKAGES, is_walked
+from lmres.adapters.spi.hints import EXCLUDED_MODULES
+from lmres.adapters.variables.names import LOGGING_PACKAGES, is_walked
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, Part, is_node
 
 _STATELESS_PACKAGES = {

@@ -5,7 +5,6 @@ import functools
 import os
 import re
 import sys
-import sysconfig
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from inspect import CO_OPTIMIZED
@@ -13,19 +12,13 @@ from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
+from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of, program_stack
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import Graph, Kind, is_node, path_of
 
 GENERIC_MODULES = ("builtins", "collections", "types", "argparse", "itertools", "")
 """Modules of general-purpose containers. Their instances count as user code if the object that holds them does."""
-_INSTALL_DIRS = ["site-packages/", "dist-packages/"]
-_SYSTEM_DIRS = (
-    f"{sysconfig.get_path('stdlib')}/",
-    f"{sysconfig.get_path('platstdlib')}/",
-    f"{Path(__file__).parents[2]}/",
-)
-_INTERNAL_PACKAGES = frozenset({"torch", "lmres", *sys.stdlib_module_names})
 _GENERATED_GLOBAL = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
 """Matches the globals that Python and ``torch.compile`` define, which are not captured.
 
@@ -36,48 +29,9 @@ Calls = tuple[tuple[CodeType, int], ...]
 _setup_calls: Calls = ()
 
 
-@functools.cache
-def is_user_file(filename: str) -> bool:
-    """Return whether a source file is user code, as opposed to an installed package, Python or lmres."""
-    is_foreign = filename.startswith("<frozen") or any(folder in filename for folder in _INSTALL_DIRS)
-    return not is_foreign and not os.path.abspath(filename).startswith(_SYSTEM_DIRS)  # noqa: PTH100
-
-
 @functools.lru_cache(maxsize=1 << 16)
 def _is_generated_global(name: str) -> bool:
     return _GENERATED_GLOBAL.fullmatch(name) is not None
-
-
-def is_user_module(name: str) -> bool:
-    source = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
-    return name == "__main__" or (isinstance(source, str) and source.endswith(".py") and is_user_file(source))
-
-
-def treat_as_installed(package: ModuleType) -> None:
-    """Treat a framework as an installed package, even if its source is next to the program."""
-    _INSTALL_DIRS.extend(f"{folder}/" for folder in package.__path__)
-    is_user_file.cache_clear()
-
-
-def module_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
-
-
-def program_stack(frame: FrameType | None) -> list[FrameType]:
-    """Return the frames of the program and its libraries up to ``frame``, outermost first.
-
-    Frames of the standard library, torch and lmres are omitted, as are the frames that launched the main module.
-    """
-    program_frames = []
-    while frame is not None:
-        module = module_of(frame)
-        source = frame.f_code.co_filename
-        if module.partition(".")[0] not in _INTERNAL_PACKAGES or (not source.startswith("<") and is_user_file(source)):
-            program_frames.append(frame)
-            if module == "__main__" and frame.f_code.co_name == "<module>":
-                break
-        frame = frame.f_back
-    return program_frames[::-1]
 
 
 def calls_of(running: Sequence[FrameType]) -> Calls:

@@ -21,10 +21,10 @@ from typing import Any, Protocol
 import torch
 
 from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES, as_bytes
 from lmres.adapters.capture.values import decode, encode
 from lmres.adapters.variables import names, shared_values
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
 
 PATH_LABELS = ("PosixPath", "PurePosixPath")

@@ -28,12 +28,14 @@ import torch
 import xxhash
 from torch.utils.hooks import RemovableHandle
 
+from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of
+from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
 from lmres.adapters.variables import frames, itertools_state, late_hooks, names, values
 from lmres.adapters.variables.bytecode import control_flow
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked, label_of
 from lmres.adapters.variables.nodes import ATOMS, SYNTHETIC_PREFIX, GraphNode, Kind
-from lmres.adapters.variables.scopes import Scope, is_user_file, is_user_module, module_of
+from lmres.adapters.variables.scopes import Scope
 
 Viewer = Callable[[Any], GraphNode]
 EXHAUSTED = -1
@@ -86,14 +88,9 @@ def to_node(value: object) -> GraphNode:
     return viewer(value)
 
 
-def walk_only(base: type, attributes: Sequence[str]) -> None:
-    """Restrict the walk to some attributes of a framework class, if the rest is specific to a process or a step."""
-
-    def view(instance: object) -> GraphNode:
-        selected = {name: value for name, value in vars(instance).items() if name in attributes}
-        return _node_with_attributes(label_of(type(instance)), selected)
-
-    SPECIAL[base] = view
+def _partial_node(attributes: Sequence[str], instance: object) -> GraphNode:
+    selected = {name: value for name, value in vars(instance).items() if name in attributes}
+    return _node_with_attributes(label_of(type(instance)), selected)
 
 
 def _choose_viewer(cls: Any) -> Viewer:
@@ -105,6 +102,9 @@ def _choose_viewer(cls: Any) -> Viewer:
         return viewer
     if label == "torch.nested._internal.nested_tensor:NestedTensor":
         return _jagged_node
+    for base, attributes in WALKED_ATTRIBUTES.items():
+        if issubclass(cls, base):
+            return functools.partial(_partial_node, attributes)
     for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
         if issubclass(cls, base):
             return special

@@ -11,10 +11,11 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.variables import views
-from lmres.adapters.variables.baseline import Baseline, digest_of_container, nested_items, sample_of
+from lmres.adapters.variables.baseline import Baseline, digest_of_container, sample_of
 from lmres.adapters.variables.counted import CountedSource
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import (

@@ -27,14 +27,15 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
 from lmres.adapters.capture.tensors import DTYPES
+from lmres.adapters.runtime.call_stack import is_user_module
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.variables import compare, frames, itertools_state, names, values, views, withheld
 from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor, objects_in
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.counted import unwrap_proxy
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import (
     ATOMS,
     IMMUTABLE,
@@ -48,7 +49,7 @@ from lmres.adapters.variables.nodes import (
     same_value,
 )
 from lmres.adapters.variables.opaque import has_opaque_source
-from lmres.adapters.variables.scopes import Scope, is_user_module
+from lmres.adapters.variables.scopes import Scope
 from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write_tensors import TensorWriter, restore_file

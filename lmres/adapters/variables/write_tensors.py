@@ -10,11 +10,11 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, is_freed, shard_spec_of, unexpand
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.variables import names
 from lmres.adapters.variables.baseline import version_of
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.tensors import HAS_GRAD_FN, TensorNodeData, ValueSource
 

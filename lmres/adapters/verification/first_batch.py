@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.verification.step_hashes import HashValue, hash_batch, is_same_batch, resolve_hash, sketch_of
 
 FIRST_BATCH_KEY = "hash of the first batch"
@@ -23,17 +23,20 @@ class FirstBatch:
 
     def __init__(self, engine: Memory) -> None:
         self._engine = engine
+        self.is_pending = True
+        """Whether ``on_forward`` still has something to do."""
         self._hash: HashValue | None = None
         self._is_unstored = False
 
     def on_forward(self, arguments: _Arguments) -> None:
-        """Call this at the first forward pass of each step, also in the warm-up iteration. It never waits for a GPU."""
+        """Call this at the first forward pass of a step, also in the warm-up iteration. It never waits for a GPU."""
         if self._hash is None:
             self._hash = _hash_data(arguments)
             self._is_unstored = not self._engine.lost_times  # only the run's first process has no earlier hash
         if self._is_unstored and cuda_graphs.recording is None and (isinstance(self._hash, int) or self._hash.is_ready):
             self._is_unstored = False
             self._engine.learned[FIRST_BATCH_KEY] = sketch_of(self._hash) or resolve_hash(self._hash)
+        self.is_pending = self._is_unstored
 
     def is_unchanged(self) -> bool | None:
         """Return whether this process has begun with the same batch as the run, or None if either is unknown."""

@@ -22,8 +22,8 @@ import xxhash
 
 from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, signature_elements
+from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops, raw_real_view
-from lmres.adapters.variables.baseline import nested_items
 from lmres.adapters.verification.batch_sketch import make_sketch, sketches_match
 from lmres.errors import CaptureError
 

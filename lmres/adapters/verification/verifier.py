@@ -77,7 +77,7 @@ _NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
 _OTHER_FIRST_BATCH = "its first batch differs: check that both hosts have the same data"
 _UNCOMPARED_BATCH = "its batch of that step cannot be compared: check that both hosts have the same data"
 _NOT_EXACT_ADVICE = (
-    "Set workers.resume: auto to continue anyway, or set it to env and start the loop at LMRES_RESUME_STEP"
+    "Set workers.resume: auto to continue anyway, or set it to declared and start the loop at LMRES_RESUME_STEP"
 )
 
 
@@ -96,6 +96,8 @@ class ResumeFindings:
     environment_changes: list[str] = field(default_factory=list)
     data_mismatch_causes: list[str] = field(default_factory=list)
     """Possible causes of a deviating step in the first attempt, which the second attempt can avoid."""
+    deviation_advice: str = ""
+    """What the user can do about a deviating step, if no other attempt could avoid it."""
     host_change: str = ""
     """A clause that names this rank and its hosts, if the snapshot was taken on another host."""
     host_differences: list[str] = field(default_factory=list)
@@ -374,7 +376,7 @@ class ResumeVerifier:
         causes = [] if self._settings.failures else findings.data_mismatch_causes
         can_retry_data = verification.can_reread_data or bool(causes)
         is_explained = (
-            bool(findings.environment_changes)
+            bool(findings.environment_changes or findings.deviation_advice)
             or (data_may_differ and not can_retry_data)
             or self.is_local_only
             or NONDETERMINISTIC in self._engine.learned
@@ -385,7 +387,7 @@ class ResumeVerifier:
             differences = join_findings([*findings.differences, *unverified, *findings.possible_differences])
         deviation = ""
         if outcome.deviation:
-            deviation = join_findings([outcome.deviation, *causes])
+            deviation = join_findings([outcome.deviation, *causes, *filter(None, [findings.deviation_advice])])
 
         return _Vote(
             differences=differences,

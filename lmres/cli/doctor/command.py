@@ -131,8 +131,14 @@ def _list_patches(output: CommandOutput) -> None:
     blocks = []
     for patch in TABLE:
         row = {"targets": patch.targets, "when": patch.when, "purpose": patch.purpose, "reason": patch.reason}
-        rows.append({**row, "name": patch.name or None, "without": OPTIONAL.get(patch.name)})
-        lines = [*patch.targets, f"  when: {patch.when}", f"  for:  {patch.purpose}", f"  why:  {patch.reason}"]
+        rows.append({**row, "mode": patch.mode, "name": patch.name or None, "without": OPTIONAL.get(patch.name)})
+        lines = [
+            *patch.targets,
+            f"  mode: {patch.mode}",
+            f"  when: {patch.when}",
+            f"  for:  {patch.purpose}",
+            f"  why:  {patch.reason}",
+        ]
         if patch.name:
             lines.append(f"  off:  workers.disable: [{patch.name}]. {OPTIONAL[patch.name]}")
         blocks.append("\n".join(lines))

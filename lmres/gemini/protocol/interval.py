@@ -231,6 +231,7 @@ class IntervalTuner:
     Attributes:
         interval: The snapshot interval that is in effect for the group.
         choice: The intervals that this rank currently requests.
+        needs_step: Whether ``add_step`` needs the next step.
     """
 
     def __init__(self, rules: IntervalConfig) -> None:
@@ -238,6 +239,7 @@ class IntervalTuner:
         self.interval = rules.first_interval
         self.is_adaptive = rules.interval_steps == 0
         self.choice = IntervalChoice(reason="unmeasured" if self.is_adaptive else "fixed")
+        self.needs_step = False
         self._samples: deque[CostSample] = deque(maxlen=SAMPLE_WINDOW)
         self._grid = _Grid(1 if rules.is_quorum_mode else 3)
         self._slowdowns = {False: Slowdown(rules.slowdown), True: Slowdown()}  # by whether copies spare the fast link
@@ -262,6 +264,7 @@ class IntervalTuner:
         """Adopt the group's choice of the network for periodic copies. Each network has its own slowdown."""
         if spares_fast_link != self._spares_fast_link:
             self._slowdown.end()
+            self.needs_step = False
             self._spares_fast_link = spares_fast_link
             self._trial_samples = 0
             self._samples.clear()
@@ -269,11 +272,6 @@ class IntervalTuner:
     @property
     def _slowdown(self) -> Slowdown:
         return self._slowdowns[self._spares_fast_link]
-
-    @property
-    def needs_step(self) -> bool:
-        """Whether ``add_step`` needs the next step."""
-        return self._slowdown.is_comparing
 
     def is_due(self, step: int) -> bool:
         """Return whether a regular snapshot is due at this step."""
@@ -309,6 +307,7 @@ class IntervalTuner:
         if self._slowdown.end():
             self._compared_at_s = self._uptime_s
         self._slowdown.begin()
+        self.needs_step = True
         self._samples.append(sample)
         if sample.wall_s > sample.transfer_s:  # otherwise the period had no idle steps
             self._trial_samples += 1
@@ -318,7 +317,9 @@ class IntervalTuner:
 
     def add_step(self, step_s: float, *, is_safe: bool) -> bool:
         """Record a step after a capture (see ``Slowdown.add_step``). Return whether ``choice`` was recomputed."""
-        if not self._slowdown.add_step(step_s, is_safe=is_safe):
+        has_compared = self._slowdown.add_step(step_s, is_safe=is_safe)
+        self.needs_step = self._slowdown.is_comparing
+        if not has_compared:
             return False
         self._compared_at_s = self._uptime_s
         self._choose()

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from msgspec.structs import asdict
 
@@ -37,7 +37,7 @@ from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
 from lmres.gemini.protocol.slowdown import SlowdownEstimate
-from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA, ResumeSettings
+from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA, ResumeMode, ResumeSettings
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,
@@ -724,12 +724,9 @@ class _PlanCommands:
         vault.assign(replace(command, late=self._first_vault is not vault))
 
 
-def _worker_resume_mode(setting: str) -> Literal["auto", "env", "none"]:
-    if setting == "env":
-        return "env"
-    if setting == "none":
-        return "none"
-    return "auto"
+def _worker_resume_mode(setting: str) -> ResumeMode:
+    modes: dict[str, ResumeMode] = {"env": "env", "declared": "declared", "none": "none"}
+    return modes.get(setting, "auto")
 
 
 def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimate | None = None) -> ResumeSettings:

@@ -18,7 +18,9 @@ with TemporaryDirectory() as folder, tarfile.open(ARCHIVE, "w:xz") as archive:
     nurseries = {}
     for python in set(map(python_of, STEPS)):
         early = ["matplotlib"] * (python == python_of("mmengine"))  # else the state notes its folder
-        nurseries[python] = Nursery(str(python), [*early, "lmres.adapters.bootstrap.assemble"])
+        nurseries[python] = Nursery(
+            str(python), [*early, "lmres.adapters.bootstrap.assemble", "lmres.adapters.program_attachment"]
+        )
     for shape, steps in STEPS.items():
         images = Path(folder, shape, "images")
         life = nurseries[python_of(shape)].life("record", PROGRAM, [shape], images.parent, keep=steps, images=images)

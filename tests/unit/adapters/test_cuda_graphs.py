@@ -12,6 +12,7 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.adapters.steps.graphed_steps import GraphedSteps
+from lmres.adapters.steps.listeners import StepListener
 from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
 
 
@@ -65,10 +66,10 @@ def test_a_replay_repeats_the_recorded_events_around_its_launch(graph: Graph) ->
     """The snapshot must be complete before the launch changes the parameters, and the loss exists only after it."""
     steps: list[int] = []
     engine = ProgramEngine(resume_step=0, on_step=steps.append, on_problem=pytest.fail)
-    checkpointer = Mock(**{"needs_loop_head.return_value": False})
-    for name in ("on_forward", "before_step", "on_backward", "on_step"):
-        getattr(checkpointer, name).side_effect = lambda *_, name=name, **__: graph.done.append(name)
-    engine.set_checkpointer(checkpointer)
+    events = ("on_forward", "before_update", "on_backward", "on_step")
+    methods = {name: lambda *_, name=name, **__: graph.done.append(name) for name in events}
+    engine.listeners.add(type("Recorder", (StepListener,), {"is_always_due": True, **methods})())
+    engine.start_protection(Mock())
     GraphedSteps(engine).install()
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
@@ -82,5 +83,5 @@ def test_a_replay_repeats_the_recorded_events_around_its_launch(graph: Graph) ->
     assert graph.done == ["begin", "end"] and steps == []
     graph.replay()
     graph.replay()
-    assert graph.done[2:] == ["on_forward", "before_step", "replay", "on_backward", "on_step"] * 2
+    assert graph.done[2:] == ["on_forward", "before_update", "replay", "on_backward", "on_step"] * 2
     assert steps == [1, 2]

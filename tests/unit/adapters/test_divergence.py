@@ -1,18 +1,16 @@
 """What a program does that explains a difference between its replicas, and what does not."""
 
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from lmres.adapters.detectors.comparison import WriteCounting
 from lmres.adapters.detectors.divergence import ChangeCounter
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.snapshots.checkpointer import Checkpointer
-from lmres.gemini.client.worker import NoVault
+from lmres.adapters.steps.guard import Guard
 from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
-from tests.unit.adapters.test_schedule import RARE
 
 
 def changes_after_step_3(between_steps):
@@ -141,13 +139,12 @@ def test_replaced_data_is_freed_and_its_replacement_is_sampled(dtype):
     assert counter.totals().rewrites == 1
 
 
-@pytest.mark.parametrize(("ranks", "compares", "updates"), [(1, True, 0), (2, False, 0), (2, True, 1)])
-def test_changes_are_counted_only_if_replicas_are_compared(monkeypatch, ranks, compares, updates):
-    monkeypatch.setenv("WORLD_SIZE", str(ranks))
+def test_the_first_update_selects_the_parameters_whose_writes_are_counted():
     engine = ProgramEngine(resume_step=0, on_step=Mock(), on_problem=pytest.fail)
-    names = ("reporter", "contents", "user_checkpoints", "hashes", "verifier", "handlers", "before_fault_exit")
-    others = {name: Mock() for name in names}
-    checkpointer = Checkpointer(engine, replace(RARE, compares_replicas=compares), NoVault(), **others)
-    engine.set_checkpointer(checkpointer)
-    checkpointer.on_optimizer_step(torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.1), is_new_step=True)
-    assert checkpointer.divergence.changes.totals().updates == updates
+    model = torch.nn.Linear(2, 2)
+    changes = ChangeCounter([model])
+    counting = WriteCounting(Guard(engine, Mock()), changes)
+    counting.after_update(torch.optim.SGD(model.parameters(), lr=0.1), is_new_step=True)
+    torch.nn.init.zeros_(model.weight)
+    counting.before_update()
+    assert (changes.totals().updates, changes.totals().writes) == (1, 1)

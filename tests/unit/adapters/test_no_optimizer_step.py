@@ -16,7 +16,7 @@ class Model(torch.nn.Module):
 def test_backwards_without_a_step_end_the_protection_with_a_reason() -> None:
     problems: list[str] = []
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)
-    engine.set_checkpointer(Mock())
+    engine.start_protection(Mock())
     model = Model()
     for count in range(MAX_BACKWARDS_WITHOUT_STEP):
         assert problems == [], count

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from lmres.adapters.program.hyperparameters import read_hyperparameters
+from lmres.adapters.steps.settings import read_hyperparameters
 
 
 @pytest.mark.parametrize(("milestones", "expected"), [([20, 10], [10, 20]), ([10, None], None), ({10: 0.5}, None)])

@@ -2,7 +2,6 @@
 
 import mmap
 import socket
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -28,8 +27,10 @@ class Inner:
 
 def attachment() -> Any:
     engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
-    engine.set_checkpointer(checkpointer := Mock(Checkpointer, states={}, retry=SimpleNamespace(reason="")))
-    return SimpleNamespace(checkpointer=checkpointer, engine=engine)
+    engine.start_protection(Mock())
+    return Mock(
+        checkpointer=Mock(Checkpointer), engine=engine, **{"contents.added_states": {}, "guard.retry.reason": ""}
+    )
 
 
 def of(inner: Inner) -> Session:
@@ -83,7 +84,7 @@ def test_added_states() -> None:
     found.add_state("tensor", tensor)
     found.add_state("model", model)
     found.add_state("tensor", tensor)
-    assert made.checkpointer.states == {"tensor": tensor, "model": model}
+    assert made.contents.added_states == {"tensor": tensor, "model": model}
     with pytest.raises(ValueError, match="another object"):
         found.add_state("tensor", torch.zeros(2))
 

@@ -22,7 +22,8 @@ def test_buffers_have_no_path_and_a_pickled_tensor_is_no_checkpoint(tmp_path, mo
     monkeypatch.setattr(checkpoints, "wrap_checkpoint_functions", lambda *_: None)
     reported, loads, saves = [], [], []
     reporter = SimpleNamespace(report_user_load=lambda path, _: reported.append(path), report_user_save=reported.append)
-    hooks = UserCheckpointHooks(SimpleNamespace(phase="setup", resume_step=0), reporter, 0.0, on_load=loads.append)
+    hooks = UserCheckpointHooks(SimpleNamespace(phase="setup", resume_step=0), reporter, 0.0)
+    hooks.on_load = loads.append
     hooks.register_save_hook(saves.append)
 
     pickle.loads(pickle.dumps(torch.ones(2)))

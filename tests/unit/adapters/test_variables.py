@@ -35,7 +35,8 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.variables import frames, scopes
+from lmres.adapters.runtime import call_stack
+from lmres.adapters.variables import frames
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.write import TooShort
 from tests.support.messages import mentions
@@ -538,16 +539,16 @@ def test_a_tensor_at_the_address_of_a_constant_is_stored() -> None:
 
 
 def test_the_interpreter_and_packages_are_not_the_program() -> None:
-    assert scopes.is_user_file("/home/me/train.py")
+    assert call_stack.is_user_file("/home/me/train.py")
     for other in (random.__file__, torch.__file__, np.__file__, frames.__file__, "<frozen importlib>"):
-        assert not scopes.is_user_file(str(other))
+        assert not call_stack.is_user_file(str(other))
 
 
 def test_a_framework_beside_the_program_is_not_part_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scopes, "_INSTALL_DIRS", [*scopes._INSTALL_DIRS])
-    scopes.treat_as_installed(SimpleNamespace(__path__=["/home/me/clone/framework"]))
-    assert not scopes.is_user_file("/home/me/clone/framework/layers/attention.py")
-    assert scopes.is_user_file("/home/me/clone/framework_user.py")
+    monkeypatch.setattr(call_stack, "_INSTALL_DIRS", [*call_stack._INSTALL_DIRS])
+    call_stack.treat_as_installed(SimpleNamespace(__path__=["/home/me/clone/framework"]))
+    assert not call_stack.is_user_file("/home/me/clone/framework/layers/attention.py")
+    assert call_stack.is_user_file("/home/me/clone/framework_user.py")
 
 
 def test_buffers_that_the_first_iteration_has_made_before_its_forward_come_back() -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.adapters.variables.scopes import is_user_file
+from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, free_port, wait_until
 from lmres.drill.nodes import AGENT_KILLING_FAULTS, DrillNodes
 

@@ -23,6 +23,7 @@ from torch.utils.data.dataloader import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.loaders.passes import (
@@ -37,7 +38,6 @@ from lmres.adapters.program.loaders.passes import (
 from lmres.adapters.program.loaders.workers import WorkerNote, skippable_batches
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.variables import write
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import Graph, GraphNode
 from lmres.adapters.variables.opaque import has_opaque_source

@@ -30,6 +30,7 @@ from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, 
 from lmres.adapters.runtime import loader_signals
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
 from lmres.adapters.variables import shared_values, views
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
@@ -364,7 +365,7 @@ class LoaderTracker:
         self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
 
         views.SPECIAL[LoaderIterator] = _iterator_node
-        views.walk_only(_IterableDatasetFetcher, ("dataset_iter", "ended"))
+        WALKED_ATTRIBUTES[_IterableDatasetFetcher] = ("dataset_iter", "ended")
         patches.wrap(table.LOADERS, LoaderIterator, "__init__", self._wrap_init)
         patches.wrap(table.LOADERS, LoaderIterator, "_next_index", self._wrap_next_index)
         patches.wrap(table.LOADERS, LoaderIterator, "__next__", self._wrap_next)

@@ -24,6 +24,7 @@ from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFe
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
@@ -31,7 +32,6 @@ from lmres.adapters.program.outputs import clearing
 from lmres.adapters.runtime import loader_signals
 from lmres.adapters.variables import nodes, shared_values
 from lmres.adapters.variables.baseline import Baseline
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.opaque import has_opaque_source
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.walk import walk

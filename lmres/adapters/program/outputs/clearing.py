@@ -27,8 +27,8 @@ from typing import Any
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.builtin_wrapper import ScandirResult
 from lmres.adapters.program.outputs import places
+from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.variables.scopes import module_of
 from lmres.system.log_output import write_log_line
 
 MIN_PROTECTED_BYTES = 64

@@ -35,9 +35,9 @@ from pathlib import Path
 from lmres.adapters.program import process
 from lmres.adapters.program.outputs import linked_files, tensorboard
 from lmres.adapters.runtime import agent_link
+from lmres.adapters.runtime.call_stack import is_user_file, program_stack
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.nodes import Graph
-from lmres.adapters.variables.scopes import is_user_file, program_stack
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 

@@ -24,7 +24,7 @@ from lmres.adapters.interpose import table
 from lmres.adapters.interpose.builtin_wrapper import ScandirResult
 from lmres.adapters.program.outputs.clearing import patch_os
 from lmres.adapters.program.source import Statement, function_for_frame
-from lmres.adapters.variables.scopes import module_of, program_stack
+from lmres.adapters.runtime.call_stack import module_of, program_stack
 
 MAX_LINES_TO_REFUSAL = 8
 _EXIT_FUNCTIONS = frozenset({"exit", "_exit", "quit", "error"})

@@ -34,12 +34,13 @@ from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
 from lmres.adapters.resume.old.notes import LegacyIteratorState, iterator_states
 from lmres.adapters.resume.old.paths import function_name, in_library, read_path, running_functions, variable_path
+from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of
 from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import same_value
-from lmres.adapters.variables.scopes import Scope, is_user_file, is_user_module, module_of, scope_of
+from lmres.adapters.variables.scopes import Scope, scope_of
 
 MAX_EPOCHS = 256
 """Number of epoch values to try for a sampler, after the values of the program's counters."""

@@ -36,8 +36,9 @@ from lmres.adapters.resume.old.paths import (
     running_functions,
     variable_path,
 )
+from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.adapters.variables.nodes import same_value
-from lmres.adapters.variables.scopes import Scope, is_user_file
+from lmres.adapters.variables.scopes import Scope
 from lmres.errors import StateMismatch
 
 

@@ -30,10 +30,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import rng, rng_seeds, upgrade
+from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.tensors import view_as_bits
 from lmres.adapters.program import hyperparameters
-from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.program.loaders.passes import get_loader_pass
 from lmres.adapters.program.outputs import places
@@ -57,10 +58,10 @@ from lmres.adapters.resume.setup_changes import SetupChanges
 from lmres.adapters.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.spi.registry import used_frameworks
+from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
 from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.compare import VariableDifference
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, same_value
 from lmres.adapters.variables.scopes import Scope
 from lmres.adapters.variables.walk import WalkResult

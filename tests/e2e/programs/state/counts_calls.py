@@ -1,4 +1,4 @@
-"""Count the Python calls of lmres and its CUDA events in quiet steps: ``counts_calls.py cpu|cuda``.
+"""Count the Python calls that lmres adds, and its CUDA events in quiet steps: ``counts_calls.py cpu|cuda``.
 
 Small and large steps take turns. A large one has a hundred more calls of submodules, and a hundred more collectives.
 Each rank prints the counts of both, as the least of many steps, which leaves out the steps in which anything is due.
@@ -49,6 +49,14 @@ class Counter:
 
     def __call__(self, frame, event, argument):
         if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
+            self.calls += 1
+            # The wrapper of a submodule's call takes the place of torch's own function, and so adds no call.
+            self.calls -= frame.f_code.co_name == "call_module"
+        elif (
+            event == "call"
+            and frame.f_code.co_name == "_wrapped_call_impl"
+            and frame.f_back.f_code.co_filename.startswith(PACKAGE)
+        ):
             self.calls += 1
         elif (
             event == "call" and frame.f_code.co_name == "record" and frame.f_back.f_code.co_filename.startswith(PACKAGE)

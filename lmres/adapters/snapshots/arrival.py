@@ -11,29 +11,32 @@ therefore calls ``await_on_all_ranks`` at a point that all ranks reach, before i
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import ClassVar
 
 import torch
 
 from lmres.adapters.capture.layout import HeaderEntry, LoadedSnapshot, parse_header, view_as_item
 from lmres.adapters.capture.upgrade import upgrade
-from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SnapshotReader
+from lmres.adapters.snapshots.metadata import INITIAL_RNG, StateReader
 from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError, StateError, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.protocol.messages import PartRange
 
+_FIRST_PREVIEWED_FORMAT = 5
+"""The upgrade of an older format reads tensors."""
 _PARSE_ERRORS = (CaptureError, AttributeError, KeyError, TypeError, ValueError)
 
 
-class ArrivingSnapshot(SnapshotReader):
-    """A ``SnapshotReader`` that waits for the snapshot's tensors only when they are accessed.
+class ArrivingState(StateReader):
+    """A ``StateReader`` that waits for the snapshot's tensors only when they are accessed.
 
     Args:
         restored: The whole snapshot, or the vault's preview of it.
         mark_progress: Tells the agent that this worker is not hanging.
         fail: Called with the error, before it is raised, if the snapshot does not arrive after the constructor has
             returned. A resume terminates the process there.
-        omitted_tensors: See ``SnapshotReader``.
+        omitted_tensors: See ``StateReader``.
 
     Attributes:
         restored: The whole snapshot once it has arrived, and the preview until then.
@@ -41,6 +44,9 @@ class ArrivingSnapshot(SnapshotReader):
     Raises:
         VaultError: If the preview is of no use, and the snapshot does not arrive or cannot be read (``StateError``).
     """
+
+    early_blobs: ClassVar[Sequence[str]] = (INITIAL_RNG,)
+    """The blobs that a resume needs before the program runs."""
 
     def __init__(
         self,
@@ -74,17 +80,17 @@ class ArrivingSnapshot(SnapshotReader):
         return self.restored.preview is not None and self.restored.preview.is_loading()
 
     def _open_preview(self) -> bool:
-        """Read the header and the object graphs from the preview. Return False if the whole snapshot is needed."""
+        """Read the header and the early blobs from the preview. Return False if the whole snapshot is needed."""
         try:
             (prefix,) = self._read_preview([PartRange("own", 0, 8)])
             self._header_bytes = int.from_bytes(prefix, "little") + 8
             (header,) = self._read_preview([PartRange("own", 8, self._header_bytes - 8)])
             meta, self._entries = parse_header(header)
             self.loaded = LoadedSnapshot(meta=meta, tensors=_AwaitedTensors(self))
-            if not self.has_graph:  # the upgrade of such a format reads tensors
+            if meta["format"] < _FIRST_PREVIEWED_FORMAT:
                 return False
             upgrade(meta, {})
-            self._preview_items([self.item_names[name] for name in (GRAPH, BASELINE_GRAPH, INITIAL_RNG)])
+            self._preview_items([self.item_names[name] for name in self.early_blobs])
         except (_NoPreview, *_PARSE_ERRORS):  # only the digest check can tell whether the snapshot is damaged
             return False
         return True
@@ -166,7 +172,7 @@ class _NoPreview(Exception):
 class _AwaitedTensors(Mapping[str, torch.Tensor]):
     """The tensors of a snapshot that is still in transfer. Any access waits for the snapshot."""
 
-    def __init__(self, snapshot: ArrivingSnapshot) -> None:
+    def __init__(self, snapshot: ArrivingState) -> None:
         self._snapshot = snapshot
 
     def _await(self) -> Mapping[str, torch.Tensor]:

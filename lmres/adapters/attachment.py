@@ -1,0 +1,268 @@
+"""Connect the components that protect a worker in every mode of resuming, and install their patches."""
+
+import abc
+import atexit
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TypeVar
+
+from lmres.adapters.capture.collect import Collector
+from lmres.adapters.detectors.comparison import ForwardObservation, WriteCounting
+from lmres.adapters.detectors.divergence import DivergenceDetector
+from lmres.adapters.detectors.numerics import NumericsChecks, NumericsReadings
+from lmres.adapters.detectors.replays import ReplayRunner
+from lmres.adapters.frameworks import builtin
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.numbers.monitor import NumericsMonitor
+from lmres.adapters.runtime import agent_link, cuda_graphs
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.adapters.snapshots.collection import StateCollection
+from lmres.adapters.snapshots.hashing import StepHashing
+from lmres.adapters.snapshots.pause import SNAPSHOTS_PER_PAUSE
+from lmres.adapters.snapshots.schedule import SnapshotSchedule, StepTiming
+from lmres.adapters.snapshots.source import SnapshotSource
+from lmres.adapters.snapshots.start_step import StartStep
+from lmres.adapters.snapshots.state import StateContents
+from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
+from lmres.adapters.snapshots.writer import SnapshotWriter
+from lmres.adapters.spi.released import ReleasedCheckpointer
+from lmres.adapters.steps.engine import ResumeListener, StepEngine
+from lmres.adapters.steps.graphed_steps import GraphedSteps
+from lmres.adapters.steps.guard import Guard
+from lmres.adapters.steps.limits import InternalTimeLimit
+from lmres.adapters.steps.listeners import StepListener
+from lmres.adapters.steps.patches import ForwardPatch, patch_steps
+from lmres.adapters.verification.step_hashes import StepHashes
+from lmres.adapters.verification.verifier import ResumeVerifier
+from lmres.errors import ResumeError, VaultError
+from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.gemini.client.worker import WorkerVault
+from lmres.link.settings import ResumeSettings
+
+INTERNAL_CALL_TIMEOUT_S = 30.0
+"""The base limit on how long one internal call may block the program. Like a pause, it is extended for large states."""
+_Engine = TypeVar("_Engine", bound=StepEngine)
+Failure = ResumeError | VaultError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerContext:
+    """What a worker needs from its surroundings.
+
+    Attributes:
+        settings: How this worker takes snapshots, and from which step it resumes.
+        vault: The connection to this node's vault.
+        reporter: Sends status messages to the agent.
+        resume_step: The step of the snapshot to restore, or 0.
+        on_step: Called with the number of each completed step.
+        on_failure: Called with the reason if the resume fails. It must end the process.
+        before_fault_exit: Called before the worker exits because of a numerical fault.
+    """
+
+    settings: ResumeSettings
+    vault: WorkerVault
+    reporter: Reporter
+    resume_step: int
+    on_step: Callable[[int], None]
+    on_failure: Callable[[Failure], None]
+    before_fault_exit: Callable[[], None]
+
+    def create_engine(self, engine_class: type[_Engine]) -> _Engine:
+        return engine_class(
+            resume_step=self.resume_step,
+            on_step=self.on_step,
+            on_problem=self.reporter.report_protection_off,
+            limit=InternalTimeLimit(
+                INTERNAL_CALL_TIMEOUT_S, lambda: SNAPSHOTS_PER_PAUSE * self.vault.snapshot_timeout_s
+            ),
+            skipped_ranges=self.settings.skipped,
+        )
+
+
+class _AdapterView(ReleasedCheckpointer):
+    """What a framework adapter sees as ``engine.checkpointer``. See ``spi.engine.AddedStates``."""
+
+    def __init__(self, contents: StateContents, verifier: ResumeVerifier) -> None:
+        self.states = contents.added_states
+        self._verifier = verifier
+
+    def note_difference(self, reason: str) -> None:
+        self._verifier.record_difference(reason)
+
+
+class Attachment(abc.ABC):
+    """The components that protect this worker. Each mode of resuming has a subclass.
+
+    A subclass takes only the context. It creates the engine and the contents, and calls ``_protect`` at the end.
+    """
+
+    checkpointer: Checkpointer
+
+    def __init__(self, context: WorkerContext, engine: StepEngine, contents: StateContents) -> None:
+        settings = context.settings
+        reporter = context.reporter
+        builtin.register()
+        for method in (StepEngine.on_forward, StepEngine.attempted, StepEngine.before_step):
+            skip_compilation(method.__code__, recursive=True)
+        self._forwards = ForwardPatch(engine)
+        patch_steps(engine)
+        GraphedSteps(engine).install()
+
+        session = agent_link.current()
+        self.signals = session.signals if session else None
+        self.context = context
+        self.engine = engine
+        self.contents = contents
+        self.guard = Guard(engine, reporter)
+        self.user_checkpoints = UserCheckpointHooks(engine, reporter, settings.job_began_s)
+        contents.has_loaded_checkpoint = lambda: self.user_checkpoints.variables_before_load is not None
+        self.hashes = StepHashes(context.vault.step_hashes)
+        self.verifier = ResumeVerifier(engine, self.hashes, settings, reporter, context.on_failure)
+        self.start_step = StartStep(engine, self.guard, reporter, contents, self.user_checkpoints, self.hashes)
+
+        self._collector = Collector()
+        monitor = NumericsMonitor(engine, settings, reporter, on_masks_changed=self._collector.clear_cache)
+        self.numerics = NumericsChecks(engine, self.guard, monitor, reporter, context.before_fault_exit)
+        self.divergence = DivergenceDetector(engine.objects.roots, self._report_divergence)
+        self.replays = ReplayRunner(engine, settings, context.vault, reporter)
+        self.resumer: ResumeListener | None = None
+        self.has_failed = False
+        """Whether the program has raised an exception that it did not catch."""
+
+    def _report_divergence(self, reason: str) -> None:
+        reason = f"the program's replicas can differ by design: {reason}"
+        self.context.reporter.report_comparison_status(reason, armed=False)
+
+    def _protect(self, source: SnapshotSource, *listeners: StepListener) -> None:
+        """Begin to take snapshots of ``source``. The further listeners run after it, and before the checkpointer."""
+        engine = self.engine
+        guard = self.guard
+        settings = self.context.settings
+        reporter = self.context.reporter
+        schedule = SnapshotSchedule(settings, self.context.vault, replay_load=self.replays.load)
+        self.replays.on_cost = schedule.meter.add_replay
+        writer = SnapshotWriter(
+            engine,
+            self.context.vault,
+            reporter,
+            schedule,
+            self.hashes,
+            self.numerics.monitor,
+            self.divergence,
+            topology=settings.topology,
+            on_sealed=guard.retry.record_success,
+            assumptions_at=source.assumptions_at,
+            parts=source.parts,
+        )
+        collection = StateCollection(
+            engine, guard, reporter, source, self.contents, self._collector, writer, settings.code_version
+        )
+        self.checkpointer = Checkpointer(engine, guard, reporter, schedule, source, collection, writer, self.verifier)
+        hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier)
+
+        if settings.steps_made:
+            engine.listeners.add(self.start_step)
+        engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, reporter, schedule))
+        engine.listeners.add(NumericsReadings(engine, guard, self.numerics.monitor), self.numerics)
+        engine.listeners.add(self.checkpointer, self.replays, ForwardObservation(guard, self.divergence))
+        if settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1":
+            engine.listeners.add(WriteCounting(guard, self.divergence.changes))
+        engine.start_protection(_AdapterView(self.contents, self.verifier))
+        if self.signals is not None:
+            engine.watch_training_forwards(self.signals.on_forward)
+
+        self.user_checkpoints.register_training_save_hook(self.checkpointer.on_user_save)
+        self.user_checkpoints.register_training_save_hook(hashing.on_user_save)
+        self.user_checkpoints.register_save_hook(self.numerics.check_before_save)
+        self.user_checkpoints.on_saved_contents = self.numerics.record_saved_contents
+
+    def install_adapters(self) -> None:
+        """Install the framework adapters and the handlers for the end of the process. Call it after ``resume``."""
+        for framework in builtin.FRAMEWORKS:
+            framework.install(self.engine, self._forwards)
+        if self.context.settings.adapter is not None:
+            builtin.add_user_adapter(self.context.settings.adapter, self.engine, self._forwards)
+        atexit.register(self._on_exit)
+        os.register_at_fork(after_in_child=self._detach_in_child)
+
+    # -- what depends on the mode --------------------------------------------------------------------------------------
+
+    @abc.abstractmethod
+    def resume(self, restored: RestoredSnapshot) -> None:
+        """Prepare to restore a snapshot, before any code of the program runs.
+
+        Raises:
+            StateError: The snapshot is damaged.
+            ReshardRefused: The snapshot cannot be resharded for this world size.
+        """
+
+    @abc.abstractmethod
+    def _end_training(self) -> bool:
+        """Handle the exit of a program that has not failed. Return whether its training loop ran to the end."""
+
+    def start_at_step(self) -> None:
+        """Record that the program starts its loop at the resume step itself, so that no seeking is needed."""
+        if self.resumer is not None:
+            self.resumer.on_explicit_start()
+
+    def on_state_added(self, name: str) -> None:
+        """Handle the registration of an object with ``Session.add_state``."""
+        if self.engine.resumer is not None:
+            self.engine.resumer.on_state_added(name)
+
+    # -- the end of the process ----------------------------------------------------------------------------------------
+
+    def on_crash(self, *, is_program_error: bool = False) -> None:
+        """Stop any resume in progress and finish the pending capture after an uncaught exception.
+
+        The capture shows whether the state is finite, which must be known before the crash is reported.
+
+        Args:
+            is_program_error: Whether the exception originated in the program, rather than in a failed peer or server.
+        """
+        self.has_failed = True
+        self._stop_resuming()
+        if cuda_graphs.is_recording():
+            return
+        if is_program_error:
+            self.numerics.check_last_losses()
+            self.checkpointer.withdraw_failed_batch()
+        self.engine.before_step()
+        if self.engine.is_protected:
+            self._flush()
+            if is_program_error:
+                self.numerics.check_at_end("when the program raises an exception")
+
+    def finish_capture(self) -> None:
+        """Seal the pending capture, because the worker is about to wait for a recovery."""
+        if self.engine.is_protected and self.engine.phase == "live" and not cuda_graphs.is_recording():
+            self.engine.before_step()
+            self._flush()
+
+    def _flush(self) -> None:
+        self.checkpointer.flush()
+        self.numerics.check_arrived()
+
+    def _on_exit(self) -> None:
+        """Run the final numerical checks, unless training was interrupted or has handled its NaN."""
+        if self.engine.phase == "live":
+            self.numerics.check()
+        self.engine.on_program_end()
+        has_completed = not self.has_failed and self._end_training()
+        is_interrupted = self.signals is not None and self.signals.is_interrupted
+        is_handled = self.numerics.monitor.recovery.is_handled(has_stopped_early=not has_completed)
+        if not (is_interrupted or self.has_failed or is_handled):
+            self.numerics.check_at_end("at the end of the program")
+
+    def _detach_in_child(self) -> None:
+        """Disable protection in a child process that the worker has forked."""
+        self._stop_resuming()
+        self.engine.disable()
+        atexit.unregister(self._on_exit)
+
+    def _stop_resuming(self) -> None:
+        if self.resumer is not None and self.engine.resumer is not None:
+            self.resumer.stop()
+            self.engine.set_resumer(None)

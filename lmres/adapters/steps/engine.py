@@ -1,0 +1,589 @@
+"""The engine counts the program's steps, and dispatches their events to the listeners (``listeners``).
+
+A worker goes through up to three phases:
+
+* ``setup``: The program runs as on a normal start, until the first training forward or the first loop of the call path.
+* ``seek``: The warm-up iteration and the loop heads of an unchanged program run in a sandbox, until the restore.
+* ``live``: The program trains, until the process exits.
+
+A step that a gradient scaler skips is counted, because the program counts it too. With several optimizers, a new step
+begins when an optimizer steps for the second time. Each step is followed by one *step boundary*, which is handled at
+the next training forward. A subclass that knows the program's loops can handle it earlier, at the loop head.
+
+Two kinds of programs do not produce these events by themselves:
+
+* A CUDA graph runs no Python code. ``graphed_steps`` repeats the recorded events at each replay.
+* A compiled or traced step calls no module. ``infer_forward`` reports a forward of the optimizers' models instead.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from types import FrameType
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from lmres.adapters.interpose import patches
+from lmres.adapters.runtime import device_waits, step_hooks
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.spi.engine import AddedStates, Phase, Running
+from lmres.adapters.spi.released import ReleasedEngine
+from lmres.adapters.steps.boundaries import (
+    CROSSED_BOUNDARY_REASON,
+    MAX_BACKWARDS_WITHOUT_STEP,
+    NO_STEP_REASON,
+    BoundaryTracker,
+)
+from lmres.adapters.steps.inference import INFERRED_FORWARDS_KEY, ForwardInference
+from lmres.adapters.steps.internal import DISABLED_DEPTH, InternalCode
+from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
+from lmres.adapters.steps.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
+from lmres.adapters.steps.skips import SkippedSteps
+from lmres.adapters.steps.state import EngineStepState
+from lmres.errors import ResumeError
+from lmres.system.torch_support import explain_error
+
+_R = TypeVar("_R")
+_NO_OPTIMIZER = -1
+
+
+class ResumeListener:
+    """Steers a restarted program to its resume step. It receives events until it calls ``start_training``."""
+
+    def before_module(self, module: torch.nn.Module) -> None:
+        """Handle a module call by the program, whether or not it is a training forward."""
+
+    def before_recording(self) -> None:
+        """Handle the start of a CUDA graph's recording. Module calls in the recording are not reported."""
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        """Handle the start of a training forward."""
+
+    def on_step_in_loop(self) -> None:
+        """Handle an optimizer step in a loop that contains training forwards."""
+
+    def on_program_end(self) -> None:
+        """Handle a successful exit of the program."""
+
+    def on_state_added(self, name: str) -> None:
+        """Handle the registration of an object with ``Session.add_state``."""
+
+    def on_explicit_start(self) -> None:
+        """Handle the program's declaration that it starts its loop at the resume step by itself."""
+
+    def stop(self) -> None:
+        """Abandon the resume, because the program has failed or this process is a forked child."""
+
+
+class GraphListener(Protocol):
+    """The engine's interface to ``GraphedSteps``, which takes over its events while a CUDA graph is recorded."""
+
+    def record_forward(self, module: torch.nn.Module | None, arguments: ForwardArguments) -> None: ...
+    def record_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None: ...
+    def record_update(self, optimizer: torch.optim.Optimizer | None) -> None: ...
+    def record_step(self, optimizer: torch.optim.Optimizer | None) -> None: ...
+
+
+class StepEngine(InternalCode, ReleasedEngine):
+    """Tracks the program's phase and step, and notifies the listeners and the resumer of its events.
+
+    Framework adapters see this class through ``spi.engine.Engine``, which documents the remaining members.
+
+    Args:
+        resume_step: The step to resume from, or 0 to start from the beginning.
+        on_step: Called with the step count after each new step.
+        on_problem: Called with the reason when protection ends.
+        limit: A context manager that limits the duration of the code that ``guarded`` runs.
+        skipped_ranges: The first and last step of each range whose updates are skipped.
+    """
+
+    def __init__(
+        self,
+        *,
+        resume_step: int,
+        on_step: Callable[[int], None],
+        on_problem: Callable[[str], None],
+        limit: AbstractContextManager[None] | None = None,
+        skipped_ranges: Iterable[Sequence[int]] = (),
+    ) -> None:
+        super().__init__(limit)
+        self.resume_step = resume_step
+        self.learned: dict[str, Any] = {}
+        self.lost_times: Sequence[tuple[float, float]] = []
+        self.phase: Phase = "setup"
+        self.steps = 0
+        self.step_state = EngineStepState()
+        self.objects = ProgramObjects()
+        self.boundaries = BoundaryTracker()
+        self.skips = SkippedSteps(skipped_ranges, self.objects)
+        self.captures_at_forward = False
+        """Whether a snapshot may be taken if the next boundary is at a forward."""
+        self.on_training_forward: Callable[[FrameType], None] | None = None
+        """Called at each training forward, even if the worker is not protected."""
+        self.on_other_forward: Callable[[torch.nn.Module, ForwardArguments], None] | None = None
+        """Called for each outermost module call that is not a training forward, while the rank may be passive."""
+        self.is_passive = False
+        """Whether this rank has no optimizer step, and derives its steps from those of other ranks."""
+        self.checkpointer: AddedStates | None = None
+        self.resumer: ResumeListener | None = None
+        self.refusal_reason: str | None = None
+        """If set, protection ends for this reason once the program is in the live phase."""
+        self._graphs: GraphListener | None = None
+        """Set while a CUDA graph is recorded."""
+        self._inference = ForwardInference(self.objects, self.step_state, self.run_or_give_up)
+        self._counted_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
+        self._announce_update: Callable[[torch.optim.Optimizer | None], None] | None = None
+        """Called before each update of the live program, even if the worker is not protected."""
+        self._after_update: Callable[[], None] | None = None
+        """Called at the very end of each update."""
+        self._is_known_forward: Callable[[FrameType], bool] = bool
+        self._is_known_step: Callable[[FrameType], bool] = bool
+        """These two return whether the event is in the training loop as before, so that it need not be located."""
+        self._on_step = on_step
+        self._on_problem = on_problem
+        self._on_disabled: Callable[[], None] | None = None
+
+    @property
+    def is_protected(self) -> bool:
+        return self.checkpointer is not None
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether this worker belongs to a replica group in quorum mode."""
+        return False
+
+    @property
+    def has_loop_started(self) -> bool:
+        """Whether a training forward has run in the training loop."""
+        return self.phase == "live" and bool(self.objects.optimizers.count)
+
+    @property
+    def attempts(self) -> int:
+        return self.step_state.attempts
+
+    @property
+    def started_at(self) -> int | None:
+        """The step at which this process started training, or None before that."""
+        return self.step_state.started_at
+
+    @property
+    def roots(self) -> RootModuleRegistry:
+        return self.objects.roots
+
+    @property
+    def optimizers(self) -> WeakRegistry:
+        return self.objects.optimizers
+
+    @property
+    def schedulers(self) -> WeakRegistry:
+        return self.objects.schedulers
+
+    def restore_metadata(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
+        """Restore ``learned`` and ``lost_times`` from the previous process."""
+        self.learned = learned
+        self.lost_times = lost_times
+
+    def set_resume_step(self, step: int) -> None:
+        self.resume_step = step
+
+    def is_lost(self, path: str) -> bool:
+        """Return whether a file or directory was last modified in steps that a restart has rolled back."""
+        try:
+            modified_s = os.stat(path).st_mtime  # noqa: PTH116
+        except OSError:
+            return False
+        return any(snapshot_s < modified_s < restart_s for snapshot_s, restart_s in self.lost_times)
+
+    def running(self, module: str) -> Running:
+        """Return the running functions of a module with their variables, as far as a resume restores them."""
+        return ()
+
+    def start_protection(self, checkpointer: AddedStates) -> None:
+        self.checkpointer = checkpointer
+        self.objects.set_drop_callback(self._on_drop)
+
+    def set_resumer(self, resumer: ResumeListener | None) -> None:
+        """Send the program's events to ``resumer`` until training starts. Pass None if the resume is abandoned."""
+        self.resumer = resumer
+
+    def set_graph_listener(self, listener: GraphListener | None) -> None:
+        self._graphs = listener
+        self.listeners.wake()
+
+    def allow_capture_at_forward(self, is_allowed: bool, /) -> None:
+        self.captures_at_forward = is_allowed
+
+    def watch_training_forwards(self, callback: Callable[[FrameType], None]) -> None:
+        self.on_training_forward = callback
+
+    def set_eval_is_training(self, *, enabled: bool) -> None:
+        self.step_state.eval_is_training = enabled
+
+    def start_training(self, step: int, stepped_optimizers: Sequence[int] = ()) -> None:
+        """Enter the live phase.
+
+        Args:
+            step: The number of completed steps.
+            stepped_optimizers: The numbers of the optimizers that took part in the last completed step.
+        """
+        # A resume is verified after the next step, so protection must last until then.
+        needs_verification = self.resumer is not None
+        self.phase = "live"
+        self.resumer = None
+        self.steps = step
+        self.step_state.start_at(step, stepped_optimizers)
+        if not needs_verification:
+            self._give_up_if_refused()
+
+    # -- the program's events, in the order of a step ------------------------------------------------------------------
+
+    def on_forward(
+        self, module: torch.nn.Module | None, arguments: ForwardArguments, *, is_inferred: bool = False
+    ) -> None:
+        """Handle the start of a training forward of a module that the program calls.
+
+        Raises:
+            ResumeError: If a resume is in progress and fails.
+        """
+        if self._graphs is not None:
+            self._graphs.record_forward(module, arguments)
+            return
+        if not is_inferred:
+            self.step_state.steps_since_forward = 0
+            self.step_state.is_evaluating = False
+        frame = sys._getframe(1)
+        if not self.is_passive:
+            self.on_other_forward = None
+        if self._on_disabled is not None:
+            self.disable()
+            self._on_disabled()
+            return
+        if self.on_training_forward is not None:
+            self.on_training_forward(frame)
+
+        if module is not None and not self.objects.roots.record_known_use(module, self.steps):
+            self._register_model(module)
+        if not self.step_state.has_forward:
+            self._on_first_forward(frame, arguments)
+        if not self.listeners.is_quiet:
+            self.poll()
+        if self.skips.last_step and self.steps <= self.skips.last_step and self.phase == "live":
+            self.run_or_give_up(
+                "failed to back up the module buffers for a skipped step", self.skips.on_forward, self.steps
+            )
+
+    def infer_forward(self, optimizer: torch.optim.Optimizer | None = None) -> None:
+        """Report a forward of the optimizers' models if the program trains without a visible one.
+
+        Args:
+            optimizer: The optimizer that is stepping, or None at a backward pass.
+        """
+        state = self.step_state
+        if state.has_forward or not self.objects.optimizers:
+            return
+        if self.resumer is not None:
+            if INFERRED_FORWARDS_KEY not in self.learned or (self.phase == "setup" and not state.attempts):
+                return
+        elif not self._inference.has_evidence() or (optimizer is not None and not self._begins_step(optimizer)):
+            return
+        for model in self._inference.models(optimizer):
+            self.learned[INFERRED_FORWARDS_KEY] = True
+            self.on_forward(model, ((), {}), is_inferred=True)
+
+    def _register_model(self, module: torch.nn.Module) -> None:
+        if self.objects.roots.has_submodule(module):
+            return
+        self.objects.roots.record_use(module, self.steps)
+        if self.checkpointer is not None:
+            for parameter in module.parameters():
+                device_waits.register_device(parameter.device)
+            self.announce_new_model()
+
+    def announce_new_model(self) -> None:
+        """Make the listeners drop what they have cached about the program's objects."""
+        self.listeners.wake()
+        for listener in self.listeners.all:
+            listener.on_new_model()
+
+    def _on_drop(self) -> None:
+        self.listeners.wake()
+        for listener in self.listeners.all:
+            listener.on_drop()
+
+    def _on_first_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
+        """Handle the first training forward of a step."""
+        is_in_loop = (self.listeners.is_quiet and self._is_known_forward(frame)) or self._locate_forward(frame)
+        if self.resumer is not None:
+            self.resumer.on_forward(frame, arguments, is_in_loop=is_in_loop)
+            if self.resumer is not None:
+                return
+        elif self.phase == "setup":
+            self._start_at_forward(frame, arguments)
+
+        # A forward that is outside any loop and follows no step may be part of the setup.
+        self.step_state.has_forward = is_in_loop or self.step_state.last_optimizer is not None
+        if self.listeners.is_quiet:  # no listener has work at this boundary
+            self.step_state.last_optimizer = None
+        else:
+            self._reach_forward(frame, arguments, is_in_loop=is_in_loop)
+        for listener, on_forward in self.listeners.on_forward:
+            if listener.is_due:
+                on_forward(frame, arguments, is_in_loop=is_in_loop)
+
+    def _on_boundary(self, optimizer_number: int, capture_point: CapturePoint | None) -> None:
+        """Handle the boundary after an optimizer's step. Pass None if no program could resume from this point."""
+        if self.checkpointer is None:
+            return
+        may_capture = capture_point is not None
+        should_capture = self.boundaries.add_boundary(self.steps, optimizer_number, may_capture=may_capture)
+        if self.boundaries.is_always_crossed:
+            self.give_up(CROSSED_BOUNDARY_REASON)
+        for listener, on_boundary in self.listeners.on_boundary:
+            if listener.is_due:
+                on_boundary(self.steps, capture_point if should_capture else None)
+
+    def poll(self) -> None:
+        """Let the listeners continue their pending work."""
+        for listener, poll in self.listeners.poll:
+            if listener.is_due:
+                poll()
+
+    def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
+        """Handle the start of a backward pass.
+
+        Args:
+            tensors: The tensors from which the backward pass starts.
+            accumulates_grad: Whether the pass accumulates into ``.grad``, unlike ``torch.autograd.grad``.
+        """
+        if self._graphs is not None:
+            self._graphs.record_backward(tensors, accumulates_grad=accumulates_grad)
+            return
+        if accumulates_grad and not self.step_state.has_forward:
+            self.infer_forward()
+        is_before_steps = accumulates_grad and not self.step_state.attempts and self.is_protected
+        if is_before_steps and self.boundaries.count_backward_without_step() >= MAX_BACKWARDS_WITHOUT_STEP:
+            self.give_up(NO_STEP_REASON)
+        if not self.listeners.is_quiet:
+            self.poll()
+        for listener, on_backward in self.listeners.on_backward:
+            if listener.is_due:
+                on_backward(tensors, accumulates_grad=accumulates_grad)
+
+    def before_step(
+        self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
+    ) -> None:
+        """Notify the listeners that parameters are about to change."""
+        if self._graphs is not None:
+            self._graphs.record_update(optimizer)
+            return
+        if optimizer is not None and not self.step_state.has_forward:
+            self.infer_forward(optimizer)
+
+        if counted is not None and self.skips.last_step:
+            self._counted_optimizer = weakref.ref(counted)
+        else:
+            self._counted_optimizer = None
+
+        if self._announce_update is not None and self.phase == "live":
+            self._announce_update(optimizer)
+        if self.boundaries.invalid_steps:
+            self.listeners.wake()
+        for listener, before_update in self.listeners.before_update:
+            if listener.is_due:
+                before_update()
+
+    def attempted(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """Count an outermost optimizer step, even if it changed no parameter.
+
+        Args:
+            optimizer: The optimizer that stepped, or None if the program updates its parameters manually.
+        """
+        if self._graphs is not None:
+            self._graphs.record_step(optimizer)
+            return
+        if optimizer is not None and not self.step_state.has_forward:  # a compiled step is not announced
+            self.infer_forward(optimizer)
+        if not self.is_passive:
+            self.on_other_forward = None
+
+        state = self.step_state
+        listeners = self.listeners
+        state.attempts += 1
+        if self.steps + 1 >= listeners.due_step or time.monotonic() >= listeners.due_s:
+            listeners.wake()
+        frame = sys._getframe(1)
+        is_in_loop = (listeners.is_quiet and self._is_known_step(frame)) or self._locate_step(frame)
+        if self.resumer is not None:
+            if is_in_loop:
+                state.record_step(id(optimizer))
+                self.resumer.on_step_in_loop()
+            # Outside a warm-up iteration, this is a setup step without a training forward.
+            if self.ours.on_change is None:
+                state.eval_is_training = True
+            return
+
+        had_forward = state.has_forward
+        state.has_forward = False
+        if optimizer is None:
+            state.last_optimizer = _NO_OPTIMIZER
+        else:
+            state.last_optimizer = self.objects.optimizers.record_use(optimizer, self.steps)
+        if not listeners.is_quiet or self.objects.optimizers.count > 1:
+            self.boundaries.record_step(state.last_optimizer, had_forward=had_forward)
+        is_new_step = state.record_step(state.last_optimizer)
+        if is_new_step:
+            self.steps = state.count
+            state.steps_since_forward += 1
+            if self.phase == "setup" or not had_forward:
+                state.eval_is_training = True
+        self._dispatch_update(optimizer, is_new_step=is_new_step)
+        if not listeners.is_quiet:
+            self._plan()
+        if self._after_update is not None:
+            self._after_update()
+
+    def _dispatch_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
+        if self.skips.last_step and self.steps <= self.skips.last_step + 1:
+            self.run_or_give_up(
+                "failed to restore the module buffers after a skipped step", self.skips.on_step, self.steps
+            )
+        if self.phase == "live":
+            for listener, after_update in self.listeners.after_update:
+                if listener.is_due:
+                    after_update(optimizer, is_new_step=is_new_step)
+        if not is_new_step:
+            return
+
+        if self.phase == "live":
+            for listener, on_step in self.listeners.on_step:
+                if listener.is_due:
+                    on_step(self.steps)
+            if self.refusal_reason is not None:
+                self._give_up_if_refused()
+        if patches.setup_only_patches:
+            patches.remove_setup_patches()
+        self._on_step(self.steps)
+
+    def _plan(self) -> None:
+        """Ask the listeners when they are due next, and let those that are due now prepare the boundary."""
+        if self.checkpointer is None or self.phase != "live":
+            return
+        due_steps = self.run_or_give_up("failed to plan the next steps", self.listeners.ask, self.steps)
+        if due_steps is not None:
+            self.listeners.follow(self.steps, due_steps)
+            step_hooks.review_submodules()
+        for listener, before_boundary in self.listeners.before_boundary:
+            if listener.is_due:
+                before_boundary(self.steps)
+
+    def is_skipped(self, optimizer: torch.optim.Optimizer | None) -> bool:
+        """Return whether the upcoming update belongs to a skipped step.
+
+        Args:
+            optimizer: The optimizer that is about to step, or None if the update is nested in a framework's step.
+        """
+        if (
+            not self.skips.last_step
+            or self.resumer is not None
+            or self.inside >= DISABLED_DEPTH
+            or self._graphs is not None
+        ):
+            return False
+        if optimizer is None and self.phase != "live":  # a framework is initializing the optimizer state
+            return False
+
+        if not optimizer:
+            optimizer = self._counted_optimizer() if self._counted_optimizer is not None else None
+        step = self.steps
+        if optimizer is None or self._begins_step(optimizer):
+            step += 1
+        return step in self.skips
+
+    def _begins_step(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether a step of this optimizer would begin a new training step."""
+        stepped = self.step_state.stepped_optimizers
+        return not stepped or self.objects.optimizers.record_use(optimizer, self.steps) in stepped
+
+    # -- what a subclass refines if it knows the program's loops -------------------------------------------------------
+
+    def _locate_forward(self, frame: FrameType) -> bool:
+        """Return whether a training forward may run in the training loop, which cannot precede the optimizers."""
+        return bool(self.objects.optimizers.count or self.step_state.attempts)
+
+    def _start_at_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
+        """Enter the live phase at the first training forward of a program that is not resumed."""
+        self.start_training(self.steps)
+
+    def _reach_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        """Handle the boundary at the first training forward of a step, unless it was already handled."""
+        optimizer_number = self.step_state.pop_boundary()
+        if optimizer_number is not None:
+            self._on_boundary(optimizer_number, (frame, arguments) if self.captures_at_forward else None)
+
+    def _locate_step(self, frame: FrameType) -> bool:
+        """Return whether an optimizer step belongs to the training loop. During a resume, none does."""
+        return self.resumer is None
+
+    # -- the end of protection -----------------------------------------------------------------------------------------
+
+    def run_or_give_up(self, failure_message: str, call: Callable[..., _R], *arguments: object) -> _R | None:
+        """Run a function like ``guarded``. On any error but ``ResumeError``, end protection and return None."""
+        try:
+            return self.guarded(call, *arguments)
+        except ResumeError:
+            raise
+        except Exception as error:
+            reraise_if_from_signal(error)
+            if self.checkpointer is not None:
+                self.give_up(f"{failure_message}: {explain_error(error)}")
+            return None
+
+    def disable(self) -> None:
+        """Deactivate all patches for the rest of this process."""
+        self.inside = DISABLED_DEPTH
+        self.resumer = None
+        self._end_protection()
+
+    def disable_at_next_forward(self, callback: Callable[[], None]) -> None:
+        """Stop taking snapshots. At the next training forward, deactivate all patches and call ``callback``."""
+        self._end_protection()
+        self._on_disabled = callback
+
+    def on_program_end(self) -> None:
+        """Handle the end of the program."""
+        self.objects.set_drop_callback(None)  # the interpreter is about to free all objects
+        if self.resumer is not None:
+            self.resumer.on_program_end()
+
+    def refuse(self, reason: str) -> None:
+        """End protection because the program uses an unsupported feature. During setup, wait until training starts."""
+        if self.phase == "setup":
+            self.refusal_reason = reason
+        else:
+            self.give_up(reason)
+
+    def refuse_after_step(self, reason: str) -> None:
+        """End protection after the training thread's next step. Any thread may call this."""
+        self.refusal_reason = reason
+
+    def give_up(self, reason: str) -> None:
+        """End protection and report the reason. During a resume, this is deferred."""
+        if self.resumer is not None:  # the snapshot is restored first
+            self.refusal_reason = reason
+            return
+        self._end_protection()
+        self._on_problem(reason)
+
+    def _give_up_if_refused(self) -> None:
+        if self.refusal_reason is not None and self.checkpointer is not None:
+            self.give_up(self.refusal_reason)
+
+    def _end_protection(self) -> None:
+        self.checkpointer = None
+        self.listeners.stop()

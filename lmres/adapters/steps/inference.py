@@ -1,0 +1,66 @@
+"""Infer the forwards of a program whose compiled or traced step calls no module."""
+
+import weakref
+from collections.abc import Callable
+
+import torch
+
+from lmres.adapters.steps.model_search import find_owners
+from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.steps.state import EngineStepState
+
+INFERRED_FORWARDS_KEY = "steps run without a visible forward"
+"""Key in ``learned`` that is set once the engine has inferred a forward."""
+
+
+class ForwardInference:
+    """Decides whether a step without a visible forward is training, and finds the models that it trains.
+
+    Args:
+        objects: The program's models and optimizers.
+        state: The engine's step count.
+        run_or_give_up: The engine's method of that name.
+    """
+
+    def __init__(
+        self,
+        objects: ProgramObjects,
+        state: EngineStepState,
+        run_or_give_up: Callable[..., list[torch.nn.Module] | None],
+    ) -> None:
+        self._objects = objects
+        self._state = state
+        self._run_or_give_up = run_or_give_up
+        self._optimizer_count = -1
+        """The number of optimizers that existed when the models were searched."""
+        self._models: list[weakref.ref[torch.nn.Module]] = []
+
+    def has_evidence(self) -> bool:
+        """Return whether this step and the previous one have had no visible forward.
+
+        A single such step is no evidence of training, because libraries step an optimizer to initialize its state.
+        """
+        return self._state.steps_since_forward >= 2
+
+    def models(self, optimizer: torch.optim.Optimizer | None) -> list[torch.nn.Module | None]:
+        """Return the models whose forward to report: ``[None]`` if none is found, and none if nothing has trained.
+
+        Args:
+            optimizer: The optimizer that is stepping, or None at a backward pass.
+        """
+        objects = self._objects
+        if optimizer is not None and _lacks_gradients(optimizer):  # for example, a schedule is being fast-forwarded
+            return []
+        if self._optimizer_count != objects.optimizers.count:
+            owners = self._run_or_give_up(
+                "failed to find the model", find_owners, objects.parameters(()), list(objects.roots)
+            )
+            self._models = list(map(weakref.ref, owners or ()))
+            self._optimizer_count = objects.optimizers.count
+        return [model_ref() for model_ref in self._models] or [None]
+
+
+def _lacks_gradients(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer has trainable parameters, none of which has a gradient."""
+    trainable = [tensor for group in optimizer.param_groups for tensor in group["params"] if tensor.requires_grad]
+    return bool(trainable) and all(tensor.grad is None for tensor in trainable)
