@@ -43,6 +43,7 @@ nav:
       - security.md
   - Guides:
       - guides/loop.md
+      - guides/own-trainer.md
       - guides/transformers.md
       - guides/lightning.md
       - guides/torchtitan.md

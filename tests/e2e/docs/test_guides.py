@@ -154,6 +154,10 @@ def test_a_framework(tmp_path: Path, guide: str, tensor: str) -> None:
     assert guide != "lightning" or [path.name for path in tmp_path.glob("*/lightning_logs/*")] == ["version_0"]
 
 
+def test_your_own_trainer(tmp_path: Path) -> None:
+    assert "head.weight" in follow("own-trainer", tmp_path, PYTHON, {})
+
+
 def test_an_update_and_its_history_in_the_next_job(tmp_path: Path) -> None:
     with reading("update", tmp_path, Path(sys.executable), {}) as reader:
         _, _, launch = reader.blocks[0].partition("\n")
