@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from lmres.adapters.capture.collect import Collector
-from lmres.adapters.detectors.comparison import ForwardObservation, WriteCounting
+from lmres.adapters.detectors.detector import DetectorContext
+from lmres.adapters.detectors.registry import DETECTORS
 from lmres.adapters.detectors.divergence import DivergenceDetector
 from lmres.adapters.detectors.numerics import NumericsChecks, NumericsReadings
 from lmres.adapters.detectors.replays import ReplayRunner
@@ -166,9 +167,12 @@ class Attachment(abc.ABC):
             engine.listeners.add(self.start_step)
         engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, reporter, schedule))
         engine.listeners.add(NumericsReadings(engine, guard, self.numerics.monitor), self.numerics)
-        engine.listeners.add(self.checkpointer, self.replays, ForwardObservation(guard, self.divergence))
-        if settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1":
-            engine.listeners.add(WriteCounting(guard, self.divergence.changes))
+        engine.listeners.add(self.checkpointer, self.replays)
+        shared = DetectorContext(
+            engine=engine, guard=guard, reporter=reporter, settings=settings, divergence=self.divergence
+        )
+        detectors = [detector_class(shared) for detector_class in DETECTORS]
+        engine.listeners.add(*(detector for detector in detectors if detector.is_enabled()))
         engine.start_protection(_AdapterView(self.contents, self.verifier))
         if self.signals is not None:
             engine.watch_training_forwards(self.signals.on_forward)

@@ -121,7 +121,7 @@ def register_state(states: dict[str, object], name: str, obj: object) -> bool:
 
 
 def attached_session() -> Session | None:
-    """Return the session of a protected worker for ``lmres.enable``, whose caller starts its loop at the resume step."""
+    """Return the session of a protected worker for ``lmres.enable``, whose caller starts at the resume step."""
     worker = agent_link.current()
     if worker is None or worker.attachment is None:
         return None

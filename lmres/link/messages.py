@@ -25,6 +25,8 @@ MAX_CHARS = 4096
 Text: TypeAlias = Annotated[str, msgspec.Meta(max_length=MAX_CHARS)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Number: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e18)]  # neither NaN nor infinite
+FaultReaction: TypeAlias = Literal["report", "recover", "replace"]
+"""The response to a fault: only an event, a restart of the workers, or a standby for the node as soon as one joins."""
 
 
 def _snake_case(name: str) -> str:
@@ -239,6 +241,15 @@ class NumericalFaultDetected(LinkMessage, frozen=True, tag="bad_numbers"):
     detail: Text
     ranks: tuple[Count, ...] = ()
     waits: bool = False
+
+
+class FaultDetected(LinkMessage, frozen=True):
+    """A detector in the worker has found a fault of this rank. See ``adapters.detectors.detector.Detector``."""
+
+    failure_class: Text
+    detail: Text
+    step: Count
+    reaction: FaultReaction
 
 
 class Losses(LinkMessage, frozen=True):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from typing import Literal
 
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
@@ -103,8 +103,8 @@ class ResumeSettings:
     """The last numerical fault that caused a rollback began at or before this step."""
     skipped: Sequence[Sequence[int]] = ()
     """The ranges of steps whose optimizer updates are skipped, each as its first and last step."""
-    compares_replicas: bool = True
-    """Whether the states of replicas are compared to find silent corruption."""
+    detection: Mapping[str, object] = field(default_factory=dict)
+    """The policy's section ``detection``, as plain data. A missing key has its default."""
     differed_at_step: int | None = None
     """The step at which the replicas diverged before this restart. It is captured so that it can be compared again."""
     code_version: int = 1
@@ -119,6 +119,10 @@ class ResumeSettings:
     """Whether the previous worker ran a code version that has been rolled back."""
     repeats_rejected_steps: bool = False
     """Whether a user checkpoint from ``resume_step`` on may come from a code version that has been rolled back."""
+
+    @property
+    def detection_enabled(self) -> bool:
+        return bool(self.detection.get("enabled", True))
 
     @property
     def is_update(self) -> bool:

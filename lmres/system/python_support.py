@@ -14,5 +14,6 @@ def unsupported_reason() -> str:
     major, minor = MAX_PYTHON_VERSION
     return (
         f"{sys.implementation.name} {version} is not supported: a resume cannot restore the"
-        f" position in the training loop. Use CPython 3.10 to {major}.{minor}, a newer lmres, or workers.resume: declared"
+        f" position in the training loop. Use CPython 3.10 to {major}.{minor}, a newer lmres,"
+        " or workers.resume: declared"
     )

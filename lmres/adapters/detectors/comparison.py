@@ -1,21 +1,25 @@
 """Drive the ``DivergenceDetector``, whose findings say whether this rank's state can be compared with its replicas."""
 
+import os
 from collections.abc import Sequence
 from types import FrameType
 
 import torch
 
-from lmres.adapters.detectors.divergence import ChangeCounter, DivergenceDetector
-from lmres.adapters.steps.guard import Guard
-from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
+from lmres.adapters.detectors.detector import Detector, DetectorContext
+from lmres.adapters.steps.listeners import NEVER, ForwardArguments
 
 
-class ForwardObservation(StepListener):
+class ForwardObservation(Detector):
     """Observes whether the first forward passes of a model modify its parameters."""
 
-    def __init__(self, guard: Guard, divergence: DivergenceDetector) -> None:
-        self._guard = guard
-        self._divergence = divergence
+    def __init__(self, context: DetectorContext) -> None:
+        super().__init__(context)
+        self._guard = context.guard
+        self._divergence = context.divergence
+
+    def is_enabled(self) -> bool:
+        return True  # each snapshot states the result, whatever the policy says
 
     def next_due_step(self, step: int) -> float:
         return step if self._divergence.is_observing else NEVER
@@ -45,14 +49,18 @@ class ForwardObservation(StepListener):
         self._divergence.changes.drop_references()
 
 
-class WriteCounting(StepListener):
+class WriteCounting(Detector):
     """Counts the program's writes to its parameters between two updates. Only ranks with replicas need it."""
 
     is_always_due = True
 
-    def __init__(self, guard: Guard, changes: ChangeCounter) -> None:
-        self._guard = guard
-        self._changes = changes
+    def __init__(self, context: DetectorContext) -> None:
+        super().__init__(context)
+        self._guard = context.guard
+        self._changes = context.divergence.changes
+
+    def is_enabled(self) -> bool:
+        return super().is_enabled() and os.environ.get("WORLD_SIZE", "1") != "1"
 
     def before_update(self) -> None:
         try:

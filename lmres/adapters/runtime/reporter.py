@@ -92,7 +92,7 @@ class Reporter:
             self._nonfinite_reported = True
             self._session.send(messages.NotFinite(step))
 
-    def send(self, message: messages.Losses | messages.NumericalFaultDetected | messages.NotFinite) -> None:
+    def send(self, message: messages.LinkMessage) -> None:
         self._session.send(message)
 
     def report_and_exit(self, fault: messages.NumericalFaultDetected) -> None:

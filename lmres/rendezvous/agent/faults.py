@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.link.messages import Crashed, NumericalFault, NumericalFaultDetected, ReplicasDiverged
+from lmres.link.messages import Crashed, FaultDetected, NumericalFault, NumericalFaultDetected, ReplicasDiverged
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence, evidence_from_worker
@@ -36,6 +36,7 @@ from lmres.scout.evidence import (
     killed_loader_pid,
     may_be_out_of_memory,
 )
+from lmres.scout.failures import FAILURE_CLASSES
 from lmres.scout.health.probes.oom import OomKillDetector
 from lmres.scout.leaks import MemoryHistory
 from lmres.system.process_memory import anonymous_bytes, segment_bytes
@@ -382,6 +383,21 @@ class NodeFaults:
         # These exceptions count as setup failures even if the setup has already run a forward pass.
         lacks_state = exception is not None and exception.type_name in STATE_TYPES
         return lacks_state or not page.in_loop
+
+    def on_detected(self, worker: WorkerProcess, fault: FaultDetected) -> None:
+        """Report a fault that a detector in the worker has found on its rank."""
+        identity = worker.identity
+        failure_class = next((known for known in FAILURE_CLASSES if known == fault.failure_class), "unknown")
+        cause = replace(
+            self._context.make_cause(failure_class, fault.detail),
+            rank=identity.rank,
+            local_rank=identity.local_rank,
+            pid=worker.training_pid,
+            step=fault.step,
+        )
+        reaction = "report" if self._context.policy.only_reports else fault.reaction
+        charge = CorruptionEvidence(cause=cause, reaction=reaction, attributed=True)
+        self.add(cause, generation=identity.generation, charge=charge)
 
     def on_replica_mismatch(
         self, worker: WorkerProcess, mismatch: ReplicasDiverged, local_workers: tuple[WorkerProcess, ...]

@@ -38,6 +38,7 @@ from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
 from lmres.gemini.protocol.slowdown import SlowdownEstimate
 from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA, ResumeMode, ResumeSettings
+from lmres.policy.schema import policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,
@@ -796,7 +797,7 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         careful_since=finite_checks_since,
         careful_until=finite_checks_until,
         skipped=[(first, last) for first, last in plan.skipped if last >= plan.recovery_step],
-        compares_replicas=context.policy.detection.enabled,
+        detection=policy_to_dict(context.policy)["detection"],
         differed_at_step=mismatch_step,
         code_version=plan.code_version.number,
         trial_until_step=plan.trial.until_step if plan.trial is not None else 0,

@@ -595,6 +595,8 @@ class WorkerGroup:
                 self.faults.on_nonfinite(worker, message.step)
             case messages.NumericalFaultDetected() if self._should_run(worker):
                 self.faults.on_numerical_fault(worker, message)
+            case messages.FaultDetected() if self._should_run(worker):
+                self.faults.on_detected(worker, message)
             case messages.ReplicasDiverged() if self._should_run(worker):
                 self.faults.on_replica_mismatch(worker, message, self.current)
             case messages.GotSignal() if self._should_run(worker):

@@ -1,0 +1,67 @@
+"""Run ``examples/own_trainer.py`` with these arguments, and end with a digest of its weights and its optimizer.
+
+The steps are slow until the file ``stop`` appears in FINAL_DIR. The file ``RANK nan`` makes one loss NaN. Each worker
+writes what lmres has done to its interpreter into ``seen-RANK``.
+"""
+
+import builtins
+import importlib
+import io
+import json
+import os
+import runpy
+import sys
+import time
+from pathlib import Path
+
+if "FAKECUDA_SEED" in os.environ:
+    import fakecuda  # noqa: F401
+import torch.nn.functional as F
+from common import finish
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+EXAMPLES = Path(__file__).parents[4] / "examples"
+FOLDER = Path(os.environ["FINAL_DIR"])
+RANK = os.environ["RANK"]
+optimizers = set()
+
+
+def patched_functions():
+    """Return the functions for files and imports whose code belongs to lmres."""
+    found = []
+    for owner in (builtins, io, os, os.path, Path, importlib):
+        for name, value in vars(owner).items():
+            code = getattr(value, "__code__", None)
+            if "lmres" in Path(code.co_filename).parts[-4:] if code else "lmres" in type(value).__module__:
+                found.append(f"{owner.__name__}.{name}")
+    return found
+
+
+def look():
+    tools = [sys.monitoring.get_tool(number) for number in range(6)] if sys.version_info >= (3, 12) else []
+    return {
+        "traced": sys.gettrace() is not None or any(tools),
+        "patched": patched_functions(),
+        "layer": [name for name, module in sys.modules.items() if name.startswith("lmres.autoresume") and module],
+    }
+
+
+def cross_entropy(*arguments, right=F.cross_entropy):
+    with open(FOLDER / f"seen-{RANK}", "a") as file:
+        file.write(json.dumps(look()) + "\n")
+    if "STEP_S" in os.environ and not (FOLDER / "stop").exists():
+        time.sleep(float(os.environ["STEP_S"]))
+    loss = right(*arguments)
+    if (FOLDER / f"{RANK} nan").exists():
+        (FOLDER / f"{RANK} nan").unlink()
+        return loss * float("nan")
+    return loss
+
+
+F.cross_entropy = cross_entropy
+register_optimizer_step_post_hook(lambda optimizer, *_: optimizers.add(optimizer))
+sys.path.insert(0, str(EXAMPLES))
+runpy.run_path(str(EXAMPLES / "own_trainer.py"), run_name="__main__")
+(optimizer,) = optimizers
+finish(nn.Module(), optimizer, optimizer.param_groups[0]["params"][0].device.type)
