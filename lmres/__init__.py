@@ -52,6 +52,6 @@ def enable(
 
     if (attached := attached_session()) is not None:
         return attached
-    from lmres.adapters.enabled.session import enable as start_session
+    from lmres.autoresume.enabled.session import enable as start_session
 
     return start_session(model, optimizer, directory)

@@ -9,9 +9,9 @@ from typing import TypeVar
 
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.detectors.detector import DetectorContext
-from lmres.adapters.detectors.registry import DETECTORS
 from lmres.adapters.detectors.divergence import DivergenceDetector
 from lmres.adapters.detectors.numerics import NumericsChecks, NumericsReadings
+from lmres.adapters.detectors.registry import DETECTORS
 from lmres.adapters.detectors.replays import ReplayRunner
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose.patches import skip_compilation

@@ -20,9 +20,9 @@ import torch
 import torch.distributed as dist
 from typing_extensions import deprecated
 
-from lmres.adapters.replica.manager_snapshots import ManagerSnapshots, leave_state_to_manager
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.device_waits import is_in_backward
+from lmres.autoresume.replica.manager_snapshots import ManagerSnapshots, leave_state_to_manager
 from lmres.errors import ConfigError, ProgramError
 from lmres.policy.messages import format_value
 from lmres.policy.values import parse_number

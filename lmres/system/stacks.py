@@ -3,7 +3,9 @@
 import re
 from collections.abc import Sequence
 
-LMRES_PATH_PATTERN = re.compile(r"/lmres/(adapters|gemini|link|policy|prefix|quorum|rendezvous|scout|store|system)/")
+LMRES_PATH_PATTERN = re.compile(
+    r"/lmres/(adapters|autoresume|gemini|link|policy|prefix|quorum|rendezvous|scout|store|system)/"
+)
 LIBRARY_PATH_MARKERS = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
 _GENERATED_FRAMES = ("<", '  File "<')
 """Code without a file, such as a method of a named tuple. It is the program only under ``python -c``."""

@@ -293,7 +293,7 @@ def _import_all() -> None:
     for name in (
         *sys.argv[1:],
         "lmres.adapters.bootstrap.assemble",
-        "lmres.adapters.program_attachment",
+        "lmres.autoresume.attachment",
     ):  # as for a warm worker; it patches nothing yet
         importlib.import_module(name)
     gc.freeze()  # else each fork would search and copy all these objects
@@ -474,7 +474,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         os._exit(1)
 
     if previous := os.environ.pop("KIT_PREVIOUS_SOURCE", ""):  # an agent would have kept both versions
-        from lmres.adapters.resume import update
+        from lmres.autoresume.resume import update
 
         update.edited_files = lambda: [(job["program"], previous.encode(), Path(job["program"]).read_bytes())]
 

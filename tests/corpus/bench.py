@@ -23,7 +23,7 @@ from tests.support.s3_server import S3Server, running_s3
 
 IMPORTS = (
     "lmres.adapters.bootstrap.assemble",
-    "lmres.adapters.program_attachment",
+    "lmres.autoresume.attachment",
     *[LAZY] * bool(importlib.util.find_spec(LAZY)),
 )
 """Each fork would spend half of its time on them."""

@@ -10,7 +10,7 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
 
 _DECLARED_ATTACHMENT = "lmres.adapters.declared.attachment:DeclaredAttachment"
-_PROGRAM_ATTACHMENT = "lmres.adapters.program_attachment:ProgramAttachment"
+_PROGRAM_ATTACHMENT = "lmres.autoresume.attachment:ProgramAttachment"
 """The entry point of the layer that resumes unchanged programs. The core does not import that layer."""
 
 

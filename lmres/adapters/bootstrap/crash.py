@@ -158,7 +158,7 @@ def _as_resume_failure(session: WorkerSession, error: BaseException) -> Exceptio
     if session.attachment is None:
         return None
     engine = session.attachment.engine
-    is_internal = type(error).__module__.startswith("lmres.adapters.resume.")
+    is_internal = type(error).__module__.startswith("lmres.autoresume.resume.")
     if not engine.resume_step or not (is_internal or _is_program_error(error)):
         return None
     return find_resume_error(error, engine.resume_step, is_seeking=engine.phase == "seek")

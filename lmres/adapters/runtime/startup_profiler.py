@@ -41,7 +41,7 @@ _CATEGORY_PREFIXES = {
         "torchdata.",
         "datasets.",
         "megatron.core.datasets.",
-        "lmres.adapters.program.loaders.mover",
+        "lmres.autoresume.program.loaders.mover",
     ),
     "compilation": (
         "torch._dynamo.convert_frame:",
@@ -50,7 +50,7 @@ _CATEGORY_PREFIXES = {
         "triton.compiler.",
         "triton.runtime.autotuner:",
     ),
-    "restore": ("lmres.adapters.resume.resumer:", "lmres.gemini.client.worker:"),
+    "restore": ("lmres.autoresume.resume.resumer:", "lmres.gemini.client.worker:"),
 }
 """Prefixes of ``module:function`` for each category. The innermost matching frame determines the category."""
 _FALLBACK_PREFIXES = {

@@ -24,9 +24,9 @@ from typing import Any, Literal, NamedTuple
 import torch
 import xxhash
 
-from lmres.adapters.replica.checks import ReplayControl, digest_state
-from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.autoresume.replica.checks import ReplayControl, digest_state
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.gemini.protocol.certify import ReplayResult, part_name
 from lmres.gemini.protocol.interval import SAMPLE_WINDOW
 from lmres.gemini.protocol.program_changes import ProgramChanges

@@ -14,9 +14,9 @@ from typing import NoReturn
 
 import torch
 
-from lmres.adapters.replica import buckets
-from lmres.adapters.replica.boundary import DonorState
-from lmres.adapters.replica.engine import ReplicaEngine
+from lmres.autoresume.replica import buckets
+from lmres.autoresume.replica.boundary import DonorState
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.errors import ResumeError
 from lmres.quorum.collectives.connector import RESTART_EXIT_CODE
 from lmres.quorum.collectives.gradients import ddp_modules

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 import torch
 from torch.distributed import distributed_c10d
 
-from lmres.adapters.replica import buckets
-from lmres.adapters.replica.boundary import DonorState, StepBoundary
-from lmres.adapters.replica.engine import ReplicaEngine
+from lmres.autoresume.replica import buckets
+from lmres.autoresume.replica.boundary import DonorState, StepBoundary
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gradients import GradientGroup, ddp_modules, sync_replicated_dtensors
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
 from lmres.quorum.collectives.replicas import QuorumSession

@@ -10,7 +10,7 @@ from datetime import timedelta
 import msgspec
 import torch
 
-from lmres.adapters.replica.engine import ReplicaEngine
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import local_shard
 from lmres.quorum.collectives.replicas import QuorumSession

@@ -24,7 +24,7 @@ from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.replica.engine import ReplicaEngine
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup

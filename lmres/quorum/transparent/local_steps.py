@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.capture.tensors import view_as_bits
-from lmres.adapters.replica.engine import ReplicaEngine
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gloo import allreduce_options
 from lmres.quorum.collectives.gradients import sync_replicated_dtensors
 from lmres.quorum.collectives.reductions import Reduction, ReductionBatch, local_shard, no_scaling

@@ -8,9 +8,9 @@ collective needs all replicas. A collective in a backward pass reduces gradients
 
 from collections.abc import Hashable
 
-from lmres.adapters.replica.engine import ReplicaEngine
-from lmres.adapters.replica.source_lines import current_call, describe_current_call
 from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.autoresume.replica.engine import ReplicaEngine
+from lmres.autoresume.replica.source_lines import current_call, describe_current_call
 from lmres.link.messages import CollectiveEstimated
 
 

@@ -11,9 +11,9 @@ import msgspec
 import torch
 
 from lmres.adapters.bootstrap.crash import fail_worker
-from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import RESTART_EXIT_CODE

@@ -280,7 +280,8 @@ def activity_text(rank: ObservedRank) -> str:
         for line in observation.stack
         if LMRES_PATH_PATTERN.search(line) or not any(mark in line for mark in LIBRARY_PATH_MARKERS)
     ]
-    is_in_lmres = bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
+    quorum_folders = ("/lmres/quorum/", "/lmres/autoresume/replica/")
+    is_in_lmres = bool(lines) and any(folder in lines[-1] for folder in quorum_folders)
     if is_in_lmres and rank.phase == "user":
         activity = "is inside a call to lmres"
     else:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.adapters.enabled.files import LOCK_NAME, RUN_ID, complete_keys
+from lmres.autoresume.enabled.files import LOCK_NAME, RUN_ID, complete_keys
 from lmres.drill.cluster import free_port
 from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.gemini.fuse_bucket import bucket

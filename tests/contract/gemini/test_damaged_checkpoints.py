@@ -11,7 +11,7 @@ import torch
 import xxhash
 
 import lmres
-from lmres.adapters.enabled.files import RUN_ID
+from lmres.autoresume.enabled.files import RUN_ID
 from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.gemini.files import layout

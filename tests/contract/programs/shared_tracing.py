@@ -6,8 +6,8 @@ WATCH is ``none``, or what follows the loop: ``lines`` (its end) or ``heads`` (a
 
 import sys
 
-from lmres.adapters.interpose.line_watcher import LineWatcher
-from lmres.adapters.interpose.tracing import Tracing
+from lmres.autoresume.interpose.line_watcher import LineWatcher
+from lmres.autoresume.interpose.tracing import Tracing
 
 TOOL, PLACE, WATCH = sys.argv[1:]
 seen_lines, heads, events = [], [], []

@@ -27,7 +27,7 @@ import torch._dynamo  # optimizers import it, and then each replica would need s
 from torch.distributed import distributed_c10d
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from lmres.adapters.replica import engine as replica_engine
+from lmres.autoresume.replica import engine as replica_engine
 from lmres.drill.cluster import free_port
 from lmres.quorum.collectives import chunks, nccl, transport
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache

@@ -10,8 +10,8 @@ from typing import Any, TypeVar, cast
 
 import torch
 
-from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.replica.engine import ReplicaEngine
+from lmres.autoresume.program.engine import ProgramEngine
+from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import QuorumSession, ReplicaRanks
 from lmres.quorum.collectives.state_transfer import ReplicatedProgram

@@ -23,7 +23,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import chunks, connector, gloo, transport

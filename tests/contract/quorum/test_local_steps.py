@@ -8,8 +8,8 @@ import torch._dynamo  # DDP would import it, and that keeps the default group of
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.steps.registry import WeakRegistry
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent.local_steps import ModelAverager

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.enabled.files import RUN_ID
+from lmres.autoresume.enabled.files import RUN_ID
 from lmres.drill.cluster import C10D, ClusterError
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import complete_checkpoints

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from lmres.adapters.enabled import files
+from lmres.autoresume.enabled import files
 from lmres.errors import ConfigError
 from lmres.gemini.files.bucket import client
 from lmres.gemini.files.layout import run_folder

@@ -19,7 +19,7 @@ with TemporaryDirectory() as folder, tarfile.open(ARCHIVE, "w:xz") as archive:
     for python in set(map(python_of, STEPS)):
         early = ["matplotlib"] * (python == python_of("mmengine"))  # else the state notes its folder
         nurseries[python] = Nursery(
-            str(python), [*early, "lmres.adapters.bootstrap.assemble", "lmres.adapters.program_attachment"]
+            str(python), [*early, "lmres.adapters.bootstrap.assemble", "lmres.autoresume.attachment"]
         )
     for shape, steps in STEPS.items():
         images = Path(folder, shape, "images")

@@ -102,8 +102,8 @@ if "STORING" in os.environ:  # a state has these texts, to tell them from the pr
     socket.gethostname = lambda: "host"
     os.chdir(os.environ["FILES"])
     os.environ["FILES"] = "."
-    if "lmres.adapters.program.outputs.places" in sys.modules:
-        sys.modules["lmres.adapters.program.outputs.places"]._working_folders = lambda: [".", "."]
+    if "lmres.autoresume.program.outputs.places" in sys.modules:
+        sys.modules["lmres.autoresume.program.outputs.places"]._working_folders = lambda: [".", "."]
     os.environ.update(MASTER_ADDR="host", TORCHELASTIC_ERROR_FILE="", LMRES_STATE_DIR="", LMRES_RESTART_CONTEXT="")
 main()
 dist.barrier()

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import lmres
-from lmres.adapters.enabled import files
-from lmres.adapters.enabled.files import RUN_ID
 from lmres.adapters.session import Session
+from lmres.autoresume.enabled import files
+from lmres.autoresume.enabled.files import RUN_ID
 from lmres.gemini.files.layout import scan
 
 

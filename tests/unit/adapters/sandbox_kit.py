@@ -8,10 +8,10 @@ from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
 
-from lmres.adapters.program.call_path import CallPath, LoopSite
-from lmres.adapters.program.source import function_for_frame
-from lmres.adapters.resume.sandbox import Sandbox
-from lmres.adapters.resume.seeker import Seeker
+from lmres.autoresume.program.call_path import CallPath, LoopSite
+from lmres.autoresume.program.source import function_for_frame
+from lmres.autoresume.resume.sandbox import Sandbox
+from lmres.autoresume.resume.seeker import Seeker
 
 
 class Way:

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.program.call_path import CallPath, LoopSite, LoopTracker
-from lmres.adapters.program.source import SourceLoop
-from lmres.adapters.resume.seeker import Seeker
+from lmres.autoresume.program.call_path import CallPath, LoopSite, LoopTracker
+from lmres.autoresume.program.source import SourceLoop
+from lmres.autoresume.resume.seeker import Seeker
 from tests.support.messages import mentions
 
 NO_SANDBOX: Any = SimpleNamespace(

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmres.adapters.variables import counted
 from lmres.adapters.watch import call_site_profiler
 from lmres.adapters.watch.inspector import other_thread_stacks
+from lmres.autoresume.variables import counted
 from lmres.link.messages import StepCallSites
 from lmres.rendezvous.workers.stacks import parse_faulthandler
 from lmres.scout.hangs.places import classify, is_idle_stack

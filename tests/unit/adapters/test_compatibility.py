@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.variables import views
+from lmres.autoresume.program.engine import ProgramEngine
+from lmres.autoresume.variables import views
 from tests.support.messages import mentions
 
 # The methods that the adapters patch, by module and class. Each returns its arguments.

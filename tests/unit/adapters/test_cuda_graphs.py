@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.adapters.steps.graphed_steps import GraphedSteps
 from lmres.adapters.steps.listeners import StepListener
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
 
 

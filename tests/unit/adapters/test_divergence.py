@@ -8,8 +8,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.detectors.comparison import WriteCounting
 from lmres.adapters.detectors.divergence import ChangeCounter
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.steps.guard import Guard
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 
 

@@ -15,10 +15,10 @@ import pytest
 import torch
 
 import lmres
-from lmres.adapters.enabled import files
-from lmres.adapters.enabled.files import RETENTION, RUN_ID, checkpoint_interval, complete_keys
-from lmres.adapters.enabled.session import trace_iteration_end
-from lmres.adapters.interpose.tracing import Tracing, gettrace
+from lmres.autoresume.enabled import files
+from lmres.autoresume.enabled.files import RETENTION, RUN_ID, checkpoint_interval, complete_keys
+from lmres.autoresume.enabled.session import trace_iteration_end
+from lmres.autoresume.interpose.tracing import Tracing, gettrace
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.enabled import files
+from lmres.autoresume.enabled import files
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
 from tests.contract.gemini.files_kit import clone, rewrite, tree

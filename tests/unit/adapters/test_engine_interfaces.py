@@ -8,8 +8,8 @@ import pytest
 import lmres
 from lmres.adapters.frameworks import builtin, checkpoints
 from lmres.adapters.frameworks.interface import Framework
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi import registry
+from lmres.autoresume.program.engine import ProgramEngine
 
 PACKAGE = Path(lmres.__file__).parent
 

@@ -14,12 +14,12 @@ from lmres.adapters.frameworks.deepspeed import DeepSpeed, _unsupported_reason
 from lmres.adapters.frameworks.fsdp2 import Fsdp2
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.adapters.spi import registry
 from lmres.adapters.spi.framework import Framework, release
 from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import compatibility_warnings, used_frameworks
+from lmres.autoresume.program.engine import ProgramEngine
 from tests.support.messages import mentions
 from tests.support.repository import ROOT
 

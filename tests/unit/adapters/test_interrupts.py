@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
+from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
 
 
 def stop(number, frame):

@@ -6,8 +6,8 @@ import textwrap
 
 import pytest
 
-from lmres.adapters.program import loop_end
-from lmres.adapters.program.source import function_for_frame
+from lmres.autoresume.program import loop_end
+from lmres.autoresume.program.source import function_for_frame
 
 BODIES = {
     "an inner loop": "work()\nfor _ in range(2):  # skipped\n    work()  # skipped\noptimizer.step()  # skipped",

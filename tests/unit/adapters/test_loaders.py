@@ -13,9 +13,9 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, dataloader
 
 from lmres.adapters.capture.rng import get_rng, pack, preserve_rng, set_rng, unpack
-from lmres.adapters.program.loaders.mover import LoaderRestorer
-from lmres.adapters.program.loaders.passes import LoaderTracker
-from lmres.adapters.variables import views
+from lmres.autoresume.program.loaders.mover import LoaderRestorer
+from lmres.autoresume.program.loaders.passes import LoaderTracker
+from lmres.autoresume.variables import views
 from tests.unit.adapters.variables_kit import Program
 
 READ: list[int] = []

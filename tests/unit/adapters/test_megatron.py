@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from lmres.adapters.frameworks import megatron
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.compatibility import AdapterCompatibility
+from lmres.autoresume.program.engine import ProgramEngine
 
 
 def test_a_step_whose_gradients_overflow_counts_once() -> None:

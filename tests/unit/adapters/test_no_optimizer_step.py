@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import torch
 
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.steps.boundaries import MAX_BACKWARDS_WITHOUT_STEP
+from lmres.autoresume.program.engine import ProgramEngine
 from tests.support.messages import mentions
 
 

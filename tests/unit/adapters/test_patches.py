@@ -92,6 +92,6 @@ def test_the_doctor_shows_the_table(capsys):
 
 
 def test_a_program_that_ends_while_it_is_traced_prints_nothing():
-    program = "from lmres.adapters.interpose.tracing import Tracing; Tracing().start(lambda frame: None)"
+    program = "from lmres.autoresume.interpose.tracing import Tracing; Tracing().start(lambda frame: None)"
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
     assert (ended.returncode, ended.stderr) == (0, "")

@@ -6,7 +6,7 @@ import runpy
 import pytest
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program.outputs import refusals
+from lmres.autoresume.program.outputs import refusals
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.autoresume.program.engine import ProgramEngine
 
 
 def test_a_part_that_the_program_also_calls_separately_is_no_further_root() -> None:

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 import lmres
-from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
 from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
 
 

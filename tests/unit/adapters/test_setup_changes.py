@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.program import process
-from lmres.adapters.program.program_text import ProgramText
-from lmres.adapters.resume.loaded_step import infer_step_from_counters
-from lmres.adapters.resume.setup_changes import SetupChanges
-from lmres.adapters.snapshots.contents import numeric_cli_options
 from lmres.adapters.snapshots.metadata import SetupMetadata
-from lmres.adapters.variables.compare import Description, VariableDifference
+from lmres.autoresume.program import process
+from lmres.autoresume.program.program_text import ProgramText
+from lmres.autoresume.resume.loaded_step import infer_step_from_counters
+from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.snapshots.contents import numeric_cli_options
+from lmres.autoresume.variables.compare import Description, VariableDifference
 
 THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES_RESUME_STEP": "0"}
 NOW = {"MASTER_PORT": "4002", "host": "node-b", "LMRES_GENERATION": "1", "LMRES_RESUME_STEP": "40"}

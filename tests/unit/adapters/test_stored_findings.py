@@ -2,9 +2,9 @@
 
 import pytest
 
-from lmres.adapters.program.loaders.mover import READ_BY_OTHER_THREAD
 from lmres.adapters.verification.stored_findings import upgrade_finding
 from lmres.adapters.verification.verifier import WARMUP_SKIPPED
+from lmres.autoresume.program.loaders.mover import READ_BY_OTHER_THREAD
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.adapters.program.outputs.places import is_unfinished_save
+from lmres.autoresume.program.outputs.places import is_unfinished_save
 
 SNAPSHOT_STEP, SNAPSHOT_S = 128, 1_000_000_000
 ENGINE = SimpleNamespace(is_lost=lambda path: Path(path).stat().st_mtime > SNAPSHOT_S)

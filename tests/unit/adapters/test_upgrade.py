@@ -15,11 +15,11 @@ from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume.old.loops import for_loops, has_values
-from lmres.adapters.resume.old.notes import LegacyMetadata
-from lmres.adapters.resume.old.paths import restore_plain, write_paths
-from lmres.adapters.snapshots.captured import SnapshotReader
-from lmres.adapters.variables.scopes import Scope, scope_of
+from lmres.autoresume.resume.old.loops import for_loops, has_values
+from lmres.autoresume.resume.old.notes import LegacyMetadata
+from lmres.autoresume.resume.old.paths import restore_plain, write_paths
+from lmres.autoresume.snapshots.captured import SnapshotReader
+from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from tests.stored import kit
 from tests.stored.make import HERE, STEP

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.adapters.variables import withheld
-from lmres.adapters.variables.baseline import Baseline
-from lmres.adapters.variables.compare import VariableDifference
-from lmres.adapters.variables.serialization import restore_objects, serialize_objects
-from lmres.adapters.variables.walk import walk
+from lmres.autoresume.variables import withheld
+from lmres.autoresume.variables.baseline import Baseline
+from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
+from lmres.autoresume.variables.walk import walk
 
 OLD, NEW = "made-up-0123456789", "made-up-abcdefghij"
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from lmres.adapters.variables import compare, nodes
-from lmres.adapters.variables.baseline import Baseline
-from lmres.adapters.variables.nodes import Graph
-from lmres.adapters.variables.scopes import Scope
-from lmres.adapters.variables.walk import walk
-from lmres.adapters.variables.write import GraphWriter, WriteRules
-from lmres.adapters.variables.write_tensors import TensorWriter
+from lmres.autoresume.variables import compare, nodes
+from lmres.autoresume.variables.baseline import Baseline
+from lmres.autoresume.variables.nodes import Graph
+from lmres.autoresume.variables.scopes import Scope
+from lmres.autoresume.variables.walk import walk
+from lmres.autoresume.variables.write import GraphWriter, WriteRules
+from lmres.autoresume.variables.write_tensors import TensorWriter
 
 
 class Program:

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
-from lmres.adapters.replica.manager_update import ManagerHyperparameters
+from lmres.autoresume.replica.manager_update import ManagerHyperparameters
 
 
 def build(rate: float, length: int) -> CosineAnnealingLR:

@@ -13,7 +13,7 @@ from common import bits
 from torch import nn
 
 import lmres
-from lmres.adapters.enabled import files
+from lmres.autoresume.enabled import files
 
 LAYOUT, DIRECTORY, STEPS = sys.argv[1:]
 files.SLOW_WRITE_BASE_S = files.WRITER_START_TIMEOUT_S = 60  # a busy machine must not change the result

@@ -16,15 +16,15 @@ from common import CLASSES, FEATURES, finish, net, pace
 from torch.nn.parallel import DistributedDataParallel
 
 PARTS = {
-    "loops": ("lmres.adapters.program.call_path", "LoopTracker.on_step"),
+    "loops": ("lmres.autoresume.program.call_path", "LoopTracker.on_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.restore_point", "RestorePoint.restore_models"),
-    "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.fast_forward_loop"),
-    "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.model_tensor"),
-    "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
-    "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
-    "settings": ("lmres.adapters.resume.restore_point", "RestorePoint._apply_new_settings"),
+    "restore": ("lmres.autoresume.resume.restore_point", "RestorePoint.restore_models"),
+    "head": ("lmres.autoresume.resume.program_writer", "ProgramWriter.fast_forward_loop"),
+    "tensors": ("lmres.autoresume.variables.write_tensors", "TensorWriter.model_tensor"),
+    "variables": ("lmres.autoresume.resume.program_writer", "ProgramWriter.write"),
+    "comparison": ("lmres.autoresume.resume.program_writer", "ProgramWriter.check"),
+    "settings": ("lmres.autoresume.resume.restore_point", "RestorePoint._apply_new_settings"),
     "verdict": ("lmres.adapters.verification.verifier", "ResumeVerifier.record_step"),
     "replay": ("lmres.adapters.replay.player", "Replayer.on_step_boundary"),
 }

@@ -42,7 +42,7 @@ def on_any_rank(flag):
 
 def slow_down_lmres():
     """Let lmres read the variables as slowly as in a large program, so that the handler runs meanwhile."""
-    tracker = sys.modules["lmres.adapters.snapshots.signal_changes"].SignalChangeTracker
+    tracker = sys.modules["lmres.autoresume.snapshots.signal_changes"].SignalChangeTracker
     walk = tracker._walk
 
     def slow_walk(*args):

@@ -1,0 +1,96 @@
+"""Attach the layer that resumes unchanged programs to the core of a worker."""
+
+import sys
+
+import torch
+
+from lmres.adapters.attachment import Attachment, WorkerContext
+from lmres.adapters.declared.resumer import DeclaredResumer, read_snapshot
+from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.verification import ranks
+from lmres.autoresume.program.engine import ProgramEngine
+from lmres.autoresume.program.loaders.passes import LoaderTracker
+from lmres.autoresume.program.outputs import tensorboard
+from lmres.autoresume.program.outputs.trackers import ExperimentTrackers
+from lmres.autoresume.resume.resumer import Resumer
+from lmres.autoresume.snapshots.contents import ProgramContents
+from lmres.autoresume.snapshots.program_source import DataSourceCounting, ProgramSource
+from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
+from lmres.autoresume.snapshots.training_end import TrainingEndHandler
+from lmres.autoresume.variables.scopes import scopes
+from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.link.settings import ResumeSettings
+
+
+class ProgramAttachment(Attachment):
+    """The components that protect a worker whose program does not know of lmres."""
+
+    engine: ProgramEngine
+    contents: ProgramContents
+
+    def __init__(self, context: WorkerContext) -> None:
+        settings = context.settings
+        engine = context.create_engine(ProgramEngine)
+        engine.allow_capture_at_forward(settings.resume == "env")
+        tensorboard.install(engine)
+        ExperimentTrackers(engine)
+        contents = ProgramContents(engine, LoaderTracker(engine))
+        super().__init__(context, engine, contents)
+
+        self.user_checkpoints.read_scalars = _read_scalars
+        if settings.check_identity and (ranks.env_rank() == 0 or settings.is_of_replica):
+            self.user_checkpoints.on_load = contents.inputs.record_load
+            contents.inputs.start()
+
+        handlers = SignalChangeTracker(engine, contents, self.signals)
+        self._source = ProgramSource(engine, self.guard, contents, self.hashes, handlers)
+        self.user_checkpoints.register_save_hook(self._source.background.on_save)
+        self._protect(self._source, DataSourceCounting(engine, self.guard, contents))
+        if not settings.is_of_replica:
+            engine.watch_other_forwards(self._on_other_forward)
+        if self.signals is not None:
+            self.signals.register_program(handlers)
+        self.training_end = TrainingEndHandler(
+            engine, self.checkpointer, self.numerics, contents, context.reporter, self.signals, handlers
+        )
+        engine.set_end_listener(self.training_end)
+
+    def resume(self, restored: RestoredSnapshot, settings: ResumeSettings | None = None) -> None:
+        """Prepare to restore a snapshot, with the context's settings unless others are given."""
+        captured = read_snapshot(self.context, restored)
+        if captured.is_declared:  # it has no variables and no position in the loop
+            self.resumer = DeclaredResumer(self, captured)
+            self.engine.set_resumer(self.resumer)
+            return
+        self.resumer = Resumer(
+            self.engine,
+            self.contents,
+            self.user_checkpoints,
+            self.verifier,
+            self.hashes,
+            settings or self.context.settings,
+            captured.restored,
+            self.context.reporter,
+            on_restored=self.checkpointer.reserve_for,
+            fail=self.context.on_failure,
+        )
+        self.engine.set_resumer(self.resumer)
+
+    def start_at_step(self) -> None:
+        self.engine.allow_capture_at_forward(True)
+        super().start_at_step()
+
+    def _on_other_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
+        """Handle a module call that is not a training forward, on a rank that may be passive."""
+        if self.context.settings.steps_made:
+            self.start_step.on_other_forward()
+        self._source.alignment.on_call(module, arguments)
+
+    def _end_training(self) -> bool:
+        return self.training_end.has_completed_loop
+
+
+def _read_scalars() -> set[tuple[str, object]]:
+    """Return the names and values of the program's scalar variables."""
+    variables = [item for scope in scopes(sys._getframe()).values() for item in scope.variables().items()]
+    return {(name, value) for name, value in variables if type(value) in (int, float, bool)}

@@ -1,0 +1,397 @@
+"""The session behind ``lmres.enable``, which checkpoints the training loop in the background.
+
+A capture starts at the end of a loop iteration, and the copy overlaps with the next forward and backward pass. The
+program waits for the rest of the copy before its next optimizer step. A thread then writes the copy to files
+(``files``). If any of this fails, training continues without the checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from types import FrameType
+from typing import Any, TypeVar
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from lmres.adapters.capture import restore, rng_seeds
+from lmres.adapters.capture.collect import Collector
+from lmres.adapters.capture.copy import Copier, PendingCopy
+from lmres.adapters.capture.fingerprint import fingerprint
+from lmres.adapters.capture.layout import plan_layout
+from lmres.adapters.capture.state import CollectedState, TrainingState
+from lmres.adapters.frameworks import builtin
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.numbers.inspection import has_nan
+from lmres.adapters.runtime import agent_link
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.session import Session, register_state
+from lmres.autoresume.enabled.files import (
+    CheckpointFiles,
+    RankCheckpoint,
+    RankCollectives,
+    checkpoint_interval,
+    log_once,
+)
+from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
+from lmres.errors import CaptureError
+from lmres.gemini.files.storage_path import to_storage_path
+from lmres.gemini.memory import MemoryRefused, measure_headroom
+from lmres.gemini.protocol.inventory import donor_rank
+from lmres.policy import paths
+
+T = TypeVar("T")
+_STATE_FIELDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
+MEMORY_FRACTION = 0.5
+"""The fraction of the host's free memory that the copy of the training state may use."""
+
+
+def enable(
+    model: torch.nn.Module | Sequence[torch.nn.Module],
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    directory: str | os.PathLike[str],
+) -> Session:
+    """Restore the newest checkpoint in ``directory`` and start saving checkpoints there. See ``lmres.enable``."""
+    models = _as_tuple(torch.nn.Module, "model", model)
+    optimizers = list(_as_tuple(torch.optim.Optimizer, "optimizer", optimizer))
+    for index in range(len(optimizers)):
+        while not hasattr(optimizers[index], "_optimizer_step_pre_hooks"):  # Accelerate's wrapper has no hooks
+            optimizers[index] = optimizers[index].optimizer
+
+    if Session.enabled is not None:
+        raise ValueError("lmres.enable was already called: pass all models and optimizers in one call")
+
+    location = to_storage_path(paths.resolve_directory(directory, what="lmres.enable: directory"))
+    builtin.register()
+    parameters = (parameter for module in models for parameter in module.parameters())
+    device = next(parameters, torch.empty(0)).device
+    session = EnabledSession(models, optimizers, CheckpointFiles(location, RankCollectives(device)))
+    Session.enabled = session
+    os.register_at_fork(after_in_child=session.detach)
+    return session
+
+
+def _as_tuple(item_type: type[T], name: str, value: object) -> tuple[T, ...]:
+    """Normalize the argument called ``name`` to a non-empty tuple of ``item_type``, or raise TypeError."""
+    items: tuple[T, ...] = ()
+    if isinstance(value, item_type):
+        items = (value,)
+    elif isinstance(value, (list, tuple)):
+        items = tuple(value)
+    if not items or not all(isinstance(item, item_type) for item in items):
+        raise TypeError(f"{name}: expected {item_type.__name__} or a list of them, found {value!r:.80}")
+    return items
+
+
+def _contains_ddp(model: torch.nn.Module) -> bool:
+    return any(isinstance(module, DistributedDataParallel) for module in model.modules())
+
+
+def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> CollectedState:
+    """Move the gradients that DDP or HSDP has synchronized across replicas into the snapshot's shared part.
+
+    Many loops still hold their gradients at the end of an iteration, and the gradients are as large as the model.
+    """
+    item_metadata = snapshot.meta["changing_items"]
+    gradient_names = {item for item in snapshot.meta["grads"].values() if isinstance(item, str)}
+    shared_names = {name for name in gradient_names if is_ddp or "shard" in item_metadata.get(name, ())}
+    gradients = (replace(item, is_volatile=True) for item in snapshot.own if item.name in shared_names)
+    rank_local = tuple(item for item in snapshot.own if item.name not in shared_names)
+    return replace(snapshot, shared=(*snapshot.shared, *gradients), own=rank_local)
+
+
+def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) -> None:
+    """Trace the calling frames, and call ``on_iteration_end`` when the current loop iteration ends.
+
+    A checkpoint is exact only if it is captured between two iterations. Any earlier, a scheduler may not have stepped
+    yet. Any later, the program has already fetched the next batch. No function is called at that point, but Python's
+    trace function sees the program jump backward over its call of ``optimizer.step()``::
+
+        for step in range(first, last):     ◀─┐ the iteration has ended: ``on_iteration_end`` is called
+            batch = next(batches)             │ the next iteration has begun: tracing stops
+            optimizer.step()                  │ this function is called: tracing begins
+            schedule.step()                  ─┘
+
+    If an iteration of an outer loop (an epoch) ends too, the callback runs again, because the program may have changed
+    more state. Python evaluates the condition of a ``while`` loop before it jumps back, so there the callback runs
+    after the condition, and not at all for the last iteration. It does not run after ``break`` either.
+    """
+
+    def trace_frame(frame: FrameType) -> tuple[TraceHandler, bool] | None:
+        package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
+        if package in ("torch", "lmres"):
+            return None
+        call_offset = frame.f_lasti
+        is_after_call = True
+
+        def on_event(frame: FrameType, event: str) -> None:
+            nonlocal is_after_call
+            if event != "line":
+                return
+            was_after_call = is_after_call
+            is_after_call = frame.f_lasti > call_offset
+            if is_after_call:
+                return
+            if was_after_call:
+                on_iteration_end()
+            else:
+                tracing.stop()
+
+        return on_event, False
+
+    tracing.start(trace_frame)
+
+
+class EnabledSession(Session):
+    """A ``Session`` that writes checkpoints directly to files, without an agent or a vault.
+
+    The constructor restores the newest complete checkpoint and installs hooks on the optimizers.
+
+    Args:
+        models: The models to save and restore.
+        optimizers: The optimizers to save and restore. Steps of the last optimizer count as training steps.
+        files: Reads and writes this rank's checkpoints.
+
+    Raises:
+        ConfigError: The directory cannot be read, or its checkpoints cannot be restored.
+    """
+
+    def __init__(
+        self, models: Sequence[torch.nn.Module], optimizers: Sequence[torch.optim.Optimizer], files: CheckpointFiles
+    ) -> None:
+        self._state = TrainingState(roots=tuple(models), optimizers=tuple(optimizers))
+        self._added_states: dict[str, object] = {}
+        self._files = files
+        self._is_ddp = all(_contains_ddp(model) for model in models)
+        self._tracing = Tracing()
+        self._collector = Collector()
+        self._copier = Copier()
+        self._is_capture_requested = False
+        self._has_iteration_ended = False
+        self._pending: PendingCopy | None = None
+        self._restored: RankCheckpoint | None = None
+        self._rng_resets: list[Callable[[], object]] = []
+        """Functions that undo the restore of those random number generators that must keep this rank's seed."""
+
+        self._resume_step = self._restore()
+        self._step = self._resume_step
+        if files.ranks.world_size > 1:
+            try:
+                replica_key = fingerprint(models)
+            except CaptureError:  # the first capture reports the error
+                replica_key = files.ranks.rank
+            files.find_replicas(replica_key)
+
+        self._last_capture_step = self._step
+        self._last_capture_s = time.monotonic()
+        self._is_enabled = True
+        self._install_hooks(optimizers)
+
+    def _restore(self) -> int:
+        """Restore the newest complete checkpoint and return its step, or return 0 if there is no checkpoint."""
+        ranks = self._files.ranks
+        initial_rng_states = rng_seeds.collect_states({})
+
+        def apply_checkpoint(checkpoint: RankCheckpoint) -> None:
+            self._restored = checkpoint
+            self._apply_restored(self._state)
+
+        step = self._files.load(apply_checkpoint)
+        if self._restored is None:
+            return 0
+
+        if ranks.rank == 0:
+            log_once(f"restored the checkpoint of step {step}")
+        resharding = self._restored.resharding
+        if resharding is not None and resharding.world_size > resharding.old_world_size:
+            # A new rank must not draw the same random numbers as its donor, unless the program seeded both alike.
+            local_digests = rng_seeds.state_digests(initial_rng_states)
+            donor_digests = ranks.all_gather(local_digests)[donor_rank(ranks.rank, resharding.old_world_size)]
+            self._rng_resets = [
+                reset_rng
+                for name, (_, reset_rng) in initial_rng_states.items()
+                if not rng_seeds.has_same_seed(name, local_digests, donor_digests)
+            ]
+            for reset_rng in self._rng_resets:
+                reset_rng()
+        if resharding is not None and ranks.rank == 0:
+            log_once(f"{resharding.summary()}. The learning rate is not scaled, and follows its schedule")
+        return step
+
+    def _apply_restored(self, state: TrainingState) -> None:
+        """Load the checkpoint into the objects in ``state`` and the RNGs. Errors from ``restore.apply`` propagate."""
+        assert self._restored is not None
+        loaded, resharding = self._restored
+        selected_meta = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _STATE_FIELDS}
+        selected_meta["states"] = [(name, value) for name, value in loaded.meta["states"] if name in state.states]
+        selected = replace(loaded, meta={**loaded.meta, **selected_meta})
+        for warning in restore.apply(state, selected, resharding=resharding):
+            log_once(warning)
+        for reset_rng in self._rng_resets:
+            reset_rng()
+
+    def _install_hooks(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        """Hook into the optimizers and ``GradScaler.step``. Only the last optimizer advances the step count."""
+        last_optimizer = optimizers[-1]
+        for optimizer in optimizers:
+            optimizer.register_step_pre_hook(self._before_step)
+        last_optimizer.register_step_post_hook(self._after_step)
+        original = torch.amp.GradScaler.step
+
+        def step(scaler: torch.amp.GradScaler, optimizer: object, *args: object, **kwargs: object) -> object:
+            previous_step = self._step
+            result = original(scaler, optimizer, *args, **kwargs)
+            if optimizer is last_optimizer and self._step == previous_step:
+                self._after_step()  # the scaler has skipped this step, but the program's loop counts it
+            return result
+
+        patches.set_attribute(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", patches.as_wrapper(original, step))
+        for hook in (EnabledSession._before_step, EnabledSession._after_step):
+            skip_compilation(hook.__code__, recursive=True)
+            hook._torchdynamo_disable = True  # type: ignore[union-attr]  # also if the step itself is compiled
+
+    # -- public API
+
+    @property
+    def step(self) -> int:
+        return self._step
+
+    @property
+    def resume_step(self) -> int:
+        return self._resume_step
+
+    @property
+    def generation(self) -> int:
+        """The number of times that the run has resumed from a checkpoint."""
+        return self._files.resume_count
+
+    @property
+    def protected(self) -> bool:
+        return self._is_enabled
+
+    def mark_progress(self) -> None:
+        worker = agent_link.current()
+        if worker is not None:
+            worker.mark_progress()
+
+    def add_state(self, name: str, obj: Any) -> None:
+        register_state(self._added_states, name, obj)
+        if self._restored is None:
+            return
+        if name in dict(self._restored.loaded.meta["states"]):
+            self._apply_restored(TrainingState(states={name: self._added_states[name]}))
+        else:
+            log_once(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
+
+    def checkpoint(self) -> None:
+        """Request a checkpoint at the end of the iteration that contains the next optimizer step.
+
+        All ranks must call this in the same step.
+        """
+        self._is_capture_requested = True
+
+    def detach(self) -> None:
+        """Disable checkpointing in a forked child process, which does not train."""
+        self._is_enabled = False
+        Session.enabled = None
+        self._tracing.stop()
+
+    # -- capturing
+
+    def _run_guarded(self, work: Callable[[], None]) -> None:
+        """Run internal code. If it raises, disable checkpointing and let training continue."""
+        if not self._is_enabled:
+            return
+        try:
+            work()
+        except Exception as error:
+            reraise_if_from_signal(error)
+            self._is_enabled = False
+            self._tracing.stop()
+            log_once(f"checkpointing failed: {error}; training continues, but no more checkpoints will be saved")
+
+    def _after_step(self, *_: object) -> None:
+        self._step += 1
+        self._run_guarded(self._trace_if_due)
+
+    def _trace_if_due(self) -> None:
+        """Schedule a capture for the end of this iteration if a checkpoint was requested or the interval is reached."""
+        if self._is_capture_requested:
+            self._is_capture_requested = self._files.admit_request()
+        if not self._is_capture_requested:
+            if self._pending is not None or self._files.is_writing:
+                return
+            step_s = (time.monotonic() - self._last_capture_s) / (self._step - self._last_capture_step)
+            if self._step % checkpoint_interval(write_s=self._files.write_s, step_s=step_s):
+                return
+
+        self._has_iteration_ended = False
+        trace_iteration_end(self._tracing, lambda: self._run_guarded(self._capture))
+
+    def _capture(self) -> None:
+        """Start copying the training state. A second call, at the end of an outer iteration, replaces the copy."""
+        self._has_iteration_ended = True
+        self._restored = None  # this capture overwrites the buffers of the restored checkpoint
+        if self._pending is not None:
+            self._pending.finish()
+            self._pending = None
+        if not self._files.wait_until_writable():
+            self._is_capture_requested = False
+            return
+
+        snapshot = self._collector.collect(replace(self._state, states=self._added_states))
+        snapshot = _with_shared_gradients(snapshot, is_ddp=self._is_ddp)
+        layout = plan_layout(snapshot)
+        memory = self._files.get_buffers(
+            layout.shared_bytes, layout.own_bytes, before_growing=self._before_buffer_growth
+        )
+        self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
+        self._last_capture_step = self._step
+        self._last_capture_s = time.monotonic()
+        if self._is_capture_requested:  # finish now, because the loop may exit before another optimizer step
+            self._is_capture_requested = False
+            self._finish_capture(block=True)
+
+    def _before_buffer_growth(self, size: int) -> None:
+        """Release the copier's buffers, and raise ``MemoryRefused`` if ``size`` bytes exceed the memory budget."""
+        self._copier.release_buffers()
+        budget = measure_headroom(0, MEMORY_FRACTION)
+        if not budget.fits(size):
+            raise MemoryRefused(
+                f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used;"
+                " free some host memory"
+            )
+
+    def _before_step(self, optimizer: object, *_: object) -> None:
+        self._run_guarded(self._finish_capture)
+        if optimizer is self._state.optimizers[-1] and self._tracing.is_active:
+            self._tracing.stop()
+            if not self._has_iteration_ended:
+                log_once(
+                    "no checkpoint is saved: optimizer.step() must be called in a for or while loop"
+                    " whose body starts on its own line"
+                )
+
+    def _finish_capture(self, *, block: bool = False) -> None:
+        """Wait until the parameters may be modified, and start writing the checkpoint if the copy has finished.
+
+        Args:
+            block: Whether to wait for the entire copy.
+        """
+        pending = self._pending
+        if pending is None:
+            return
+        pending.before_step()
+        if not block and not pending.done:  # a device copy may finish after this step
+            return
+
+        self._pending = None
+        copy_result = pending.finish()
+        if not copy_result.finite and has_nan(self._state.roots):  # infinity alone may be a mask
+            log_once("a parameter is NaN; skipping checkpoints while the model contains NaN")
+        elif not copy_result.torn_reason:
+            self._files.write(self._last_capture_step)

@@ -1,0 +1,176 @@
+"""Isolate the rerun setup of a restarted program from the files that the training loop has written.
+
+``protect_outputs`` preserves these files if the setup clears its output directory for a fresh start. The setup may
+still delete:
+
+* tiny files, which are flags and locks;
+* databases, whose tables the setup recreates;
+* numbered checkpoints of lost steps, which may be incomplete and will be rewritten;
+* anything that it deletes a second time, or replaces by moving another directory there.
+
+``hide_checkpoints`` lets the setup run as on the first start, without seeing the loop's checkpoints. Some programs
+cannot load their own checkpoints, and others refuse to start if checkpoints exist. Only directory listings and
+existence checks are affected, so a program that knows a file's name can still open it.
+"""
+
+import errno
+import functools
+import os
+import pathlib
+import re
+import shutil
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.builtin_wrapper import ScandirResult
+from lmres.adapters.runtime.call_stack import module_of
+from lmres.adapters.spi.engine import Memory
+from lmres.autoresume.program.outputs import places
+from lmres.system.log_output import write_log_line
+
+MIN_PROTECTED_BYTES = 64
+_DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3")
+_CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
+
+
+def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
+    """Redirect ``os.<name>`` to ``wrapper(original, *args, **kwargs)``, also in Python 3.10's ``pathlib`` accessor."""
+    original = getattr(os, name)
+    patched = functools.wraps(original)(functools.partial(wrapper, original))
+    for owner in (os, getattr(pathlib, "_normal_accessor", None)):
+        if hasattr(owner, name):
+            patches.set_attribute(patch, owner, name, patched)
+
+
+def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
+    """Prevent the setup from deleting earlier training output, until ``table.SANDBOX`` is removed."""
+    kept_files: set[Path] = set()
+    kept_dirs: set[Path] = set()
+    cleared_dirs: set[Path] = set()
+
+    def intercept_unlink(path: Path) -> bool:
+        if (
+            path in kept_files
+            or path.suffix in _DATABASE_SUFFIXES
+            or not places.is_loop_output(engine, path)
+            or path.is_symlink()
+        ):
+            return False
+        if not path.is_file() or path.stat().st_size < MIN_PROTECTED_BYTES:
+            return False
+        is_lost = re.search(r"\d", path.parent.name + path.name) and engine.is_lost(str(path))
+        if is_lost and not ("tfevents" in path.name or places.is_text(path)):
+            return False
+
+        if not kept_files:
+            write_log_line(f"lmres: the setup code tried to delete earlier training output, such as {path}; keeping it")
+        kept_files.add(path)
+        kept_dirs.update(path.parents)
+        return True
+
+    def intercept_rmdir(path: Path) -> bool:
+        if path not in kept_dirs:
+            return False
+        cleared_dirs.add(path)
+        return True
+
+    def intercept_mkdir(path: Path) -> bool:
+        """Pretend to recreate a cleared directory. Afterwards, a rename may no longer replace it."""
+        was_cleared = path in cleared_dirs
+        cleared_dirs.discard(path)
+        return was_cleared
+
+    def call_unless_intercepted(
+        intercept: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
+    ) -> None:
+        if is_in_setup() and intercept(resolve_path(path, kwargs.get("dir_fd"))):
+            return
+        original(path, *args, **kwargs)
+
+    def move(original: Callable[..., object], src: str, dst: str, **kwargs: Any) -> None:
+        if is_in_setup():
+            target = resolve_path(dst, kwargs.get("dst_dir_fd"))
+            if target in cleared_dirs:
+                subdirs = {path for path in kept_dirs if path.is_relative_to(target)}
+                kept_dirs.difference_update(subdirs)
+                cleared_dirs.difference_update(subdirs)
+                shutil.rmtree(target, ignore_errors=True)
+        original(src, dst, **kwargs)
+
+    interceptors = {
+        "remove": intercept_unlink,
+        "unlink": intercept_unlink,
+        "rmdir": intercept_rmdir,
+        "mkdir": intercept_mkdir,
+    }
+    for name, intercept in interceptors.items():
+        patch_os(table.SANDBOX, name, functools.partial(call_unless_intercepted, intercept))
+    for name in ("rename", "replace"):
+        patch_os(table.SANDBOX, name, move)
+
+
+def resolve_path(path: str, dir_fd: int | None) -> Path:
+    """Return the absolute path, with symbolic links resolved in all but the last component."""
+    base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
+    full_path = Path(base, os.fsdecode(path))
+    return full_path.parent.resolve() / full_path.name
+
+
+def hide_checkpoints(
+    is_loop_output: Callable[[Path], bool],
+    is_in_setup: Callable[[], bool],
+    is_refused: Callable[[Path], bool] = lambda _: False,
+) -> None:
+    """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_CHECKPOINTS`` is removed.
+
+    Args:
+        is_loop_output: Returns whether the training loop wrote a path.
+        is_in_setup: Returns whether hiding currently applies.
+        is_refused: Returns whether to hide a directory whatever it holds.
+    """
+    visible_dirs = {Path.cwd(), *Path.cwd().parents}
+
+    def is_hidden(path: Path) -> bool:
+        if path in visible_dirs:
+            return False
+        if is_refused(path):
+            return True
+        if not is_loop_output(path):
+            return False
+        has_checkpoint = path.suffix in _CHECKPOINT_SUFFIXES
+        if path.is_dir():
+            for entry in path.rglob("*"):
+                if not is_loop_output(entry):
+                    return False
+                has_checkpoint |= entry.suffix in _CHECKPOINT_SUFFIXES
+        return has_checkpoint
+
+    def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
+        call_original = functools.partial(original, path, *args, **kwargs)
+        caller = sys._getframe(1)
+        while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
+            caller = caller.f_back
+        is_plain_path = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
+        if not is_plain_path or module_of(caller).startswith("lmres.") or not is_in_setup():
+            return call_original()
+
+        path = Path(path).absolute()
+        if name == "listdir":
+            return [entry for entry in call_original() if not is_hidden(path / entry)]
+        if name == "scandir":
+            return ScandirResult([entry for entry in call_original() if not is_hidden(path / entry.name)])
+        if name == "mkdir":
+            if is_hidden(path) or (is_hidden(path.parent) and path.is_dir()):
+                visible_dirs.update((path, *path.parents))
+                return None
+        elif is_hidden(path) or (path not in visible_dirs and is_hidden(path.parent)):  # e.g. a ``latest`` file
+            raise FileNotFoundError(
+                errno.ENOENT, "lmres hides the checkpoints from the setup code while resuming", str(path)
+            )
+        return call_original()
+
+    for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
+        patch_os(table.HIDDEN_CHECKPOINTS, name, functools.partial(patched, name))

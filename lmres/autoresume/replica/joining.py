@@ -1,0 +1,557 @@
+"""Heal a joining replica: bring its program to the current step of the running replicas, without computing a step.
+
+The program runs its setup alone, and then seeks along the running replicas' call path, as after a restart
+(``lmres.autoresume.resume``). At its first loop, it fetches the donor's variables, so that the outer loops start in the
+right iteration. At the restore point, it first restores the *local snapshot*, if the vault has one for its slot. It
+then applies successive donor states, following ``restore_rules``, until it has received a complete state.
+"""
+
+import ast
+import contextlib
+import functools
+import logging
+import time
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
+from types import FrameType
+from typing import Any, NoReturn, Protocol
+
+from torch.nn.parallel import DistributedDataParallel
+
+from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
+from lmres.adapters.spi.registry import incompatibilities, managed_modules
+from lmres.adapters.steps.engine import ResumeListener
+from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.autoresume.attachment import ProgramAttachment
+from lmres.autoresume.program.call_path import CallPath, LoopSite
+from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
+from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
+from lmres.autoresume.program.source import SourceLoop
+from lmres.autoresume.replica import buckets
+from lmres.autoresume.replica.boundary import DonorState, StepBoundary
+from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
+from lmres.autoresume.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
+from lmres.autoresume.resume import restore
+from lmres.autoresume.resume.attempt import ResumeAttempt
+from lmres.autoresume.resume.cross_rank import CrossRankRules
+from lmres.autoresume.resume.deferred_reads import DeferredReads
+from lmres.autoresume.resume.program_writer import ProgramWriter
+from lmres.autoresume.resume.sandbox import Sandbox
+from lmres.autoresume.resume.seeker import Seeker
+from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.update import ProgramUpdate, read_edit
+from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
+from lmres.autoresume.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT
+from lmres.autoresume.variables.scopes import scopes
+from lmres.errors import ResumeError, StateError
+from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.link.settings import ResumeSettings
+from lmres.system.linux import mtime_barrier
+from lmres.system.torch_support import explain_error
+
+log = logging.getLogger("lmres")
+
+
+class Donors(Protocol):
+    """The interface through which a joining replica gets its state from the other replicas.
+
+    All ranks of the joining replica must make the same calls.
+
+    Attributes:
+        propagated_errors: The exceptions that the methods raise to end the program, because the other replicas have
+            finished or lost their state.
+    """
+
+    propagated_errors: tuple[type[BaseException], ...]
+
+    def call_path(self) -> object:
+        """Return the running replicas' call path as JSON data, or None if they have not completed a step yet."""
+
+    def restart_worker(self, call_path: object) -> NoReturn:
+        """Exit this process, so that its replacement seeks along the given call path."""
+
+    def fetch_first_state(self) -> DonorState | None:
+        """Join the other replicas and return the donor's first state.
+
+        Return None if no replica is training and the local snapshot is the newest.
+        """
+
+    def end_setup(self) -> None:
+        """Record that the program has reached the restore point, so later collectives are not part of its setup."""
+
+    def fetch_next_state(self, restore_s: float | None) -> DonorState:
+        """Fetch a newer state from the donor.
+
+        Args:
+            restore_s: How long it took to restore the previous state, or None if that state was not restored.
+        """
+
+    def ddp_modules(self) -> buckets.DdpModules:
+        """Return this program's DDP modules that reduce gradients across replicas."""
+
+    def adopt_groups(self) -> None:
+        """Adopt the donor's process group ids and DDP bucket orders. Raises ResumeError if that fails."""
+
+    def start_participating(self) -> None:
+        """Start using the quorum's process groups, now that the state has been restored."""
+
+
+class JoiningReplica(ResumeListener):
+    """Steers a joining replica's program to the restore point, and restores the donor's state there.
+
+    Create this object before any program code runs.
+
+    Args:
+        attachment: The lmres components that are attached to the program.
+        donors: The replicas to heal from.
+        reporter: Reports progress to the agent.
+        stored: This slot's snapshot from the vault, if any.
+        received: Another replica's stored snapshot, if all replicas resume from it together.
+        on_failure: Terminates the process with the given error.
+        variables: Restores the variables that only this rank changes, or None if they are not tracked.
+        settings: This worker's resume settings.
+    """
+
+    def __init__(
+        self,
+        attachment: ProgramAttachment,
+        donors: Donors,
+        reporter: Reporter,
+        stored: RestoredSnapshot | None,
+        received: DonorState | None,
+        on_failure: Callable[[ResumeError | StateError], None],
+        variables: RankLocalVariables | None,
+        settings: ResumeSettings,
+    ) -> None:
+        self._attachment = attachment
+        self._settings = settings
+        self._is_update = settings.is_update and received is not None
+        """Whether the received state is from the previous code version, so that new settings must be applied."""
+        self._update: ProgramUpdate | None = None
+        self._donors = donors
+        self._uneven_batches_message = ""
+        engine = attachment.engine
+        self._reporter = reporter
+        self._on_failure = on_failure
+        self._variables = variables
+        self._stored = stored
+        self._donor_state = received
+        self._resumes_together = received is not None
+        self._local_snapshot: SnapshotReader | None = None
+        if stored is not None:
+            local_snapshot = SnapshotReader(stored)
+            if local_snapshot.has_graph:
+                self._local_snapshot = local_snapshot
+        self._has_joined = self._resumes_together
+
+        # The other replicas publish their call path after their first step, which may require this replica to join.
+        published_path = None if self._has_joined else donors.call_path()
+        if published_path is not None:
+            self._call_path = CallPath.from_stored(published_path)
+        else:
+            self._join()
+            state = self._donor_state.as_restored() if self._donor_state is not None else stored
+            assert state is not None
+            self._call_path = SnapshotReader(state).call_path
+
+        self._baseline: Any = None
+        self._outer_loop_writer: ProgramWriter | None = None
+        self._local_restore: tuple[ProgramWriter, LocalSnapshotRules] | None = None
+        self._unchanged = UnchangedVariables()
+        self._sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine))
+        clearing.protect_outputs(engine, lambda: self._sandbox.is_in_setup)
+
+        if received is not None:
+            engine.set_resume_step(received.step)
+        elif stored is not None:
+            engine.set_resume_step(stored.step)
+        else:
+            engine.set_resume_step(1)  # a placeholder until the donor's step is known
+        if self._local_snapshot is not None:
+            metadata = self._local_snapshot.metadata
+            now_s = mtime_barrier()
+            engine.restore_metadata(metadata.learned, [*metadata.lost_times, (now_s, now_s)])  # no steps were lost
+            attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
+
+        self._seeker: Seeker | None = None
+        if self._call_path.running:
+            match_any_caller = self._is_update and settings.failures > 0
+            self._seeker = Seeker(self._call_path, self, self._sandbox, match_any_caller=match_any_caller)
+            self._seeker.start()
+
+    def _join(self) -> None:
+        """Join the other replicas and fetch the first donor state, unless that has already happened."""
+        if not self._has_joined:
+            self._donor_state = self._donors.fetch_first_state()
+            self._has_joined = True
+
+    def require_equal_batch_counts(self, problem: str) -> None:
+        """Make the heal fail with the message ``problem`` if the donor has a different number of batches."""
+        self._uneven_batches_message = problem
+
+    def stop(self) -> None:
+        """Stop seeking and leave the sandbox."""
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._sandbox.end(restore_files=False)
+
+    @contextlib.contextmanager
+    def _handle_errors(self) -> Iterator[None]:
+        """Run a block as internal code, and turn unexpected exceptions into a failed heal."""
+        try:
+            with self._attachment.engine.ours:
+                self._reporter.mark_progress()
+                yield
+        except self._donors.propagated_errors:
+            self.stop()
+            self._attachment.engine.set_resumer(None)
+            raise
+        except Exception as error:
+            reraise_if_from_signal(error)
+            log.debug("failed to heal this replica from the running replicas", exc_info=True)
+            self._fail(f"failed to load the training state from the running replicas: {explain_error(error)}")
+
+    def _fail(self, reason: str) -> NoReturn:
+        self.stop()
+        self._attachment.engine.set_resumer(None)
+        error = ResumeError(f"the joining replica {reason}")
+        self._on_failure(error)
+        raise error
+
+    # -- called by the seeker ------------------------------------------------------------------------------------------
+
+    def on_first_loop(self, frame: FrameType) -> None:
+        """End the setup and enter the sandbox."""
+        with self._handle_errors():
+            self._attachment.engine.loops.setup.on_first_loop(frame)
+            self._end_setup(frame)
+            self._sandbox.begin()
+
+    def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
+        """Restore the variables for a loop that the seeker skipped."""
+        self._sandbox.record_skip()
+        with self._handle_errors():
+            assert self._outer_loop_writer is not None
+            self._outer_loop_writer.write_skipped_loop(frame, loop, index, is_deep=False)
+
+    def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+        """Restore the variables of an outer loop, or the whole state if this is the innermost loop."""
+        if loop.target is not None:
+            self._unchanged.loop_variables.update(
+                node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)
+            )
+        with self._handle_errors():
+            assert self._outer_loop_writer is not None
+            if is_last:
+                self._on_restore_point(frame, None, loop)
+            else:
+                # A deep write would give objects the donor's rank and data, which would later pass for this rank's.
+                self._outer_loop_writer.write_early(frame, is_deep=False)
+
+    def on_loop_exited(self, site: LoopSite) -> None:
+        self._fail(f"left its loop {site} before reaching the step of the running replicas")
+
+    # -- called by the engine ------------------------------------------------------------------------------------------
+
+    def on_explicit_start(self) -> None:
+        """Ignore the program's own start step, because the running replicas are already at a later step."""
+
+    def before_module(self, module: object) -> None:
+        """Do nothing, because the model is restored last."""
+
+    def before_recording(self) -> None:
+        """Do nothing, because the model is restored last."""
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        """Restore the state at this training forward pass, if there is no call path to seek along."""
+        if self._seeker is None and (is_in_loop or self._attachment.engine.objects.optimizers):
+            with self._handle_errors():
+                self._end_setup(frame)
+                self._on_restore_point(frame, arguments, None)
+
+    def on_step_in_loop(self) -> None:
+        self._fail("ran an optimizer step before reaching the training loop that the other replicas are in")
+
+    def on_program_end(self) -> None:
+        message = "the joining replica exited before reaching the training loop that the other replicas are in"
+        self._on_failure(ResumeError(message))
+
+    # -- restoring the state -------------------------------------------------------------------------------------------
+
+    def _end_setup(self, frame: FrameType) -> None:
+        """Take the baseline, fetch the first donor state, and decide whether the local snapshot is usable."""
+        engine = self._attachment.engine
+        contents = self._attachment.contents
+        local = self._local_snapshot
+        engine.start_seeking()
+        self._baseline = contents.take_baseline(frame)
+        if self._variables is not None:
+            self._variables.read()
+
+        self._join()
+        captured = self._read_state()
+        self._outer_loop_writer = self._make_writer(
+            captured, DonorRules(captured, contents, None, omitted=self._omitted_tensors)
+        )
+        if self._is_update:
+            self._update = self._prepare_update(captured, self._outer_loop_writer)
+
+        if local is not None and local.step <= captured.step and local.call_path.running == captured.call_path.running:
+            rules = LocalSnapshotRules(local, contents)
+            writer = self._make_writer(local, rules)
+            self._local_restore = writer, rules
+            with self._sandbox.seek_to_end_after():
+                places.copy_previous_outputs(
+                    engine, writer.renames, local.metadata.set_up.files, contents.setup_metadata.files
+                )
+            self._unchanged.observe(captured)
+
+    def _prepare_update(self, captured: SnapshotReader, writer: ProgramWriter) -> ProgramUpdate:
+        """Prepare to apply the same new settings as the replicas that resume from their own snapshots."""
+        attachment = self._attachment
+        assert self._donor_state is not None
+        attempt = ResumeAttempt(
+            engine=attachment.engine,
+            contents=attachment.contents,
+            user_checkpoints=attachment.user_checkpoints,
+            verifier=attachment.verifier,
+            hashes=attachment.hashes,
+            settings=self._settings,
+            reporter=self._reporter,
+            sandbox=self._sandbox,
+            deferred_reads=DeferredReads(lambda: False, self._handle_errors),  # never installed
+            captured=ArrivingSnapshot(
+                self._donor_state.as_restored(), self._reporter.mark_progress, omitted_tensors=self._omitted_tensors
+            ),
+            writer_class=ProgramWriter,
+            resharding=None,
+            resize_rules=None,
+            is_snapshot_shared=True,
+        )
+        changes = self._setup_changes(captured, attachment.user_checkpoints.variables_before_load)
+        # The other differences, such as the rank, are those between two replicas.
+        edited = [diff for diff in writer.setup_differences if changes.is_edited(diff.path, diff.saved, diff.live)]
+        schedules = HyperparameterUpdater(attachment.engine.objects, self._baseline.objects)
+        return ProgramUpdate(attempt, changes, edited, schedules, 0)
+
+    def _setup_changes(
+        self, captured: SnapshotReader, before_load: Collection[tuple[str, object]] | None
+    ) -> SetupChanges:
+        live_setup = self._attachment.contents.setup_metadata
+        changes = SetupChanges(captured.metadata.set_up, live_setup, before_load, is_new_job=False)
+        if self._is_update:
+            return replace(changes, edit=read_edit(changes))
+        return changes
+
+    @property
+    def _omitted_tensors(self) -> Collection[str]:
+        """The names of the tensors that the latest donor state omits, because it only carries variables."""
+        return () if self._donor_state is None else self._donor_state.lacking
+
+    def _read_state(self) -> SnapshotReader:
+        """Return a reader for the latest donor state, or for the local snapshot if there is no donor.
+
+        Restarts the worker if that state was captured in a different loop from the one being sought.
+        """
+        if self._donor_state is not None:
+            captured = SnapshotReader(self._donor_state.as_restored(), self._donor_state.lacking)
+        else:
+            assert self._stored is not None
+            captured = SnapshotReader(self._stored)
+        if list(captured.call_path.running) != list(self._call_path.running):
+            self._donors.restart_worker(captured.call_path)
+        return captured
+
+    def _make_writer(self, captured: SnapshotReader, rules: CrossRankRules) -> ProgramWriter:
+        attachment = self._attachment
+        before_load = None
+        if isinstance(rules, LocalSnapshotRules):
+            before_load = attachment.user_checkpoints.variables_before_load
+        changes = self._setup_changes(captured, before_load)
+        return ProgramWriter(
+            attachment.engine, captured, attachment.contents, self._baseline, changes, attachment.verifier, rules
+        )
+
+    def _on_restore_point(self, frame: FrameType, arguments: ForwardArguments | None, loop: SourceLoop | None) -> None:
+        """Restore the local snapshot, apply donor states until one is complete, and then start training."""
+        contents = self._attachment.contents
+        boundary = StepBoundary(self._attachment, frame, arguments)
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._sandbox.end()
+        assert self._outer_loop_writer is not None
+        self._outer_loop_writer.release()
+        self._outer_loop_writer = None
+        self._donors.end_setup()
+
+        batches = FetchedBatches(
+            contents.walk(scopes(frame) | contents.registered_roots() | {ARGUMENTS_ROOT: arguments}), contents.passes
+        )
+        local_step = self._restore_local_snapshot(batches, boundary, loop)
+        self._local_restore = None
+        if self._donor_state is None:  # no replica is training, and the local snapshot is the newest
+            assert self._local_snapshot is not None and self._stored is not None
+            self._start_participating(
+                self._local_snapshot, self._stored, time.perf_counter(), is_at_forward=arguments is not None
+            )
+            return
+
+        if local_step and not self._donor_state.is_complete:  # the donor has advanced during the local restore
+            self._donor_state = self._donors.fetch_next_state(None)
+        step = local_step
+        while True:
+            start_s = time.perf_counter()
+            donor_state = self._donor_state
+            captured = self._read_state()
+            unchanged = self._unchanged.observe(captured) if local_step else {}
+            steps_ahead = captured.step - step
+            rules = DonorRules(
+                captured, contents, batches, steps_ahead=steps_ahead, unchanged=unchanged, omitted=self._omitted_tensors
+            )
+            self._restore_state(
+                captured, rules, self._make_writer(captured, rules), boundary, loop, is_complete=donor_state.is_complete
+            )
+            if donor_state.is_complete:
+                break
+            step = captured.step
+            self._donor_state = self._donors.fetch_next_state(time.perf_counter() - start_s)
+
+        if self._variables is not None:
+            self._variables.restore(frame, captured, local_step)
+        if self._update is not None:
+            self._update.apply(frame)
+            self._update = None
+        self._start_participating(captured, donor_state.as_restored(), start_s, is_at_forward=arguments is not None)
+
+    def _restore_local_snapshot(self, batches: FetchedBatches, boundary: StepBoundary, loop: SourceLoop | None) -> int:
+        """Restore this slot's snapshot if it is usable. Return its step, or 0 if nothing was restored."""
+        if self._local_restore is None or self._local_snapshot is None:
+            return 0
+        writer, rules = self._local_restore
+        rules.fetched_batches = batches if self._donor_state is not None else ()
+        self._restore_state(self._local_snapshot, rules, writer, boundary, loop, is_complete=True)
+        return self._local_snapshot.step
+
+    def _restore_state(
+        self,
+        captured: SnapshotReader,
+        rules: CrossRankRules,
+        writer: ProgramWriter,
+        boundary: StepBoundary,
+        loop: SourceLoop | None,
+        *,
+        is_complete: bool,
+    ) -> None:
+        """Write the local snapshot or one donor state into the program.
+
+        Args:
+            captured: The state to restore.
+            rules: Decide which values keep this rank's current value.
+            writer: Writes the variables of ``captured`` into the program.
+            boundary: The restore point.
+            loop: The innermost training loop, or None if the restore point is a forward pass.
+            is_complete: Whether the state also contains the models and optimizers, in addition to the variables.
+        """
+        frame = boundary.frame
+        arguments = boundary.arguments
+        engine = self._attachment.engine
+        contents = self._attachment.contents
+        objects = self._attachment.engine.objects
+        is_local = isinstance(rules, LocalSnapshotRules)
+        differences = self._attachment.verifier.findings.differences
+        is_last = is_complete and (not is_local or self._donor_state is None)
+        rng_restorers = [] if is_local else rules.save_rank_local_rng()
+
+        if loop is not None and (problem := writer.fast_forward_loop(frame, loop)):
+            differences.append(problem)
+        written = writer.write(frame, arguments, move_iterators=True)
+        if self._uneven_batches_message and writer.mover.length_ratio != 1:
+            raise ResumeError(self._uneven_batches_message)
+
+        live_objects = restore.find_targets(captured, written, objects, search_heap=True, is_matched=writer.is_matched)
+        self._attachment.engine.announce_new_model()
+        if self._donor_state is not None and not self._donor_state.is_complete:  # the donor has already trained
+            buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
+        if is_complete:
+            skipped = differences if is_last else []
+            restore.load_state(
+                captured, live_objects, contents, objects, tensors=writer.shards, problems=skipped, resharding=None
+            )
+        if is_last:
+            engine.loops.restore_ended_loops(captured.call_path.ended, written[ENDED_LOOPS_ROOT])
+            differences += rules.mover.differences
+            with rng.preserve_rng():
+                self._restore_internals(captured, live_objects)
+
+        for restore_rng in rng_restorers:
+            restore_rng()
+        writer.release()
+
+    def _restore_internals(self, captured: SnapshotReader, live_objects: RestoreTargets) -> None:
+        """Restore the frameworks' internal state, and adopt the donor's process group ids and bucket orders."""
+        ddp_modules = self._donors.ddp_modules().values()
+        if not self._resumes_together:  # replicas that resume together agree on the bucket order with a collective
+            for root, states in zip(live_objects["roots"], captured.metadata.internals, strict=False):
+                if root is MISSING:
+                    continue
+                for (_, module), state in zip(managed_modules(root), states, strict=False):
+                    if isinstance(module, DistributedDataParallel) and module in ddp_modules:
+                        is_agreed = state[1]  # ``state`` is ``[order, is_agreed]``, from ``Ddp.internals``
+                        if not is_agreed:
+                            state[0] = None
+        load_framework_state(captured, live_objects)
+        self._donors.adopt_groups()
+
+    def _start_participating(
+        self, captured: SnapshotReader, restored: RestoredSnapshot, start_s: float, *, is_at_forward: bool
+    ) -> None:
+        """Finish the heal: switch to the quorum's process groups, report the restore, and start training.
+
+        Args:
+            captured: The last state that was restored.
+            restored: The snapshot behind ``captured``, whose source and size are reported.
+            start_s: The ``time.perf_counter()`` value from which the reported duration is measured.
+            is_at_forward: Whether the state was restored at a forward pass instead of the loop head.
+        """
+        engine = self._attachment.engine
+        contents = self._attachment.contents
+        verifier = self._attachment.verifier
+        changes = list(captured.metadata.changes or ())
+
+        # Check only after the first step, which may still change the structure. The donor may have different hooks.
+        def check_structure() -> None:
+            verifier.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
+            verifier.before_step()
+
+        self._donors.start_participating()
+        if is_at_forward:
+            verifier.findings.differences.append(
+                captured.metadata.unsought or "the state was restored at the first forward"
+            )
+        verifier.findings.differences.extend(incompatibilities(engine.objects.roots, "exactness", "position"))
+        verifier.call_after_step(check_structure)
+
+        duration_ms = (time.perf_counter() - start_s) * 1000
+        self._reporter.report_restored(captured.step, restored.source, restored.bytes, duration_ms)
+        verifier.on_restored(captured.step, contents.fingerprint(with_buffers=True))
+        places.record_loop_start(engine)
+        local = self._local_snapshot
+        is_on_new_host = local is None or local.metadata.set_up.node != contents.setup_metadata.node
+        repeated_file_ops.install(engine, is_on_new_host=is_on_new_host)
+
+        contents.passes.drop_batches()
+        self._donor_state = None
+        self._local_snapshot = None
+        self._stored = None
+        self._baseline = None
+        self._seeker = None
+
+        optimizer_ids = [optimizer_id for optimizer_id, _, _ in engine.objects.optimizers.entries()]
+        engine.set_resume_step(captured.step)
+        engine.set_eval_is_training(enabled=captured.metadata.evaluation_counts)
+        stepped_ids = [optimizer_ids[index] for index in captured.metadata.stepped if 0 <= index < len(optimizer_ids)]
+        engine.start_training(captured.step, stepped_ids)

@@ -1,0 +1,805 @@
+"""The state machine that brings a restarted program to the step of a snapshot. README.md lists its transitions.
+
+The ``Seeker`` steers the program to the loop head at which the snapshot was taken. The setup ends at the first loop on
+that call path. There the ``Resumer`` compares the setup's values with those of the captured process, and copies earlier
+output files whose paths have changed. Then the warm-up iterations run (``warmup``). The captured variables are written
+at the head of each outer loop, and the whole training state is restored at the head of the innermost loop
+(``restore_point``).
+
+A failed attempt records retry hints, from which the next attempt chooses a fallback. That attempt skips the warm-up
+iterations if they caused the failure, and rereads all data if a data loader did.
+
+If the program starts its loop at the resume step by itself, or if seeking is impossible, no call path is followed. The
+snapshot is then restored at the program's first training forward pass.
+"""
+
+import contextlib
+import functools
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from types import FrameType
+
+import torch
+
+from lmres.adapters.attachment import Failure
+from lmres.adapters.capture import rng
+from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.runtime.call_stack import program_stack
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.restoring import prepare_resharding
+from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
+from lmres.adapters.steps.engine import ResumeListener
+from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
+from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
+from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
+from lmres.autoresume.program.call_path import CallPath, LoopSite
+from lmres.autoresume.program.engine import ProgramEngine
+from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
+from lmres.autoresume.program.outputs import clearing, places, refusals, repeated_file_ops
+from lmres.autoresume.program.source import SourceLoop
+from lmres.autoresume.resume import restore, stateful_files, warmup
+from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
+from lmres.autoresume.resume.deferred_reads import DeferredReads
+from lmres.autoresume.resume.host_change import describe_host_change
+from lmres.autoresume.resume.identity import IdentityCheck
+from lmres.autoresume.resume.loaded_step import infer_loaded_step
+from lmres.autoresume.resume.old.writer import LegacyWriter
+from lmres.autoresume.resume.program_writer import ProgramWriter
+from lmres.autoresume.resume.resizing import ResizeRules
+from lmres.autoresume.resume.restore_point import RestorePoint
+from lmres.autoresume.resume.sandbox import Sandbox
+from lmres.autoresume.resume.seeker import Seeker
+from lmres.autoresume.resume.setup_changes import VARYING_KEY, SetupChanges
+from lmres.autoresume.resume.strategy import choose_strategy
+from lmres.autoresume.resume.update import ProgramUpdate, read_edit
+from lmres.autoresume.snapshots.captured import ArrivingSnapshot
+from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state_tensors
+from lmres.autoresume.variables.nodes import Kind
+from lmres.autoresume.variables.walk import WalkResult
+from lmres.autoresume.variables.write import TooShort
+from lmres.errors import ResumeError, StateError, StateMismatch
+from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.link.settings import ResumeSettings
+from lmres.system.linux import mtime_barrier
+from lmres.system.log_output import write_log_line
+from lmres.system.torch_support import explain_error
+
+LAST_ATTEMPT = 2
+"""The value of ``ResumeSettings.failures`` during the last resume attempt."""
+
+
+@dataclass(slots=True)
+class _InSetup:
+    """The state of a ``Resumer`` while the program runs its setup."""
+
+    attempt: ResumeAttempt
+
+
+@dataclass(slots=True)
+class _Seeking:
+    """The state of a ``Resumer`` from the end of the setup until the restore point."""
+
+    attempt: ResumeAttempt
+    restore_point: RestorePoint
+    warmup_controller: warmup.WarmupController | None = None
+    """None if this attempt runs no warm-up iterations."""
+    has_stale_models: bool = False
+    """Whether variables have been written since the models were last restored."""
+
+    @property
+    def writer(self) -> ProgramWriter | None:
+        """The writer for the seeker's current target, or None if there is no object graph to write while seeking."""
+        if self.warmup_controller is not None:
+            return self.warmup_controller.writer
+        if isinstance(self.restore_point.writer, ProgramWriter):
+            return self.restore_point.writer
+        return None
+
+    @property
+    def warmup_steps(self) -> int:
+        """The number of optimizer steps that the warm-up iterations have run."""
+        if self.warmup_controller is None:
+            return 0
+        return self.warmup_controller.steps
+
+
+class Resumer(ResumeListener):
+    """Brings a restarted program to the step of a snapshot. Must be created before any code of the program runs.
+
+    The resumer is driven by callbacks from the seeker (``SeekListener``) and from the engine (``ResumeListener``).
+
+    Args:
+        engine: Tracks the program's steps, loops and training objects.
+        contents: Gives access to the live state that a snapshot covers.
+        user_checkpoints: Detects when the program saves or loads a user checkpoint.
+        verifier: Collects the findings of the restore and verifies the repeated steps.
+        hashes: The step hashes and retry hints that earlier processes left in the vault.
+        settings: This worker's resume settings.
+        restored: The snapshot from the vault. It may still be in transfer (see ``arrival``).
+        reporter: Reports the progress and the result of the resume.
+        on_restored: Called with the snapshot after the restore, unless the snapshot was resharded.
+        fail: Terminates the process with the given error.
+
+    Raises:
+        VaultError: If the snapshot does not arrive, or cannot be read (``StateError``).
+        ReshardRefused: If the snapshot has a different world size and cannot be resharded.
+    """
+
+    def __init__(
+        self,
+        engine: ProgramEngine,
+        contents: ProgramContents,
+        user_checkpoints: UserCheckpointHooks,
+        verifier: ResumeVerifier,
+        hashes: StepHashes,
+        settings: ResumeSettings,
+        restored: RestoredSnapshot,
+        reporter: Reporter,
+        *,
+        on_restored: Callable[[RestoredSnapshot], None],
+        fail: Callable[[Failure], None],
+    ) -> None:
+        self._engine = engine
+        self._settings = settings
+        self._reporter = reporter
+        self._step = restored.step
+        self._on_restored = on_restored
+        self._on_failure = fail
+        self._move_iterators = settings.resume != "env"
+        """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
+
+        reporter.report_state_loaded(restored.bytes)
+        captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
+        if restored.reshard_source:
+            resharding = prepare_resharding(captured, restored.reshard_source, settings, reporter)
+        else:
+            resharding = None
+        # In quorum mode, the snapshot may come directly from another replica group instead of a vault.
+        is_borrowed = restored.source == "replica" and restored.origin < 0
+        deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
+        sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine), deferred_reads.on_c_call)
+        self._sandbox = sandbox
+        clearing.protect_outputs(engine, lambda: sandbox.is_in_setup)
+
+        resize_rules = None
+        if resharding and captured.has_graph:
+            resize_rules = ResizeRules(captured, contents, resharding, verifier)
+        attempt = ResumeAttempt(
+            engine=engine,
+            contents=contents,
+            user_checkpoints=user_checkpoints,
+            verifier=verifier,
+            hashes=hashes,
+            settings=settings,
+            reporter=reporter,
+            sandbox=sandbox,
+            deferred_reads=deferred_reads,
+            captured=captured,
+            writer_class=ProgramWriter if captured.has_graph else LegacyWriter,
+            resharding=resharding,
+            resize_rules=resize_rules,
+            is_snapshot_shared=is_borrowed or bool(resharding and resharding.shares_donor),
+        )
+        self._state: _InSetup | _Seeking | None = _InSetup(attempt)
+        """None once the resume is over and the program is training."""
+
+        if settings.follows_rejected_update:
+            hashes.retry_hints.discard_previous()
+        with attempt.best_effort("the snapshot's metadata"):
+            _restore_engine_state(attempt)
+        self._strategy = choose_strategy(settings, hashes.retry_hints, engine.learned)
+        self._hide_outputs()
+        if not attempt.is_snapshot_shared:
+            stateful_files.back_up_before_setup(
+                captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
+            )
+
+        call_path = self._call_path_to_follow(captured.call_path)
+        self._seeker: Seeker = Seeker(
+            call_path,
+            self,
+            sandbox,
+            deferred_reads,
+            match_any_caller=self._strategy.is_cautious,
+            after_blocked_call=self._replace_placeholders,
+        )
+
+        if not (call_path.running and self._move_iterators):  # the ranks may not meet again before the restore
+            captured.await_tensors()
+
+        user_checkpoints.register_save_hook(sandbox.before_save)
+        contents.passes.set_error_callback(functools.partial(hashes.retry_hints.record, other_data=True))
+        needs_loaded_values = settings.is_new_job and settings.check_identity
+        if not self._strategy.is_cautious and not needs_loaded_values:  # a deferred read may have caused the failure
+            user_checkpoints.register_save_hook(lambda _: deferred_reads.read_all())
+            deferred_reads.install()
+        with attempt.best_effort("the position in the training loop"):
+            attempt.writer_class.prepare(self._attempt, self._seeker, move_iterators=self._move_iterators)
+
+    def _call_path_to_follow(self, captured: CallPath) -> CallPath:
+        """Return the captured call path, or an empty one to restore the snapshot at the first forward pass.
+
+        Raises:
+            ResumeError: If an update would lose the position in the loop, which the old code can still restore.
+        """
+        can_seek = self._move_iterators and captured.running
+        # A snapshot taken at the loop exit always needs its call path, because no forward pass may follow.
+        if captured.exit or (can_seek and not self._settings.direct):
+            return captured
+        if can_seek and self._settings.is_update:
+            raise ResumeError(f"the new code does not reach the training loop {captured.running[-1]}")
+        return CallPath((), ())
+
+    def _hide_outputs(self) -> None:
+        """Hide this run's outputs from the setup: from its refusals, and the checkpoints if the strategy says so."""
+        settings = self._settings
+        strategy = self._strategy
+        learned = self._engine.learned
+        hints = self._attempt.hashes.retry_hints
+
+        def is_in_setup() -> bool:
+            return self._sandbox.is_in_setup
+
+        def is_refused(path: Path) -> bool:
+            is_suspect = refusals.folder_digest(path) == strategy.refused_folder
+            return is_suspect or places.is_unfinished_save(self._engine, self._step, path)
+
+        digest, began_s = learned.get(places.RUN_START_KEY, (None, 0.0))
+        if not settings.is_new_job or (digest == places.command_digest() and not settings.is_finished):
+            began_s = began_s or settings.job_began_s
+            refusals.pass_checks(began_s, is_in_setup, lambda folder: hints.record(refused=folder))
+        if strategy.hides_checkpoints and self._move_iterators:
+            clearing.hide_checkpoints(functools.partial(places.is_loop_output, self._engine), is_in_setup, is_refused)
+            if settings.has_set_up_failed and os.environ.get("RANK", "0") == "0":
+                write_log_line(
+                    "lmres: the program's setup failed; retrying it without the checkpoints that the program saved"
+                )
+
+    @property
+    def _attempt(self) -> ResumeAttempt:
+        assert self._state is not None
+        return self._state.attempt
+
+    @property
+    def _seeking(self) -> _Seeking:
+        assert isinstance(self._state, _Seeking)
+        return self._state
+
+    @property
+    def _warmup_controller(self) -> warmup.WarmupController | None:
+        if isinstance(self._state, _Seeking):
+            return self._state.warmup_controller
+        return None
+
+    @property
+    def _can_use_user_checkpoint(self) -> bool:
+        """Whether the program has loaded a user checkpoint of the snapshot's step, and may continue from it."""
+        state = self._state
+        if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._step:
+            return False
+        needs_snapshot = state.attempt.must_use_snapshot or self._settings.exact_only or self._settings.is_finished
+        return self._move_iterators and not needs_snapshot
+
+    # -- error handling ------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _fail_on_error(self) -> Iterator[None]:
+        """Run a block of lmres code, and terminate the process if the block raises.
+
+        The block has no time limit, because it may wait for other ranks or for batches. The agent detects a hang.
+        """
+        try:
+            with self._engine.ours:
+                self._reporter.mark_progress()
+                yield
+        except TooShort as error:  # without its loop position, a new job would repeat the epochs
+            message = f"the program cannot continue at step {self._step}: {error}"
+            if self._settings.is_new_job and not self._can_use_user_checkpoint:
+                self._fail(StateMismatch(message))
+            else:
+                self._fail(ResumeError(message))
+        except (ResumeError, StateError) as error:
+            self._fail(error)
+        except Exception as error:
+            reraise_if_from_signal(error)
+            self._fail(ResumeError(f"the state of step {self._step} could not be restored: {explain_error(error)}"))
+
+    def _fail(self, error: Failure) -> None:
+        self.stop()
+        self._on_failure(error)
+        raise error
+
+    def _seek_failure_message(self, event: str) -> str:
+        running = self._attempt.captured.call_path.running
+        message = f"the program {event} before it could resume at step {self._step}"
+        if running:
+            message += f" in the loop {running[-1]}"
+        return message
+
+    def _early_exit_error(self, event: str) -> ResumeError:
+        """Build the error for a program that left its loop or ended before the restore point.
+
+        The error is a ``StateMismatch`` if a new job's changed settings may be the cause. The snapshot then does not
+        fit the program, and another attempt would not help.
+        """
+        has_new_settings = isinstance(self._state, _Seeking) and self._state.restore_point.writer.has_new_settings
+        if self._settings.is_new_job and has_new_settings and not self._can_use_user_checkpoint:
+            return StateMismatch(self._seek_failure_message(event))
+        return ResumeError(self._seek_failure_message(event))
+
+    def stop(self, *, restore_files: bool = False) -> None:
+        """Stop seeking and end the sandbox.
+
+        Tensors with deferred reads stay guarded, because the program may still save them.
+
+        Args:
+            restore_files: Whether to switch the program's open files from scratch files back to the real files. False
+                after a failure and in a forked child.
+        """
+        self._seeker.stop()
+        if self._warmup_controller is not None:
+            self._warmup_controller.stop()
+        self._sandbox.end(restore_files=restore_files)
+
+    # -- called by the seeker; see ``SeekListener`` --------------------------------------------------------------------
+
+    def on_first_loop(self, frame: FrameType) -> None:
+        with self._fail_on_error():
+            self._engine.loops.setup.on_first_loop(frame)
+            self._end_setup(frame)
+            if self._state is not None:
+                self._sandbox.begin()
+            if self._warmup_controller is not None:
+                self._warmup_controller.begin()
+
+    def _replace_placeholders(self, frame: FrameType) -> None:
+        """Assign the captured values to the variables that hold the placeholder result of a blocked call."""
+        with self._fail_on_error(), self._attempt.best_effort(VARIABLES_LABEL):
+            if (writer := self._seeking.writer) is not None:
+                writer.replace_placeholders(frame)
+
+    def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
+        self._sandbox.record_skip()
+        with self._fail_on_error(), self._attempt.best_effort(VARIABLES_LABEL):
+            state = self._seeking
+            state.restore_point.save_stop_flags(frame)
+            state.has_stale_models = True
+            if state.writer is not None:
+                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._strategy.writes_objects_early)
+                state.restore_point.restore_stop_flags(frame)
+
+    def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+        with self._fail_on_error():
+            state = self._seeking
+            writer = state.writer
+
+            # A program that saved a checkpoint at its loop exit starts with the iteration after the captured one.
+            is_after_exit = (
+                state.attempt.captured.call_path.exit and state.restore_point.user_checkpoint_step == self._step
+            )
+            is_first_iteration = not state.warmup_steps and not is_after_exit
+            if writer is not None and is_first_iteration:
+                iterations_ahead = writer.iterations_ahead(frame, loop)
+                if self._use_user_checkpoint_if_ahead(iterations_ahead):
+                    return
+            if state.warmup_controller is not None:
+                state.warmup_controller.back_up_new_variables(frame, loop)
+            if self._seeker.is_in_warmup:
+                return
+
+            state.restore_point.save_stop_flags(frame)
+            if is_last and state.warmup_controller is not None and state.warmup_controller.on_innermost_head(frame):
+                return
+
+            with state.attempt.best_effort("the position in the training loop"):
+                if writer is not None:
+                    problem = writer.fast_forward_loop(frame, loop, is_last=is_last)
+                    if problem and writer is state.restore_point.writer:
+                        _record_position_problem(state.attempt, problem)
+            if is_last:
+                self._restore_snapshot(frame, None)
+                return
+
+            with state.attempt.best_effort(VARIABLES_LABEL):
+                state.has_stale_models = True
+                if writer is not None:
+                    writer.write_early(frame, is_deep=self._strategy.writes_objects_early)
+                    state.restore_point.restore_stop_flags(frame)
+
+    def on_loop_exited(self, site: LoopSite) -> None:
+        if self._warmup_controller is not None and self._warmup_controller.may_exit_loop(site):
+            return
+
+        with self._fail_on_error():
+            state = self._seeking
+            was_loop_empty = state.writer is not None and not state.writer.written and not state.warmup_steps
+            if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
+                if self._engine.end_listener is not None:
+                    self._engine.end_listener.notify_empty_loop()
+            elif state.attempt.captured.call_path.exit and not self._move_iterators:  # no iteration was left
+                program_frame = program_stack(sys._getframe())[-1]
+                self._restore_snapshot(program_frame, None)
+            else:
+                raise self._early_exit_error(f"left its loop {site}")
+
+    # -- called by the engine; see ``ResumeListener`` ------------------------------------------------------------------
+
+    def on_explicit_start(self) -> None:
+        self._move_iterators = False
+        if isinstance(self._state, _InSetup) and not self._state.attempt.captured.call_path.exit:
+            self._seeker.clear_call_path()
+
+    def before_module(self, module: torch.nn.Module) -> None:
+        if self._warmup_controller is not None and self._seeker.is_in_warmup:
+            with self._fail_on_error():
+                self._warmup_controller.runner.before_module(module, sys._getframe())
+        self._restore_models_early()
+
+    def before_recording(self) -> None:
+        self._restore_models_early()
+
+    def _restore_models_early(self) -> None:
+        """Restore the models because the program uses them before the restore point.
+
+        An outer loop may evaluate before it trains. The models are restored on demand, because most loops do not and a
+        large state is slow to copy. During a warm-up iteration they are restored only if deferred reads have left their
+        tensors unfilled, and the iteration cannot run on the initial weights.
+        """
+        state = self._state
+        if not isinstance(state, _Seeking):
+            return
+
+        if state.warmup_controller is not None and self._seeker.is_in_warmup:
+            if state.attempt.deferred_reads and not state.warmup_controller.uses_initial_weights:
+                with self._fail_on_error():
+                    with contextlib.suppress(StateMismatch), rng.preserve_rng():
+                        state.restore_point.restore_models({}, [], search_heap=True)
+                    state.attempt.deferred_reads.end()
+        elif state.has_stale_models:
+            writer = state.writer
+            if writer is None or writer is not state.restore_point.writer:
+                return
+            state.has_stale_models = False
+            # Ignore a mismatch, because the program may build the model later.
+            with self._fail_on_error(), contextlib.suppress(StateMismatch), rng.preserve_rng():
+                state.restore_point.restore_models(writer.written, [], search_heap=False)
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        attempt = self._attempt
+        if self._warmup_controller is not None and self._seeker.is_in_warmup and is_in_loop:
+            with self._fail_on_error():
+                self._warmup_controller.on_forward(frame, arguments)
+
+        may_belong_to_setup = not is_in_loop and attempt.captured.metadata.is_in_loop
+        if may_belong_to_setup and not attempt.writer_class.trains_without_loop(self._engine, frame):
+            return
+        if not self._seeker.has_call_path:
+            with self._fail_on_error():
+                if isinstance(self._state, _InSetup):
+                    self._end_setup(frame)
+                if self._state is not None and self._seeking.restore_point.writer.is_restore_point(
+                    frame, move_iterators=self._move_iterators
+                ):
+                    self._restore_snapshot(frame, arguments)
+
+    def on_step_in_loop(self) -> None:
+        with self._fail_on_error():
+            if self._warmup_controller is not None and self._seeker.is_in_warmup:
+                self._warmup_controller.on_step()
+            elif not (isinstance(self._state, _Seeking) and self._state.restore_point.writer.may_step()):
+                raise ResumeError(self._seek_failure_message("ran an optimizer step"))
+
+    def on_program_end(self) -> None:
+        self.stop()
+        has_stopped_itself = self._attempt.stop.cause in ("clock", "other")
+        if (
+            isinstance(self._state, _InSetup)
+            and has_stopped_itself
+            and self._attempt.user_checkpoints.variables_before_load is not None
+        ):
+            return  # the earlier job stopped itself, and after loading its checkpoint the program chose not to train
+        # A program that ends in its setup without an optimizer has only printed its usage.
+        if self._engine.objects.optimizers.count or self._engine.phase != "setup":
+            self._on_failure(self._early_exit_error("ended"))
+
+    # -- transitions ---------------------------------------------------------------------------------------------------
+
+    def _end_setup(self, frame: FrameType) -> None:
+        """Compare the setup with the captured one, then start seeking or continue from a user checkpoint."""
+        assert isinstance(self._state, _InSetup)
+        engine = self._engine
+        attempt = self._attempt
+        if not (self._seeker.has_call_path and self._move_iterators):  # no warm-up iteration follows
+            attempt.captured.await_tensors()
+        captured_setup = attempt.captured.metadata.set_up
+        contents = attempt.contents
+        engine.start_seeking()
+        self._reporter.report_seeking()
+        # The baseline walk samples the tensors that the restore does not fill, so they must be read first.
+        attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
+        setup_walk = contents.take_baseline(frame)
+        attempt.verifier.findings.host_change = describe_host_change(attempt)
+        schedules = HyperparameterUpdater(engine.objects, setup_walk.objects)
+
+        rank0_step = 0
+        if attempt.follows_rank0:
+            rank0_step = ranks.wait_for_start_step()
+        if rank0_step:
+            attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
+
+        changes = self._setup_changes()
+        writer = None
+        with attempt.best_effort(VARIABLES_LABEL, required=True):
+            writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
+            self._compare_jobs(writer, changes)
+
+        step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
+        user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
+        update = None
+        if self._settings.is_update and writer is not None:
+            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint_step)
+        restore_point = RestorePoint(attempt, writer, changes, schedules, user_checkpoint_step, update)
+        state = _Seeking(attempt, restore_point)
+        self._state = state
+        if writer is not None:
+            with self._sandbox.seek_to_end_after():
+                places.copy_previous_outputs(
+                    engine,
+                    writer.renames,
+                    captured_setup.files,
+                    contents.setup_metadata.files,
+                    may_link=changes.new_inputs is None,
+                )
+
+        use_user_checkpoint = self._prefers_user_checkpoint(step, writer)
+        if attempt.captured.has_graph and writer is not None:
+            files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
+            self._sandbox.register_open_files(setup_walk.objects, files)
+
+        if use_user_checkpoint:
+            self._use_user_checkpoint(step)
+        elif self._settings.failures >= LAST_ATTEMPT and self._can_use_user_checkpoint:
+            self._use_user_checkpoint(step, "the position in the training loop cannot be restored")
+        elif (
+            self._seeker.has_call_path
+            and state.writer is not None
+            and self._move_iterators
+            and not attempt.verifier.is_local_only
+        ):
+            controller = warmup.WarmupController(
+                attempt, self._seeker, state.writer, self._fail_on_error, restore_point.user_checkpoint_step
+            )
+            if controller.agree_on_warmup(setup_walk):
+                state.warmup_controller = controller
+
+    def _prefers_user_checkpoint(self, step: int, writer: VariableWriter | None) -> bool:
+        """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
+        attempt = self._attempt
+        is_at_loop_exit = step == self._step and attempt.captured.call_path.exit
+        if is_at_loop_exit and writer is not None and self._move_iterators and not attempt.must_use_snapshot:
+            # The program must begin as under plain torchrun if the snapshot would end its loop.
+            is_needed = ranks.is_primary() and attempt.stop.needs_user_checkpoint(writer.setup_differences)
+            (any_rank_needs_it,) = ranks.reduce_any([is_needed], "stop")
+            return any_rank_needs_it
+        return step > self._step
+
+    def _setup_changes(self) -> SetupChanges:
+        """Collect the evidence by which the differences from the captured setup are classified."""
+        attempt = self._attempt
+        contents = attempt.contents
+        earlier = attempt.captured.metadata.set_up
+        before_load = attempt.user_checkpoints.variables_before_load
+        changes = SetupChanges(earlier, contents.setup_metadata, before_load, self._settings.is_new_job)
+        if self._settings.is_update:
+            changes = replace(changes, edit=read_edit(changes), new_inputs=contents.text)
+        elif self._settings.is_new_job and contents.has_changed_inputs(earlier):
+            changes = replace(changes, new_inputs=contents.text)
+        if changes.expects_new_settings:
+            changes.varying.update(self._engine.learned.get(VARYING_KEY, ()))
+        return changes
+
+    def _compare_jobs(self, writer: VariableWriter, changes: SetupChanges) -> None:
+        """Raise ``StateMismatch`` if a new job is a different training from the one that took the snapshot.
+
+        If the user chose the run id, the job may have different settings. Such a job is rejected only if the run has
+        already finished and the job would not run any step.
+        """
+        if not self._settings.is_new_job or self._settings.is_update:
+            return
+
+        changed: list[object] = []
+        if not self._attempt.follows_rank0:
+            identity = IdentityCheck(self._attempt, writer.setup_differences, changes)
+            if self._settings.check_identity and (differences := identity.differences()):
+                run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
+                raise StateMismatch(
+                    f"this job differs from the training run that saved step {self._step}: "
+                    f"{join_findings(differences)}. "
+                    f"Give lmres run a new --id to start from the beginning, or --id={run_id} to continue that run"
+                )
+            if identity.changed_sources:
+                files = join_findings(identity.changed_sources)
+                write_log_line(f"lmres: this job continues from step {self._step} with edited code: {files}")
+            changed += identity.initialization_differences()
+
+        if self._attempt.resharding is not None:  # the resize report lists the changes
+            return
+        changed += writer.compare_jobs(self._settings.job_began_s)
+        if changed and self._settings.is_finished and self._engine.end_listener is not None:
+            error = StateMismatch(
+                f"the run already finished at step {self._step}, so this job would not train although its data or"
+                f" settings differ: {join_findings(changed)}"
+            )
+            self._engine.end_listener.set_empty_loop_callback(functools.partial(self._fail, error))
+
+    def _user_checkpoint_step(self, writer: VariableWriter | None, setup_walk: WalkResult) -> int:
+        """Determine the step of the user checkpoint that the program has loaded, and publish it to the other ranks.
+
+        Returns:
+            The step, which is at least 1 after any load. It is capped at the snapshot's step if later steps must be
+            discarded. 0 if nothing was loaded, or if this rank does not decide.
+        """
+        attempt = self._attempt
+        if attempt.follows_rank0 or attempt.verifier.is_local_only:
+            return 0
+
+        step = 0
+        if attempt.user_checkpoints.variables_before_load is not None:
+            differences = writer.setup_differences if writer is not None else ()
+            infer_step = functools.partial(
+                infer_loaded_step,
+                attempt.captured,
+                self._engine.objects,
+                setup_walk.objects,
+                attempt.hashes,
+                differences,
+            )
+            step = infer_step()
+            # If the checkpoint may be newer than the snapshot, read its weights, which identify the step best.
+            if attempt.deferred_reads and max(step, attempt.hashes.last_saved_step()) > self._step:
+                attempt.deferred_reads.read_all()
+                step = infer_step()
+            step = max(1, step)
+        if attempt.must_use_snapshot or not self._move_iterators:
+            step = min(step, self._step)
+        if step > self._step:  # the other ranks train as soon as they know this step
+            attempt.captured.await_tensors()
+
+        output_names = writer.renames.values() if writer is not None else ()
+        ranks.publish_start_step(step, output_names)
+        return step
+
+    def _use_user_checkpoint_if_ahead(self, iterations: int) -> bool:
+        """Continue from the loaded user checkpoint if it is ahead of the snapshot. Return whether it is used.
+
+        Args:
+            iterations: By how many iterations the program's first loop starts after the captured iteration.
+        """
+        is_ahead = (
+            iterations > 0
+            and self._attempt.user_checkpoints.variables_before_load is not None
+            and not self._attempt.must_use_snapshot
+        )
+        if is_ahead:
+            self._use_user_checkpoint(self._step + iterations)
+        return is_ahead
+
+    def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
+        """End the resume without restoring the snapshot, and train from the user checkpoint of ``step``."""
+        self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
+        self._engine.learned[NO_REPEATED_STEPS_KEY] = True
+        self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
+        self._start_training(step, [])
+
+    def _restore_snapshot(self, frame: FrameType, arguments: ForwardArguments | None) -> None:
+        """Restore the snapshot, start the verification, and let the program train.
+
+        Args:
+            frame: The program's innermost frame.
+            arguments: The arguments of the forward pass that is starting, or None at a loop head.
+        """
+        state = self._seeking
+        attempt = self._attempt
+        attempt.captured.await_tensors()
+        restored = attempt.captured.restored
+        start_s = time.perf_counter()
+        self.stop(restore_files=True)
+        stepped = state.restore_point.restore(
+            frame, arguments, move_iterators=self._move_iterators, has_warmup=state.warmup_controller is not None
+        )
+        duration_ms = (time.perf_counter() - start_s) * 1000
+        self._reporter.report_restored(self._step, restored.source, restored.bytes, duration_ms)
+
+        writer = state.restore_point.writer
+        sample = attempt.contents.fingerprint(with_buffers=True)
+        strategy = _describe_strategy(state.warmup_steps, has_reread_data=writer.has_reread_data)
+        attempt.verifier.on_restored(self._step, sample, strategy, writer.can_reread_data)
+        if attempt.resharding is None:
+            self._on_restored(restored)
+        self._start_training(self._step, stepped)
+
+    def _start_training(self, step: int, stepped: list[int]) -> None:
+        """End the resume and let the program train.
+
+        Args:
+            step: The step from which the program continues.
+            stepped: The numbers of the optimizers that took part in that step.
+        """
+        self.stop(restore_files=True)
+        self._attempt.deferred_reads.end()
+        places.record_loop_start(self._engine)
+        self._strategy.remember(self._engine.learned)
+        repeated_file_ops.install(self._engine, is_on_new_host=bool(self._attempt.verifier.findings.host_change))
+        self._attempt.contents.passes.drop_batches()
+        self._seeking.restore_point.writer.release()
+        self._state = None  # releases the snapshot and the setup's objects
+        self._engine.start_training(step, stepped)
+
+
+def _describe_strategy(warmup_steps: int, *, has_reread_data: bool) -> str:
+    """Describe the resume strategy for status texts."""
+    actions = []
+    if warmup_steps == 1:
+        actions.append("rerunning the first iteration")
+    elif warmup_steps:
+        actions.append("rerunning the iterations that created objects")
+    if has_reread_data:
+        actions.append("reading the data again")
+    actions.append("writing back")
+    return " and ".join(actions)
+
+
+def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
+    """Record that a loop did not reach its captured item."""
+    if attempt.captured.metadata.taken is not None and attempt.resize_rules is None:
+        attempt.verifier.findings.faults.append(problem)
+    else:
+        attempt.verifier.findings.differences.append(problem)
+
+
+def _restore_engine_state(attempt: ResumeAttempt) -> None:
+    """Restore the engine's metadata and the initial RNG state, so that the setup runs as in the captured process."""
+    attempt.captured.validate_metadata()
+    engine = attempt.engine
+    notes = attempt.captured.metadata
+
+    now_s = mtime_barrier()
+    captured_s = now_s if notes.time is None else notes.time
+    engine.restore_metadata(notes.learned, [*notes.lost_times, (captured_s, now_s)])
+    engine.set_eval_is_training(enabled=notes.evaluation_counts)
+    engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
+    if attempt.hashes.retry_hints.previous.get("other_data"):
+        engine.learned[REREAD_DATA] = True
+
+    if attempt.resharding is None:
+        attempt.verifier.load_expected(notes.process)
+    if attempt.resharding is not None or attempt.is_snapshot_shared:  # the hash is not of this rank's data
+        engine.learned.pop(FIRST_BATCH_KEY, None)
+    if not attempt.is_snapshot_shared:  # otherwise two ranks would draw the same random numbers
+        attempt.contents.restore_initial_rng(attempt.captured.initial_rng)
+
+
+def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
+    """Yield the tensors that the restore will probably overwrite.
+
+    Frozen parameters come last, because finding them requires a search of the heap.
+    """
+    objects = attempt.engine.objects
+    yield from objects.parameters(())
+    for optimizer in objects.optimizers:
+        for state, _ in optimizer_state_tensors(optimizer, 0):
+            yield state
+
+    models = restore.find_targets(attempt.captured, {}, objects, search_heap=True)["roots"]
+    for model in models:
+        if model is not MISSING:
+            yield from model.parameters()

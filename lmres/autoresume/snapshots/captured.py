@@ -1,0 +1,148 @@
+"""Extend the metadata of a snapshot by the program's position, and read back the object graphs of ``contents``."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.values import decode
+from lmres.adapters.snapshots.arrival import ArrivingState
+from lmres.adapters.snapshots.metadata import INITIAL_RNG, StateMetadata, StateReader
+from lmres.autoresume.program.call_path import CallPath
+from lmres.autoresume.program.loaders.sources import SourceCount
+from lmres.autoresume.program.structure import StructureChange
+from lmres.autoresume.variables import nodes, withheld
+from lmres.autoresume.variables.nodes import Graph
+
+GRAPH = "graph of the variables"
+BASELINE_GRAPH = "graph at the end of the set-up"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SnapshotMetadata(StateMetadata):
+    """The information that the resume of an unchanged program needs in addition to the object graphs."""
+
+    route: CallPath
+    """The call path from the program's entry point to the innermost training loop."""
+    is_in_loop: bool = False
+    changes: Sequence[StructureChange] | None = None
+    """The structural changes that the training loop has made since setup. None before format 11."""
+    taken: Sequence[SourceCount] | None = None
+    """The number of items consumed from each counted data source. None before format 11."""
+    updated: Sequence[tuple[int, int]] = ()
+    """The key and node index of each tensor selected by ``ProgramContents.track_inplace_tensors``."""
+    lifetime: Sequence[float] = ()
+    """Monotonic timestamps, beginning with the process start and the capture. See ``program.process.lifetime``."""
+    settings: Mapping[str, object] = field(default_factory=dict)
+    """The environment variables and torch flags that have changed since setup."""
+    unsought: str = ""
+    """Why the position in the training loop cannot be restored, or an empty string."""
+    graphs: Sequence[Sequence[int]] = ()
+    """The node index of each CUDA graph, with the number of steps before its recording. Empty before format 13."""
+    static: Sequence[int] = ()
+    """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
+
+    @classmethod
+    def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:
+        values = super()._parse(stored)
+        values["route"] = CallPath.from_stored(stored.get("route", ((), ())))
+        if "changes" in stored:
+            values["changes"] = [StructureChange(*entry) for entry in stored["changes"]]
+        if "taken" in stored:
+            values["taken"] = [SourceCount(*entry) for entry in stored["taken"]]
+        return values
+
+
+class SnapshotReader(StateReader):
+    """Provides access to the object graphs of a restored snapshot too. They are decoded on first access."""
+
+    _may_withhold = True
+
+    @property
+    def group_counts(self) -> list[int]:
+        """The number of parameter groups of each optimizer."""
+        return [len(optimizer["groups"]) for optimizer in self.loaded.meta["optimizers"]]
+
+    @property
+    def has_graph(self) -> bool:
+        """Whether the snapshot contains an object graph. Formats 1 to 4 do not."""
+        return GRAPH in self.item_names
+
+    @functools.cached_property
+    def metadata(self) -> SnapshotMetadata:
+        return SnapshotMetadata.from_dict(self.raw_metadata)
+
+    def validate_metadata(self) -> None:
+        """Raise KeyError if a field that this format requires is missing, since its default would hide the damage."""
+        required = ["learned", "lost_times"]
+        if self.has_graph:
+            required += ["lifetime", "settings"]
+        for name in required:
+            if name not in self.raw_metadata:
+                raise KeyError(name)
+
+    @property
+    def call_path(self) -> CallPath:
+        return self.metadata.route
+
+    @functools.cached_property
+    def graph(self) -> Graph:
+        return nodes.decode(self.read_blob(GRAPH), Graph)
+
+    @functools.cached_property
+    def baseline_graph(self) -> Graph:
+        return nodes.decode(self.read_blob(BASELINE_GRAPH), Graph)
+
+    def reveal_strings(self, live: Graph) -> None:
+        """Put the strings that the snapshot withholds back into both graphs, as far as a live graph has them."""
+        if self._may_withhold:
+            self._may_withhold = withheld.reveal([self.graph, self.baseline_graph], lambda: withheld.strings_in(live))
+
+    def tensors(self) -> tuple[Mapping[str, torch.Tensor], dict[str, list[int]]]:
+        """Return the program's tensors by name, and the strides of those that were not contiguous."""
+        item_metadata = self.loaded.meta["changing_items"]
+        items = self.item_names
+        strides = {}
+        for name, item in items.items():
+            if "stride" in item_metadata.get(item, ()):
+                strides[name] = item_metadata[item]["stride"]
+        return _RenamedTensors(self.loaded.tensors, items), strides
+
+    def optimizer_step_count(self) -> int | None:
+        """Return the highest ``step`` value in the captured optimizer states, or None if no state has that key."""
+        meta = self.loaded.meta
+        state_lists = [optimizer["state"] for optimizer in meta["optimizers"]]
+        state_lists += meta["changing"]
+        encoded_states = (encoded for entries in state_lists for _, _, encoded in entries)
+        states = (decode(encoded, lambda item, _: item) for encoded in encoded_states)
+        steps = [state["step"] for state in states if "step" in state]  # numbers, or the names of items
+        numbers = [step for step in steps if type(step) is not str]
+        tensors = self.small_tensors([step for step in steps if type(step) is str])
+        return max(map(int, [*numbers, *tensors]), default=None)
+
+
+class ArrivingSnapshot(ArrivingState, SnapshotReader):
+    """A ``SnapshotReader`` that waits for the snapshot's tensors only when they are accessed."""
+
+    early_blobs = (GRAPH, BASELINE_GRAPH, INITIAL_RNG)
+
+
+class _RenamedTensors(Mapping[str, torch.Tensor]):
+    """A view of some of a snapshot's items under other names, which accesses an item only when it is asked for."""
+
+    def __init__(self, tensors: Mapping[str, torch.Tensor], item_names: Mapping[str, str]) -> None:
+        self._tensors = tensors
+        self._item_names = item_names
+
+    def __getitem__(self, name: str) -> torch.Tensor:
+        return self._tensors[self._item_names[name]]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._item_names)
+
+    def __len__(self) -> int:
+        return len(self._item_names)

@@ -1,0 +1,82 @@
+"""Serializes the state of individual objects, such as a sampler or the dataset in a data loader worker."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.tensors import DTYPE_NAMES, DTYPES, as_bytes, unexpand
+from lmres.autoresume.variables import nodes, withheld
+from lmres.autoresume.variables.baseline import Baseline
+from lmres.autoresume.variables.nodes import Graph, GraphNode
+from lmres.autoresume.variables.walk import walk
+from lmres.autoresume.variables.write import GraphWriter, WriteRules
+from lmres.autoresume.variables.write_tensors import TensorWriter
+
+MAX_ELEMENTS = 1 << 16
+_StoredTensors = dict[str, tuple[str, list[int], bytes]]
+
+
+def serialize_objects(
+    roots: Mapping[str, object], baseline: Baseline | None = None, excluded: Iterable[object] = ()
+) -> tuple[bytes, Graph]:
+    """Serialize the state of the given objects.
+
+    Args:
+        roots: The objects, by name.
+        baseline: A filled baseline, whose unchanged data is omitted. Without a baseline, objects with more than
+            ``MAX_ELEMENTS`` elements are omitted.
+        excluded: Objects that are not walked.
+
+    Returns:
+        The serialized state and its object graph.
+    """
+    max_elements = 0  # no limit
+    has_baseline = baseline is not None
+    if baseline is None:
+        max_elements = MAX_ELEMENTS
+        baseline = Baseline()
+        baseline.graph = [GraphNode(nodes.Kind.SCOPE, "")]
+    result = walk(roots, baseline, excluded=excluded, max_elements=max_elements)
+
+    stored = {}
+    for name, tensor in result.tensors.items():
+        on_host = unexpand(tensor.detach()).cpu().contiguous()
+        stored[name] = DTYPE_NAMES[on_host.dtype], list(on_host.shape), as_bytes(on_host)
+
+    if has_baseline:
+        graph = baseline.strings.conceal(result.graph)
+    else:
+        graph = withheld.SetupStrings(result.graph, only_credentials=True).conceal(result.graph, is_baseline=True)
+    return nodes.encode((graph, stored)), result.graph
+
+
+def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
+    """Restore the output of ``serialize_objects`` into the given objects.
+
+    Returns:
+        The restored roots by name. A root that was not updated in place is a new object.
+
+    Raises:
+        ValueError: If restoring an object failed.
+    """
+    graph, stored = nodes.decode(data, tuple[Graph, _StoredTensors])
+    tensors = {name: _tensor_from_bytes(dtype, shape, raw) for name, (dtype, shape, raw) in stored.items()}
+    withheld.reveal([graph], lambda: withheld.strings_in(walk(roots, Baseline()).graph))
+    writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
+    restored = writer.write(roots)
+    if writer.problems:
+        raise ValueError(writer.problems[0])
+    return restored
+
+
+def root_classes(data: bytes) -> list[str]:
+    """Return the class labels of the root objects in a serialized state."""
+    graph, _ = nodes.decode(data, tuple[Graph, _StoredTensors])
+    return [graph[part[0]].label for part in graph[0].values if nodes.is_node(part)]
+
+
+def _tensor_from_bytes(dtype: str, shape: list[int], raw: bytes) -> torch.Tensor:
+    if not raw:
+        return torch.empty(shape, dtype=DTYPES[dtype], device="cpu")
+    return torch.frombuffer(bytearray(raw), dtype=DTYPES[dtype]).reshape(shape)

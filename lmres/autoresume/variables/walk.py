@@ -1,0 +1,301 @@
+"""Builds an object graph by a breadth-first walk over all objects that are reachable from a set of roots."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.nested import nested_items
+from lmres.adapters.capture.tensors import plain_tensor_ops
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.autoresume.variables import views
+from lmres.autoresume.variables.baseline import Baseline, digest_of_container, sample_of
+from lmres.autoresume.variables.counted import CountedSource
+from lmres.autoresume.variables.names import label_of
+from lmres.autoresume.variables.nodes import (
+    ATOMS,
+    IMMUTABLE,
+    MAX_INLINE_CHARS,
+    NUMBERS,
+    Graph,
+    GraphNode,
+    Kind,
+    Part,
+    encode,
+)
+from lmres.autoresume.variables.tensors import TensorCollector
+from lmres.autoresume.variables.values import Records
+from lmres.errors import LmresError
+from lmres.system.collector import gc_paused
+
+MAX_SHORT_LENGTH = 64
+"""Containers with more items than this are *long*. A long container from the setup is not walked until it changes."""
+MAX_ATOMS = 1 << 20
+"""Maximum length of a changed container of numbers and strings that is still walked."""
+MAX_ITEMS = 1 << 16
+"""Maximum length of a changed container of objects that is still walked, if its tensors fit in ``MAX_BYTES``."""
+MAX_BYTES = 64 << 20
+MAX_LARGE_ITEMS = 4096
+"""A changed container up to this length is walked regardless of the size of its items."""
+MAX_NODES = 1 << 19
+_MIN_OBJECT_ID = 1 << 20
+_UNSHARED_REFCOUNT = 3
+"""The reference count of an item that only its list holds: the list, a slice of it, and the ``getrefcount`` call."""
+_SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalkResult:
+    """An object graph, with the live objects and tensors that it refers to.
+
+    Attributes:
+        graph: The object graph.
+        objects: The live object of each node, by node index.
+        tensors: The tensors to store by name, for ``TrainingState``.
+        parts: The rows that must still be copied from a device into each bundle in ``tensors``, for ``TrainingState``.
+    """
+
+    graph: Graph
+    objects: list[Any]
+    tensors: dict[str, torch.Tensor]
+    parts: dict[str, list[torch.Tensor]]
+
+
+def walk(
+    roots: Mapping[str, object],
+    baseline: Baseline,
+    *,
+    model_tensors: Sequence[tuple[torch.Tensor, object]] = (),
+    scratch: Iterable[torch.Tensor] = (),
+    excluded: Iterable[object] = (),
+    max_elements: int = 0,
+    guesses: list[DeviceAssumption] | None = None,
+) -> WalkResult:
+    """Build the object graph of everything that is reachable from the roots.
+
+    Args:
+        roots: The scopes and other objects to start from, under names that are stable across processes.
+        baseline: Identifies the data that is unchanged since the setup. If it is empty, this walk fills it and collects
+            no tensors to store.
+        model_tensors: The tensors that are captured with the models and optimizers, each with its
+            ``TensorNodeData.where`` value.
+        scratch: Tensors whose storage is not captured.
+        excluded: Objects that are not walked.
+        max_elements: Objects with more elements than this are not walked. 0 means no limit.
+        guesses: If given, the walk does not wait for a device, and appends its assumptions about device values to this
+            list.
+    """
+    tensors = TensorCollector(baseline, model_tensors, scratch, guesses)
+    objects: list[Any] = [None]
+    parts: dict[int, list[int]] = {}
+    excluded_ids = set(map(id, excluded))
+    is_baseline = not baseline.graph
+
+    def to_part(value: object) -> Part:
+        if type(value) is str and len(value) <= MAX_INLINE_CHARS:
+            return value
+        if type(value) is CountedSource:
+            value = value.source
+        reference = parts.get(id(value))
+        if reference is None:
+            reference = [len(objects)]
+            parts[id(value)] = reference
+            objects.append(value)
+        return reference
+
+    def to_parts(children: Sequence[Any]) -> Sequence[Part]:
+        if len(children) > MAX_SHORT_LENGTH and set(map(type, children)) <= NUMBERS:
+            return children
+        return [child if type(child) in NUMBERS else to_part(child) for child in children]
+
+    with plain_tensor_ops(), gc_paused():
+        graph = [GraphNode(Kind.SCOPE, "", list(roots), to_parts(list(roots.values())))]
+        for value in itertools.islice(objects, 1, None):  # the list grows during the iteration
+            baseline_index = None if is_baseline else baseline.index_of(value)
+            if id(value) in excluded_ids or (max_elements and _element_count(value) > max_elements):
+                node = GraphNode(Kind.INERT, label_of(type(value)))
+            elif len(graph) > MAX_NODES:
+                node = GraphNode(Kind.HIDDEN, label_of(type(value)))
+            else:
+                node = _make_node(value, baseline, baseline_index, guesses)
+
+            if node.kind not in IMMUTABLE:
+                node.first = baseline_index
+                if is_baseline:
+                    baseline.add(value, len(graph))
+
+            if node.kind is Kind.TENSOR:
+                tensors.describe(node, value)
+            elif node.kind is Kind.ARRAY:
+                tensors.describe_array(node, value)
+            elif is_baseline and node.kind in (Kind.SCOPE, Kind.ITERATOR):
+                _drop_loop_state(node)
+            elif node.label == "itertools:cycle" and any(
+                _estimate_bytes(saved) > MAX_BYTES for saved, *_ in node.values
+            ):
+                node = GraphNode(Kind.HIDDEN, node.label)  # the cycle may have cached an entire dataset
+
+            if node.values:
+                node.values = to_parts(node.values)
+            if node.items:
+                node.items = to_parts(node.items)
+                if node.keys:
+                    node.keys = to_parts(node.keys)
+            graph.append(node)
+
+        _replace_object_ids(graph, objects, parts)
+        tensors.link_views(parts)
+        stored, rows = tensors.assign_names()
+    if is_baseline:
+        baseline.graph = graph
+    return WalkResult(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+
+def _drop_loop_state(node: GraphNode) -> None:
+    """Remove what the first iteration created from the baseline's node of a scope or an iterator."""
+    if node.kind is Kind.ITERATOR:
+        node.names = ()
+        node.values = ()
+        return
+
+    loop_variables = node.data or ()
+    variables = zip(node.names, node.values, strict=True)
+    from_setup = {name: value for name, value in variables if name not in loop_variables or type(value) in ATOMS}
+    node.names = list(from_setup)
+    node.values = list(from_setup.values())
+    node.items = ()
+
+
+def _make_node(
+    value: object, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
+) -> GraphNode:
+    """Build the node of one object.
+
+    An unreadable object becomes a ``Kind.HIDDEN`` node, so that the rest of the graph is still captured. A resume then
+    reports the object and cannot reach the level ``exact``.
+
+    Args:
+        value: The object.
+        baseline: The baseline of the walk.
+        baseline_index: The index of the object's node in the baseline, if any.
+        guesses: Collects assumptions about device values, as in ``walk``.
+    """
+    try:
+        if issubclass(type(value), _SIZED) and _length(value) > MAX_SHORT_LENGTH:
+            node = _long_container_node(value, baseline, baseline_index, guesses)
+            if node is None:
+                node = _record_list_node(value)
+            if node is not None:
+                return node
+        return views.to_node(value)
+    except LmresError:
+        raise
+    except Exception as error:  # reading an object of an unknown class can raise any exception
+        reraise_if_from_signal(error)
+        return GraphNode(Kind.HIDDEN, label_of(type(value)))
+
+
+def _replace_object_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:
+    """Replace ``id()`` values in containers with references to their objects, since ids differ between processes."""
+
+    def replace_id(part: Part) -> Part:
+        if type(part) is not int or part not in parts or graph[parts[part][0]].kind in IMMUTABLE:
+            return part
+        graph.append(GraphNode(Kind.TUPLE, views.ID, items=[parts[part]]))
+        objects.append(part)
+        return [len(graph) - 1]
+
+    containers = [node for node in graph if node.items]
+    for node in containers:
+        if node.keys and type(node.keys[0]) is int and node.keys[0] > _MIN_OBJECT_ID:
+            node.keys = list(map(replace_id, node.keys))
+        if type(node.items[0]) is int and node.items[0] > _MIN_OBJECT_ID:
+            node.items = list(map(replace_id, node.items))
+
+
+def _length(value: Any) -> int:
+    """Return a container's length without calling an overridden ``__len__``, or 0 if it also has attributes."""
+    cls = type(value)
+    if cls.__dictoffset__ and object.__getattribute__(value, "__dict__"):
+        return 0
+    builtin_base = next(base for base in _SIZED if issubclass(cls, base))
+    return int(builtin_base.__len__(value))
+
+
+def _element_count(value: Any) -> int:
+    if issubclass(type(value), _SIZED):
+        return _length(value)
+    if issubclass(type(value), torch.Tensor):
+        return int(value.numel())
+    if type(value).__name__ == "ndarray":
+        return int(value.size)
+    return 0
+
+
+def _long_container_node(
+    value: Any, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
+) -> GraphNode | None:
+    """Summarize a long container that is unchanged since the setup or too large to walk.
+
+    Args:
+        value: The container.
+        baseline: The baseline of the walk.
+        baseline_index: The index of the container's node in the baseline, if any.
+        guesses: Collects assumptions about device values, as in ``walk``.
+
+    Returns:
+        A ``Kind.LONG`` node, or None if the container must be walked.
+    """
+    sample = sample_of(value)
+    label = label_of(type(value))
+    count = len(value)
+    if count <= MAX_LARGE_ITEMS and isinstance(sample[0], (torch.nn.Module, torch.nn.Parameter)):
+        return None
+    if not baseline.graph:
+        baseline.add_long_container(value)
+        return GraphNode(Kind.LONG, label, data=digest_of_container(value))
+    if baseline_index is not None and baseline.is_constant_container(value, guesses):
+        return GraphNode(Kind.LONG, label, data=baseline.graph[baseline_index].data)
+
+    if set(map(type, sample)) <= ATOMS:
+        fits = count <= MAX_ATOMS
+    else:
+        fits = count <= MAX_LARGE_ITEMS or (count <= MAX_ITEMS and _estimate_bytes(value) <= MAX_BYTES)
+    if fits:
+        return None
+    return GraphNode(Kind.LONG, label, data=digest_of_container(value))
+
+
+def _record_list_node(value: Any) -> GraphNode | None:
+    """Build a compact node for a list that starts with many unshared dicts of atoms. Return None for other values."""
+    if type(value) is not list or type(value[0]) is not dict:
+        return None
+
+    # Stop at the first item that something else references. A log can be very long, so all loops here run in C.
+    older = value[:-MAX_SHORT_LENGTH]
+    refcounts = map(sys.getrefcount, older)
+    unshared_count = len(list(itertools.takewhile(_UNSHARED_REFCOUNT.__ge__, refcounts)))
+    del older[unshared_count:]
+    if len(older) < 4 * MAX_SHORT_LENGTH or set(map(type, older)) != {dict}:
+        return None
+
+    keys = set().union(*older)
+    values = itertools.chain.from_iterable(map(dict.values, older))
+    if not set(map(type, itertools.chain(keys, values))) <= ATOMS:
+        return None
+    return GraphNode(Kind.OBJECT, "builtins:list", items=[Records(encode(older)), *value[len(older) :]])
+
+
+def _estimate_bytes(container: Any) -> int:
+    """Estimate the size of the tensors in a container."""
+    if not container:
+        return 0
+    sample = sample_of(container)[:: MAX_SHORT_LENGTH // 4]
+    size = sum(leaf.numel() * leaf.element_size() for leaf in nested_items(sample) if isinstance(leaf, torch.Tensor))
+    return int(size * len(container) // max(1, len(sample)))

@@ -1,0 +1,268 @@
+"""Keeps the strings of the program's setup out of stored graphs, because any of them may be a credential.
+
+A *withheld* string is stored as a placeholder with its digest. The next process's setup creates the string again, and
+``reveal`` puts it back. A placeholder that remains stands for a changed value, and is never written into the program.
+
+1. A string is withheld from the object or the variables that held it at the end of the setup. The loop's own strings,
+   and its copies elsewhere, are loop state, which no setup would create again.
+2. Paths are stored, because a resume must find the earlier outputs. So are strings shorter than ``MIN_CHARS``.
+3. If the name of a location or an environment variable suggests a credential, its value is withheld even if it is
+   short. From ``MIN_CHARS`` on, it is also withheld from loop state, and from within longer strings.
+
+So names only add protection. They never decide whether a difference is found.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import os
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+from lmres.autoresume.variables import nodes
+from lmres.autoresume.variables.nodes import IMMUTABLE, Graph, GraphNode, Kind, is_node
+
+MIN_CHARS = 8
+_MARK = "\0withheld "
+_PLACEHOLDER = re.compile(f"{_MARK}[0-9a-f]{{32}}\0")
+_CREDENTIAL_NAME = re.compile(
+    r"(?<![a-z])(token|secrets?|pass(word|wd|phrase)s?|credentials?|auth|authorization|cookies?"
+    r"|(api|access|secret|private|license|account|subscription)[-_]?keys?)(?![a-z])"
+)
+_CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
+_BYTES_ENCODING = "latin-1"
+_credentials: set[str] = set()
+"""The values that rule 3 has found in this process, so that messages omit them."""
+
+
+def is_withheld(value: object) -> bool:
+    """Return whether a value is a string or bytes with a placeholder."""
+    if type(value) is bytes:
+        return _MARK.encode() in value
+    return type(value) is str and _MARK in value
+
+
+def placeholder_of(text: str) -> str:
+    digest = hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=16, person=b"lmres")
+    return f"{_MARK}{digest.hexdigest()}\0"
+
+
+def suggests_credential(name: str) -> bool:
+    """Return whether the name of a variable, a key or a location suggests that its value is a credential."""
+    return _CREDENTIAL_NAME.search(_CAMEL_CASE.sub("_", name).lower()) is not None
+
+
+def must_not_be_shown(name: str, value: object) -> bool:
+    """Return whether a message must omit a value, because of its name or because it came from the environment."""
+    if type(value) is not str:
+        return False
+    from_environment = set(os.environ.values())
+    if suggests_credential(name) or value in from_environment:
+        return True
+    paths = _PathRecognizer()
+    parts = (text for text in from_environment | _credentials if len(text) >= MIN_CHARS and text in value)
+    return not all(map(paths.is_path, parts))
+
+
+class _PathRecognizer:
+    """Recognizes paths by their first component, which costs no access to the file system for each string."""
+
+    def __init__(self) -> None:
+        self._entries: dict[str, Collection[str]] = {}
+
+    def is_path(self, text: str) -> bool:
+        folder = "/" if text.startswith("/") else "."
+        first, separator, _ = text.lstrip("/").partition("/")
+        if separator and first in (".", "..", "~"):
+            return True
+        if folder not in self._entries:
+            self._entries[folder] = ()
+            with contextlib.suppress(OSError):  # the working directory may be deleted or unreadable
+                self._entries[folder] = set(os.listdir(folder))  # noqa: PTH208
+        return first in self._entries[folder]
+
+
+class SetupStrings:
+    """The strings to withhold from the graphs that have one baseline.
+
+    Args:
+        baseline: The graph at the end of the setup.
+        only_credentials: Whether to apply only rule 3, because ``baseline`` may contain loop state.
+    """
+
+    def __init__(self, baseline: Graph, *, only_credentials: bool = False) -> None:
+        paths = _PathRecognizer()
+        named = {text for text in _named_credentials(baseline) if text and not paths.is_path(text)}
+        self._credentials = {text: placeholder_of(text) for text in sorted(named) if len(text) >= MIN_CHARS}
+        _credentials.update(self._credentials)
+
+        self._by_owner: dict[int, dict[str, str]] = {}
+        """The placeholders of the strings that each node of the baseline holds, also in its tuples and scopes."""
+        for index, node in enumerate(baseline):
+            if index and node.kind in IMMUTABLE:
+                continue
+            texts = (text for member in _with_immutables(baseline, index) for text in _setup_texts(baseline[member]))
+            withheld = {
+                text: placeholder_of(text)
+                for text in texts
+                if text in named or not (only_credentials or len(text) < MIN_CHARS or paths.is_path(text))
+            }
+            if withheld:
+                self._by_owner[index] = withheld
+
+        # A generator may have begun in the first iteration. Only the strings that it was given are from the setup.
+        generators = {index for index in self._by_owner if baseline[index].kind is Kind.GENERATOR}
+        given = named.union(*(texts for index, texts in self._by_owner.items() if index not in generators))
+        for index in generators:
+            self._by_owner[index] = {text: each for text, each in self._by_owner[index].items() if text in given}
+
+    def encode(self, graph: Graph, *, is_baseline: bool = False) -> bytes:
+        """Serialize a graph, or the baseline itself, with placeholders."""
+        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+        encoded = nodes.encode(concealed)
+        if self._conceal_credentials(concealed, encoded):
+            return nodes.encode(concealed)
+        return encoded
+
+    def conceal(self, graph: Graph, *, is_baseline: bool = False) -> Graph:
+        """Return a copy of a graph, or of the baseline itself, with placeholders."""
+        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+        if self._credentials:
+            self._conceal_credentials(concealed, nodes.encode(concealed))
+        return concealed
+
+    def _conceal_by_owner(self, graph: Graph, *, is_baseline: bool) -> Graph:
+        concealed = list(graph)
+        for index, node in enumerate(graph):
+            owner = index if is_baseline or not index else node.first
+            if owner in self._by_owner:
+                self._conceal_in_owner(concealed, index, self._by_owner[owner])
+        return concealed
+
+    def _conceal_credentials(self, graph: Graph, encoded: bytes) -> bool:
+        """Apply rule 3 in place, and return whether the graph had a credential. ``encoded`` is its serialization."""
+        # A search of the bytes is much faster than one of each string, and normally finds nothing.
+        present = [text for text in self._credentials if text.encode(errors="surrogatepass") in encoded]
+        if not present:
+            return False
+        pattern = re.compile("|".join(map(re.escape, sorted(present, key=len, reverse=True))))
+        for index, node in enumerate(graph):
+            graph[index] = copy.copy(node)
+            _map_texts(graph[index], lambda text: pattern.sub(self._placeholder_of_match, text))
+        return True
+
+    def _placeholder_of_match(self, match: re.Match[str]) -> str:
+        return self._credentials[match[0]]
+
+    @staticmethod
+    def _conceal_in_owner(graph: Graph, owner: int, placeholders: dict[str, str]) -> None:
+        for index in _with_immutables(graph, owner):
+            node = copy.copy(graph[index])
+            keys = node.keys
+            _map_texts(node, lambda text: placeholders.get(text, text))
+            node.keys = keys
+            graph[index] = node
+
+
+def _with_immutables(graph: Graph, owner: int) -> list[int]:
+    """Return a node's index, and those of the tuples, values and scopes that are reachable through no other kind."""
+    found = [owner]
+    seen = {owner}
+    for index in found:  # the list grows during the iteration
+        node = graph[index]
+        for part in (*node.values, *node.items):
+            if is_node(part) and graph[part[0]].kind in IMMUTABLE and part[0] not in seen:
+                seen.add(part[0])
+                found.append(part[0])
+    return found
+
+
+def _setup_texts(node: GraphNode) -> Iterator[str]:
+    """Yield the strings and bytes of a baseline's node, except those that a running loop has assigned."""
+    if node.kind is Kind.VALUE and node.label == "bytes":
+        yield node.data.decode(_BYTES_ENCODING)
+    loop_variables = node.data if node.kind is Kind.SCOPE and node.data else ()
+    from_setup = (value for name, value in zip(node.names, node.values, strict=True) if name not in loop_variables)
+    yield from (part for part in (*from_setup, *node.items) if type(part) is str)
+
+
+def _named_credentials(baseline: Graph) -> Iterator[str]:
+    """Yield the strings under a name that suggests a credential, in the environment and in a baseline."""
+    yield from (value for name, value in os.environ.items() if suggests_credential(name) or name.endswith("_KEY"))
+    is_credential: dict[object, bool] = {}  # a model repeats a few names many times
+    for node in baseline:
+        loop_variables = node.data if node.kind is Kind.SCOPE and node.data else ()
+        for name, part in (*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items, strict=False)):
+            if type(name) is not str or name in loop_variables:
+                continue
+            if name not in is_credential:
+                is_credential[name] = suggests_credential(name)
+            if not is_credential[name]:
+                continue
+            if type(part) is str:
+                yield part
+            elif is_node(part) and (baseline[part[0]].is_plain or baseline[part[0]].kind in (Kind.TUPLE, Kind.VALUE)):
+                yield from _setup_texts(baseline[part[0]])
+
+
+def _map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
+    """Replace each string in a node with the result of ``convert``. The node's lists are replaced, not modified."""
+
+    def converted(parts: Sequence[Any]) -> Sequence[Any]:
+        if str not in map(type, parts):
+            return parts
+        return [convert(part) if type(part) is str else part for part in parts]
+
+    node.values = converted(node.values)
+    node.items = converted(node.items)
+    if node.keys:
+        node.keys = converted(node.keys)
+    if node.kind is not Kind.VALUE:
+        return
+    if node.label == "str":
+        node.data = convert(node.data)
+    elif node.label == "bytes":
+        node.data = convert(node.data.decode(_BYTES_ENCODING)).encode(_BYTES_ENCODING, errors="replace")
+    elif node.label == "Records":
+        records = nodes.decode(node.data, list[dict[Any, Any]])
+        node.data = nodes.encode([dict(zip(record, converted([*record.values()]), strict=True)) for record in records])
+
+
+def has_placeholders(graph: Graph) -> bool:
+    return _MARK.encode() in nodes.encode(graph)
+
+
+def strings_in(graph: Graph) -> set[str]:
+    """Return the strings and bytes of a live graph, and the values of the environment variables."""
+    found = set(os.environ.values())
+    for node in graph:
+        found.update(part for part in (*node.values, *node.items, *(node.keys or ())) if type(part) is str)
+        if node.kind is Kind.VALUE and node.label == "bytes":
+            found.add(node.data.decode(_BYTES_ENCODING))
+    return found
+
+
+def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -> bool:
+    """Replace placeholders in place with the strings that this process has. Return whether there were any.
+
+    Args:
+        graphs: The stored graphs.
+        find_strings: Returns the candidates. It is called only if there is a placeholder.
+    """
+    pending = list(filter(has_placeholders, graphs))
+    if not pending:
+        return False
+    known = {placeholder_of(text): text for text in find_strings()}
+
+    def revealed(text: str) -> str:
+        if _MARK not in text:
+            return text
+        return _PLACEHOLDER.sub(lambda match: known.get(match[0], match[0]), text)
+
+    for graph in pending:
+        for node in graph:
+            _map_texts(node, revealed)
+    return True
