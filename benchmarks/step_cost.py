@@ -80,6 +80,7 @@ PARTS = {
     "no detection": "detection: {enabled: false}\n",
     "no capture": "checkpoint: {enabled: false}\n",
     "no pinning": "workers: {code: disk}\n",
+    "declared": "workers: {resume: declared}\n",
     "quorum": "mode: quorum\n",
     "no policy": None,
 }

@@ -41,7 +41,7 @@ def write(source: Path, scratch: Path, files: Path) -> None:
             print(ends_of_logs(cluster.folder))
     for folder in sorted(files.glob("durable/*/step-*"))[:-1]:  # the early one, for replay
         shutil.rmtree(folder)
-    if (source / "lmres" / "adapters" / "enabled").exists():
+    if any(source.glob("lmres/*/enabled")):
         command = [sys.executable, str(PROGRAMS / "enabled.py"), str(files / "enabled")]
         subprocess.run(command, env={**os.environ, **env}, check=True, timeout=60)
 

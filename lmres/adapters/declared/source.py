@@ -93,7 +93,7 @@ class DeclaredSource(SnapshotSource):
         is_boundary_pending = engine.step_state.last_optimizer is not None and engine.phase == "live"
         if is_boundary_pending and not self.batch_start.has_mark:
             self._guard.run(self.batch_start.mark, Activity.SNAPSHOTS)
-            engine.allow_capture_at_forward(self.batch_start.has_mark and INFERRED_FORWARDS_KEY not in engine.learned)
+            engine.allow_capture_at_forward(INFERRED_FORWARDS_KEY not in engine.learned and self.batch_start.has_mark)
 
     def training_state(self, capture_point: CapturePoint, assumptions: list[DeviceAssumption] | None) -> TrainingState:
         _, arguments = capture_point

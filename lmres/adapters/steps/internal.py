@@ -28,10 +28,10 @@ class _InternalScope:
         limit: The time limit that ``InternalCode.guarded`` applies to internal code.
     """
 
-    __slots__ = ("_engine", "limit", "on_change")
+    __slots__ = ("_owner", "limit", "on_change")
 
-    def __init__(self, engine: InternalCode, limit: AbstractContextManager[None]) -> None:
-        self._engine = engine
+    def __init__(self, owner: InternalCode, limit: AbstractContextManager[None]) -> None:
+        self._owner = owner
         self.limit = limit
         self.on_change: Callable[[], None] | None = None
 
@@ -41,13 +41,13 @@ class _InternalScope:
 
     def __enter__(self) -> None:
         if threading.get_ident() == training_thread.ident:
-            self._engine.inside += 1
+            self._owner.inside += 1
             if self.on_change is not None:
                 self.on_change()
 
     def __exit__(self, *error: object) -> None:
         if threading.get_ident() == training_thread.ident:
-            self._engine.inside -= 1
+            self._owner.inside -= 1
             if self.on_change is not None:
                 self.on_change()
 

@@ -387,7 +387,7 @@ class NodeFaults:
     def on_detected(self, worker: WorkerProcess, fault: FaultDetected) -> None:
         """Report a fault that a detector in the worker has found on its rank."""
         identity = worker.identity
-        failure_class = next((known for known in FAILURE_CLASSES if known == fault.failure_class), "unknown")
+        failure_class = fault.failure_class if fault.failure_class in FAILURE_CLASSES else "unknown"
         cause = replace(
             self._context.make_cause(failure_class, fault.detail),
             rank=identity.rank,

@@ -20,8 +20,9 @@ IMPORTED = (PROMPT_STATUS, "tests.e2e.kit.core_only", "torchdata.stateful_datalo
 def job(folder, files, program):
     durable = json.dumps({"directory": str(files), "interval_steps": 1000})
     policy = f"workers: {{resume: declared, code: disk}}\ncheckpoint: {{durable: {durable}}}\n"
+    policy += "recovery: {node_strikes: 9}\n"
     settings = {"python": str(PYTHON), "imported": IMPORTED, "run_id": "chain", "max_restarts": 9}
-    with running(folder, *program, policy=policy, env={"STEP_S": "0.4"}, **settings) as run:
+    with running(folder, *program, policy=policy, env={"STEP_S": "0.2"}, **settings) as run:
         yield Story(run.cluster, run.reference, run.folder)
 
 
@@ -33,7 +34,7 @@ def test_a_killed_worker_a_nan_a_lost_host_and_a_preemption(tmp_path, monkeypatc
             pytest.skip(reason)
         for name, value in {**ON_DEVICE, "FAKECUDA_SEED": "1", "FAKECUDA_NOISE": "0"}.items():
             monkeypatch.setenv(name, value)
-    program = ("own_trainer.py", "--steps=80", "--characters=20000", *["--ddp"] * (layout == "ddp"))
+    program = ("own_trainer.py", "--steps=120", "--characters=20000", *["--ddp"] * (layout == "ddp"))
 
     with job(tmp_path / "first", tmp_path / "files", program) as first:
         a, b, s = first.begin("a", "b", "s")

@@ -1,4 +1,4 @@
-"""The cost of a quiet step, as counts. See "What it costs" in ``lmres/autoresume/program/README.md``."""
+"""The cost of a quiet step, as counts. See "The path of a step" in ``lmres/adapters/README.md``."""
 
 import json
 from pathlib import Path

@@ -56,7 +56,8 @@ def test_the_check_finds_a_patch(line):
 
 
 def test_no_other_module_of_a_worker_patches():
-    files = [file for part in ("adapters", "quorum") for file in (ROOT / "lmres" / part).rglob("*.py")]
+    parts = ("adapters", "autoresume", "quorum")
+    files = [file for part in parts for file in (ROOT / "lmres" / part).rglob("*.py")]
     files = [file for file in files if "interpose" not in file.parent.name and not str(file).endswith(OF_FORK_SERVER)]
     found = [(file.name, line) for file in files for line in patching_lines(file.read_text())]
     assert [each for each in found if each[0] != "program_group.py"] == []  # that one fills a class of its own

@@ -6,6 +6,7 @@ import os
 import torch
 from common import FEATURES, net, pace
 
+torch.manual_seed(int(os.environ["RANK"]))  # equal replicas would be compared
 model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 for step in itertools.count(1):
