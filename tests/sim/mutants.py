@@ -23,14 +23,19 @@ from lmres.rendezvous.protocol.planner import (
     blame,
     decisions,
     fallback,
+    final_files,
     hang_reports,
     ordering,
     planning,
     preemption,
+    recovery,
     vacancies,
 )
 from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
+from lmres.rendezvous.protocol.planner import (
+    rules as recovery_rules,
+)
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import StoreView
@@ -41,7 +46,7 @@ from lmres.store.api import Compare, Get, Txn
 Patch = Callable[[], Any]
 _observe, _seen, _choose = LeaseTable.observe, LeaseTable.last_seen, resuming.choose_restore_step
 _localize, _witnesses = localize, blame.observed_faults
-_run_on = deciding._decide_healthy
+_run_on = recovery._decide_healthy
 _shutdown, _with_files = preemption.pending_shutdown, preemption.with_checkpoint
 _create, _decide, _observed, _outcome = (
     StoreCache.compare_and_set,
@@ -316,6 +321,16 @@ def _rehearse_anywhere(rules: Any, head: Any) -> Any:
         return _run_on(rules, head)
 
 
+@contextmanager
+def _nothing_set_aside() -> Iterator[None]:
+    """Neither a stop plan nor a restart sets a snapshot aside."""
+    with (
+        mock.patch.object(final_files, "key_to_set_aside", lambda newest, state: None),
+        mock.patch.object(recovery_rules, "key_to_set_aside", lambda newest, state: None),
+    ):
+        yield
+
+
 MUTANTS: dict[str, Patch] = {
     "one_ends_the_job": _replaced(preemption, "pending_shutdown", _one_ends_the_job),
     "writer_forgotten": _replaced(preemption, "with_checkpoint", _writer_forgotten),
@@ -343,10 +358,10 @@ MUTANTS: dict[str, Patch] = {
     "safe_snapshot_overwritten": _replaced(GroupVerdict, "is_reusable", _own_buffer_only),
     "resume_tried_for_ever": _replaced(fallback, "resume_failed", lambda *_, **__: False),
     "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
-    "state_not_set_aside": _replaced(deciding, "_key_to_set_aside", lambda newest, state: None),
-    "silence_means_no_state": _replaced(deciding, "incomplete_inventories", lambda view, known: {}),
+    "state_not_set_aside": _nothing_set_aside,
+    "silence_means_no_state": _replaced(recovery_rules, "incomplete_inventories", lambda view, known: {}),
     "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
-    "rehearsal_without_pause": _replaced(deciding, "_decide_healthy", _rehearse_anywhere),
+    "rehearsal_without_pause": _replaced(recovery, "_decide_healthy", _rehearse_anywhere),
     "plan_without_compare": _replaced(StoreCache, "compare_and_set", _create_blindly),
     "plan_after_separate_look": _replaced(StoreCache, "compare_and_set", _create_after_look),
     "end_and_plan_not_exclusive": _replaced(StoreCache, "compare_and_set", _create_alone),

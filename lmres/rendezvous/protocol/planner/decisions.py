@@ -1,4 +1,4 @@
-"""The planner's input (``PlannerContext``) and result (``Decision``). The rules are in ``decide.py``."""
+"""The planner's input (``PlannerContext``) and result (``Decision``). ``decide.py`` applies the rules."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,6 +1,6 @@
 """Build ``Plan`` records: the slot assignment, the snapshot to restore, and the reason shown to the user.
 
-``decide.py`` analyzes the failure. The only decision made here is how long to wait for more evidence.
+``recovery.py`` analyzes the failure. The only decision made here is how long to wait for more evidence.
 """
 
 import hashlib

@@ -19,14 +19,6 @@ from lmres.rendezvous.protocol.groups import (
 )
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, format_names
 from lmres.rendezvous.protocol.planner import blame, preemption, trials
-from lmres.rendezvous.protocol.planner.decide import (
-    STANDBY_WAIT,
-    RecoveryRules,
-    handle_no_standby,
-    plan_restart,
-    plan_shutdown,
-    recover,
-)
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.planning import (
     RecoveryCase,
@@ -34,7 +26,10 @@ from lmres.rendezvous.protocol.planner.planning import (
     merge_group_plans,
     recovery_plan,
 )
+from lmres.rendezvous.protocol.planner.recovery import recover
 from lmres.rendezvous.protocol.planner.resume import ResumePoint
+from lmres.rendezvous.protocol.planner.rules import STANDBY_WAIT, RecoveryRules, handle_no_standby, plan_restart
+from lmres.rendezvous.protocol.planner.shutdown import plan_shutdown
 from lmres.rendezvous.protocol.planner.vacancies import (
     SlotChanges,
     Vacancy,

@@ -17,7 +17,6 @@ from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import all_slots_live, group_of
 from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner import blame, hang_reports, preemption, restarts, trials, update_wait, updates
-from lmres.rendezvous.protocol.planner.decide import diagnose_hang, wait_to_leave
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.planning import (
     case_without_failure,
@@ -25,6 +24,7 @@ from lmres.rendezvous.protocol.planner.planning import (
     recovery_plan,
     with_resume_point,
 )
+from lmres.rendezvous.protocol.planner.recovery import diagnose_hang
 from lmres.rendezvous.protocol.planner.replica_rules import (
     FROZEN,
     Decisions,
@@ -37,6 +37,7 @@ from lmres.rendezvous.protocol.planner.replica_rules import (
     vacate_slots,
     wait_for_all,
 )
+from lmres.rendezvous.protocol.planner.shutdown import wait_to_leave
 from lmres.rendezvous.protocol.planner.vacancies import assign_standbys, empty_slot, find_vacancies
 from lmres.rendezvous.protocol.records import AwaitingUpdate, Done, Update
 

@@ -1,6 +1,6 @@
 """Plan for all replica groups of a run.
 
-``decide.py`` has the rules for a single group. This module adds the rules between groups for ``mode: quorum``:
+``decide.py`` decides for a single group. This module adds the rules between groups for ``mode: quorum``:
 
 - Each group restarts independently, without stopping the others. A standby goes to only one group, and groups with a
   missing node have priority.
@@ -45,24 +45,16 @@ from lmres.rendezvous.protocol.planner import (
     update_wait,
     updates,
 )
-from lmres.rendezvous.protocol.planner.decide import (
-    decide,
-    may_pause,
-    plan_final_checkpoint,
-    plan_start,
-    recover,
-    refuse_to_resume,
-    select_initial_nodes,
-    success_record,
-    wait_to_leave,
-)
+from lmres.rendezvous.protocol.planner.decide import decide
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.fallback import is_state_mismatch
+from lmres.rendezvous.protocol.planner.final_files import plan_final_checkpoint, success_record
 from lmres.rendezvous.protocol.planner.planning import (
     active_nodes,
     case_without_failure,
     merge_group_plans,
 )
+from lmres.rendezvous.protocol.planner.recovery import recover
 from lmres.rendezvous.protocol.planner.replica_rules import (
     FROZEN,
     Decisions,
@@ -77,6 +69,9 @@ from lmres.rendezvous.protocol.planner.replica_rules import (
     wait_for_all,
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.planner.shutdown import may_pause, wait_to_leave
+from lmres.rendezvous.protocol.planner.start import plan_start, select_initial_nodes
+from lmres.rendezvous.protocol.planner.start_errors import refuse_to_resume
 from lmres.rendezvous.protocol.planner.vacancies import (
     Vacancy,
     empty_slot,
