@@ -7,7 +7,7 @@ If nothing is wrong, a planned restart may be due: a rollback, a rehearsal or a 
 code update (``updates.py``).
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import Plan, format_names
@@ -25,9 +25,32 @@ from lmres.rendezvous.protocol.planner import (
 )
 from lmres.rendezvous.protocol.planner.decisions import Decision, Wait
 from lmres.rendezvous.protocol.planner.failures import handle_failure, handle_numerical_fault
+from lmres.rendezvous.protocol.planner.planning import RecoveryCase
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
 from lmres.rendezvous.protocol.planner.update_outcomes import end_trial
+from lmres.rendezvous.protocol.planner.vacancies import Vacancy
 from lmres.rendezvous.protocol.records import Rehearsal, Rollback
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Problems:
+    """What is wrong with the current generation.
+
+    Attributes:
+        faults: The observed faults.
+        vacant: All slots that need another node.
+        to_fill: The vacant slots that are a reason to restart.
+        has_alarm: Whether an agent has raised a hang alarm on which the run must act.
+    """
+
+    faults: list[blame.ObservedFault]
+    vacant: list[Vacancy]
+    to_fill: list[Vacancy]
+    has_alarm: bool
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.faults or self.to_fill or self.has_alarm)
 
 
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
@@ -41,81 +64,142 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
         done: The nodes whose workers have all exited with code 0.
     """
     view = rules.view
-    observed = rules.observed
     newest = numerical_faults.with_retry_outcome(view, newest)
-    faults = blame.observed_faults(view, newest, done) + blame.late_node_faults(view, newest, observed.late)
     is_trial = view.open_trial() is not None
+    problems = _find_problems(rules, newest, done, is_trial=is_trial)
+    checked = _check_alarm(rules, newest, problems)
+    if isinstance(checked, Wait):
+        return checked
+    problems = checked
+
+    if is_trial:  # planned restarts wait for the end of the trial
+        problems = replace(problems, to_fill=[v for v in problems.to_fill if v.hard or v.is_leaving])
+        if problems.is_empty:
+            return trials.accept_or_wait(view, newest)
+    elif (requested := _plan_requested_restart(rules, newest, problems)) is not None:
+        return requested
+    if problems.is_empty:
+        return _decide_healthy(rules, newest)
+
+    diagnosed = _add_hang_diagnosis(rules, newest, problems)
+    if isinstance(diagnosed, Wait):
+        return diagnosed
+    if wait := _wait_for_heartbeats(rules, newest, diagnosed):
+        return wait
+    case = _build_case(rules, newest, diagnosed)
+    if isinstance(case, Wait):
+        return case
+
+    if is_trial:
+        return end_trial(rules, newest, case)
+    if case.first_fault is not None and case.first_fault.cause.trouble:
+        return handle_numerical_fault(rules, newest, case, case.first_fault.cause.trouble)
+    return handle_failure(rules, newest, case)
+
+
+def _find_problems(rules: RecoveryRules, newest: Plan, done: frozenset[str], *, is_trial: bool) -> _Problems:
+    """Collect the faults, the vacant slots and the hang alarm from the records.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        done: The nodes whose workers have all exited with code 0.
+        is_trial: Whether a new code version is on trial.
+    """
+    view = rules.view
+    faults = blame.observed_faults(view, newest, done) + blame.late_node_faults(view, newest, rules.observed.late)
     if is_trial:
         faults += trials.reported_faults(view, newest)
     vacant = vacancies.find_vacancies(view, newest, faults)
-    to_fill = [v for v in vacant if v.node.node_id not in done]
-    has_alarm = rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None
+    return _Problems(
+        faults=faults,
+        vacant=vacant,
+        to_fill=[v for v in vacant if v.node.node_id not in done],
+        has_alarm=rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None,
+    )
 
-    if has_alarm and hang_reports.is_report_only(view, newest):
-        has_alarm = False
-        if not faults and not to_fill and isinstance(asked := diagnose_hang(rules, newest, is_ambiguous=False), Wait):
+
+def _check_alarm(rules: RecoveryRules, newest: Plan, problems: _Problems) -> Wait | _Problems:
+    """Drop a hang alarm that is only reported, and wait if it is too early to act on one."""
+    if not problems.has_alarm:
+        return problems
+    if hang_reports.is_report_only(rules.view, newest):
+        problems = replace(problems, has_alarm=False)
+        if problems.is_empty and isinstance(asked := diagnose_hang(rules, newest, is_ambiguous=False), Wait):
             return asked  # the report needs the stacks of all workers
-    if has_alarm and observed.awaited and not faults:
-        return Wait(
-            reason=f"waiting for a heartbeat from {format_names(sorted(observed.awaited))}: there is no snapshot yet"
-        )
-    if is_trial:  # planned restarts wait for the end of the trial
-        to_fill = [v for v in to_fill if v.hard or v.is_leaving]
-        if not faults and not to_fill and not has_alarm:
-            return trials.accept_or_wait(view, newest)
-    elif view.formed(newest.generation) is not None:
-        request = restarts.pending_request(view, Rollback)
-        if request is not None and not faults and not has_alarm and not any(v.hard for v in to_fill):
-            return restarts.roll_back(rules, newest, request)
-        update = updates.pending_update(view)
-        is_disturbed = faults or has_alarm or any(v.hard or v.is_leaving for v in to_fill)
-        if update is not None and not is_disturbed and observed.step > newest.recovery_step:
-            return updates.update(rules, newest, update)
-    if not faults and not to_fill and not has_alarm:
-        return _decide_healthy(rules, newest)
+    elif rules.observed.awaited and not problems.faults:
+        names = format_names(sorted(rules.observed.awaited))
+        return Wait(reason=f"waiting for a heartbeat from {names}: there is no snapshot yet")
+    return problems
 
-    first_fault = blame.first_cause(faults)
+
+def _plan_requested_restart(rules: RecoveryRules, newest: Plan, problems: _Problems) -> Decision | None:
+    """Plan the rollback or the code update that an operator has requested, unless a failure comes first."""
+    view = rules.view
+    has_failed = problems.faults or problems.has_alarm or any(v.hard for v in problems.to_fill)
+    if has_failed or view.formed(newest.generation) is None:
+        return None
+    if (request := restarts.pending_request(view, Rollback)) is not None:
+        return restarts.roll_back(rules, newest, request)
+
+    update = updates.pending_update(view)
+    is_leaving = any(v.is_leaving for v in problems.to_fill)
+    if update is not None and not is_leaving and rules.observed.step > newest.recovery_step:
+        return updates.update(rules, newest, update)
+    return None
+
+
+def _add_hang_diagnosis(rules: RecoveryRules, newest: Plan, problems: _Problems) -> Wait | _Problems:
+    """Add the fault that the workers' progress reports show, if there is only an alarm or ambiguous evidence."""
+    first_fault = blame.first_cause(problems.faults)
     is_ambiguous = first_fault is not None and first_fault.weight != "primary"
-    if (has_alarm and first_fault is None) or (rules.is_monitored and is_ambiguous):
-        hang_faults = diagnose_hang(rules, newest, is_ambiguous=is_ambiguous)
-        if isinstance(hang_faults, Wait):
-            return hang_faults
-        faults += hang_faults
-        first_fault = blame.first_cause(faults)
-        if not faults and not to_fill:
-            return Wait(reason=f"generation {newest.generation} is running; a rank is slow, but is not considered hung")
+    is_needed = (problems.has_alarm and first_fault is None) or (rules.is_monitored and is_ambiguous)
+    if not is_needed:
+        return problems
 
-    unconfirmed = observed.unconfirmed - {v.node.node_id for v in vacant if v.hard}
+    hang_faults = diagnose_hang(rules, newest, is_ambiguous=is_ambiguous)
+    if isinstance(hang_faults, Wait):
+        return hang_faults
+    faults = problems.faults + hang_faults
+    if not faults and not problems.to_fill:
+        return Wait(reason=f"generation {newest.generation} is running; a rank is slow, but is not considered hung")
+    return replace(problems, faults=faults)
+
+
+def _wait_for_heartbeats(rules: RecoveryRules, newest: Plan, problems: _Problems) -> Wait | None:
+    """Wait for the nodes that may have been lost too, so that one failure results in one plan."""
+    observed = rules.observed
+    first_fault = blame.first_cause(problems.faults)
+    unconfirmed = observed.unconfirmed - {v.node.node_id for v in problems.vacant if v.hard}
     if first_fault is not None and first_fault.weight != "primary" and unconfirmed:
         names = format_names(sorted(unconfirmed))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat from {names}", freeze=True)
-    if silent_neighbours := vacancies.silent_neighbours(view, newest, to_fill, observed.silent):
+    if silent_neighbours := vacancies.silent_neighbours(rules.view, newest, problems.to_fill, observed.silent):
         reason = (
             f"a node was lost; waiting for a heartbeat from {', '.join(silent_neighbours)}, in the same failure domain"
         )
         return Wait(reason=reason, freeze=True)
+    return None
 
+
+def _build_case(rules: RecoveryRules, newest: Plan, problems: _Problems) -> Wait | RecoveryCase:
+    """Combine the evidence with the resume point, after waiting for the inventories on which that depends."""
+    faults = problems.faults
     # The evidence is not final if it consists only of late nodes, which may still become ready.
     is_final = any(w.fit or w.slot is not None for w in faults)
     if is_final:
-        silent_standbys = observed.silent - {n.node_id for n in newest.active}
+        silent_standbys = rules.observed.silent - {n.node_id for n in newest.active}
         if wait := rules.wait_for_inventories(silent_standbys):
             return wait
     state = rules.resume_point(newest, newest.active)
-    if is_final:
-        wait = rules.wait_for_checkpoint_scan(newest, state)
-        if wait is not None:
-            return wait
+    if is_final and (wait := rules.wait_for_checkpoint_scan(newest, state)):
+        return wait
 
-    case = planning.case_without_failure(newest, observed.generation_ms, state, vacant)
-    case = replace(
+    first_fault = blame.first_cause(faults)
+    case = planning.case_without_failure(newest, rules.observed.generation_ms, state, problems.vacant)
+    return replace(
         case, first_fault=first_fault, is_final=is_final, is_conclusive=blame.is_conclusive(first_fault, faults)
     )
-    if is_trial:
-        return end_trial(rules, newest, case)
-    if first_fault is not None and first_fault.cause.trouble:
-        return handle_numerical_fault(rules, newest, case, first_fault.cause.trouble)
-    return handle_failure(rules, newest, case)
 
 
 def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
