@@ -55,8 +55,7 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         log.warning("policy %s: %s", options.policy_path, note)
     if POLL_KEY in parameters.config:
         log.warning("ignoring %s: agents do not poll, the store notifies them of changes", POLL_KEY)
-    store_type = str(parameters.config.get("store_type")).lower()
-    is_file_store = store_type == "file" and options.endpoint != parameters.endpoint
+    is_file_store = options.endpoint != parameters.endpoint  # only a path is replaced by another endpoint
     if is_file_store and options.max_nodes > 1:
         log.warning(
             "store_type=file connects only the agents of this host; agents on other hosts would train separately and "

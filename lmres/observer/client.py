@@ -40,6 +40,7 @@ from lmres.rendezvous.protocol.store_cache import REPORT_PAGE_SIZE
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Compare, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
+from lmres.store.backends.table import type_of
 from lmres.system.formatting import join_truncated
 
 TIMEOUT_MS = 5_000
@@ -95,9 +96,9 @@ class RunAddress:
 
     @property
     def store_host(self) -> str | None:
-        """The host that runs the TCP store, or None for etcd."""
+        """The host that runs the only copy of the store, or None if no agent does."""
         store = self.store
-        if store.type == "tcp":
+        if type_of(store).is_hosted_by_one_agent:
             return store.endpoints[0][0]
         return None
 

@@ -17,7 +17,9 @@ from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choos
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.run_ids import checkpoint_modes, derived_id, explicit_id
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
+from lmres.prefix.torch_backends import is_etcd_backend
 from lmres.rendezvous.options import BACKEND, DEFAULT_POLICY, RDZV_CONF_KEYS, policy_file
+from lmres.store.backends.table import CLUSTER_TYPE, DEFAULT_TYPE, requested_type
 from lmres.system.auth import NO_SECRET
 from lmres.system.formatting import pluralize
 from lmres.system.storage_url import is_url
@@ -145,9 +147,12 @@ def _store_conf(command: LaunchCommand, job: Job, size: GroupSize, endpoint: str
         endpoint: The chosen store endpoint, or etcd endpoints separated by semicolons.
     """
     conf = {}
-    requests_etcd = command.backend.startswith("etcd") or command.conf.get("store_type") == "etcd"
-    if ";" in endpoint or requests_etcd:
-        conf["store_type"] = "etcd"
+    store_type = requested_type(command.conf)
+    has_store_service = is_etcd_backend(command.backend) or (
+        store_type is not None and not store_type.is_hosted_by_one_agent
+    )
+    if ";" in endpoint or has_store_service:
+        conf["store_type"] = command.conf.get("store_type", CLUSTER_TYPE.name)
     elif command.is_master:
         conf["is_host"] = "true"
 
@@ -160,10 +165,10 @@ def _store_conf(command: LaunchCommand, job: Job, size: GroupSize, endpoint: str
 
     if not command.endpoint and size.total > 1:
         conf["master_port"] = str(job.port)
-    elif command.port is not None and not requests_etcd:
+    elif command.port is not None and not has_store_service:
         conf["master_port"] = str(command.port)
 
-    is_shared_service = requests_etcd or ";" in command.endpoint
+    is_shared_service = has_store_service or ";" in command.endpoint
     if command.run_id or not is_shared_service:  # on a shared store, only a run id distinguishes unrelated jobs
         conf["launch_group"] = hashlib.sha256(os.fsencode(command.run_id)).hexdigest()[:8]
     return conf
@@ -204,7 +209,7 @@ def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str
         name,
         hosts,
         pluralize(standbys, "standby"),
-        f"store {conf.get('store_type', 'tcp')} at {rendezvous.endpoint}",
+        f"store {conf.get('store_type', DEFAULT_TYPE.name)} at {rendezvous.endpoint}",
         f"policy {_policy_path(conf)}",
         f"checkpoints in {rendezvous.directory}" if rendezvous.directory else "no checkpoint directory",
         restarts,

@@ -4,20 +4,21 @@ The training group consists of the nodes that the command would have used withou
 """
 
 import os
-import shutil
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from lmres.errors import ConfigError
 from lmres.policy.schema import Policy
 from lmres.prefix.command import LaunchCommand, split_endpoint
 from lmres.prefix.scheduler import Job
+from lmres.prefix.torch_backends import is_etcd_backend
 from lmres.rendezvous.options import BACKEND, DEFAULT_PORT
 from lmres.store.address import join_host_port
+from lmres.store.backends.table import CLUSTER_TYPE, requested_type
 from lmres.system.addresses import default_node_id, free_port, is_loopback_host
 from lmres.system.advice import option_names
 from lmres.system.formatting import pluralize
 
-ETCD_MEMBERS = 3
 _ANY_ADDRESS = ("0.0.0.0", "::")
 
 
@@ -97,7 +98,8 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
     Raises:
         ConfigError: If the run has several nodes, and neither the command nor the scheduler names a host.
     """
-    if ";" in command.endpoint or command.conf.get("store_type") == "file":
+    store_type = requested_type(command.conf)
+    if ";" in command.endpoint or (store_type is not None and store_type.has_path_endpoint):
         return command.endpoint
 
     host, port = split_endpoint(command.endpoint)
@@ -116,8 +118,9 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
     elif host in _ANY_ADDRESS:
         endpoint = join_host_port("127.0.0.1", port or DEFAULT_PORT)
 
-    if _can_embed_etcd(command, job, total) and job.has_host(host):
-        return ";".join(join_host_port(member, port or job.port) for member in job.hosts[:ETCD_MEMBERS])
+    members = _cluster_hosts(command, job, total)
+    if members and job.has_host(host):
+        return ";".join(join_host_port(member, port or job.port) for member in members)
     return endpoint
 
 
@@ -135,8 +138,8 @@ def standby_endpoint(command: LaunchCommand, job: Job, endpoint: str) -> str | N
     Returns:
         The new endpoint. None if the user has placed the store, or the name of the last pod is unknown.
     """
-    is_tcp = command.conf.get("store_type", "tcp") == "tcp" and not command.backend.startswith("etcd")
-    if job.scheduler != "Kubeflow" or not is_tcp or "is_host" in command.conf or len(job.hosts) != job.count:
+    is_movable = is_hosted_at_endpoint(command.conf) and not is_etcd_backend(command.backend)
+    if job.scheduler != "Kubeflow" or not is_movable or "is_host" in command.conf or len(job.hosts) != job.count:
         return None
 
     host, port = split_endpoint(endpoint)
@@ -148,11 +151,20 @@ def standby_endpoint(command: LaunchCommand, job: Job, endpoint: str) -> str | N
     return join_host_port(job.hosts[-1], port or DEFAULT_PORT)
 
 
-def _can_embed_etcd(command: LaunchCommand, job: Job, total: int) -> bool:
-    """Return whether the run can host its own etcd cluster, and the command's store settings allow that."""
-    if command.conf.get("store_type", "etcd") != "etcd" or "is_host" in command.conf:
-        return False
-    return ETCD_MEMBERS <= len(job.hosts) <= job.count <= total and shutil.which("etcd") is not None
+def is_hosted_at_endpoint(conf: Mapping[str, str]) -> bool:
+    """Return whether, with this ``--rdzv-conf``, one agent runs the store on the host that the endpoint names."""
+    store_type = requested_type(conf)
+    return store_type is not None and store_type.is_hosted_by_one_agent and not store_type.has_path_endpoint
+
+
+def _cluster_hosts(command: LaunchCommand, job: Job, total: int) -> Sequence[str]:
+    """Return the hosts for the run's own store cluster, or none if the job or the store settings rule that out."""
+    store_type = requested_type(command.conf, default=CLUSTER_TYPE)
+    if store_type is None or "is_host" in command.conf:
+        return ()
+    if store_type.cluster_size <= len(job.hosts) <= job.count <= total and store_type.can_start_cluster():
+        return job.hosts[: store_type.cluster_size]
+    return ()
 
 
 def _missing_endpoint_message(job: Job, total: int) -> str:

@@ -27,6 +27,7 @@ from lmres.prefix.command import (
     read_command,
     split_endpoint,
 )
+from lmres.prefix.group import is_hosted_at_endpoint
 from lmres.prefix.registration import Registration
 from lmres.prefix.reports import LocalRun, RunRequest, context_dirs, send_to_supervisor
 from lmres.prefix.run_ids import command_digest, command_inputs
@@ -174,8 +175,7 @@ def _with_reachable_endpoint(rendezvous: RendezvousChoice, command: LaunchComman
     """Replace a loopback endpoint on the store's host by the address through which the other hosts connect."""
     host, port = split_endpoint(rendezvous.endpoint)
     may_host = command.is_master or command.backend == "c10d"
-    is_tcp = rendezvous.conf.get("store_type", "tcp") == "tcp"
-    if not (may_host and is_tcp and is_loopback_host(host)) or command.nodes is None:
+    if not (may_host and is_hosted_at_endpoint(rendezvous.conf) and is_loopback_host(host)) or command.nodes is None:
         return rendezvous
     min_nodes, _ = command.nodes
     if min_nodes == 1:

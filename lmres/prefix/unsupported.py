@@ -5,10 +5,9 @@ The decision depends only on the command, so all hosts of a job make the same on
 
 from torch.distributed.launcher.api import LaunchConfig
 
+from lmres.prefix.torch_backends import TORCH_BACKENDS, is_etcd_backend, uses_file_store
 from lmres.rendezvous.options import BACKEND
 
-_ETCD_BACKENDS = ("etcd", "etcd-v2")
-_TORCH_BACKENDS = ("static", "c10d", *_ETCD_BACKENDS)
 _USE_AN_ENDPOINT = "To protect them, use --rdzv-backend=c10d --rdzv-endpoint=HOST:PORT with one of the job's hosts"
 
 
@@ -19,11 +18,11 @@ def unsupported_reason(config: LaunchConfig, entrypoint: object) -> str:
 
     backend = config.rdzv_backend
     conf = config.rdzv_configs
-    if backend not in (*_TORCH_BACKENDS, BACKEND):
+    if backend not in (*TORCH_BACKENDS, BACKEND):
         return f"only the rendezvous backend {backend!r} knows how their hosts find each other. {_USE_AN_ENDPOINT}"
-    if backend == "c10d" and config.max_nodes > 1 and str(conf.get("store_type")).strip().lower() == "file":
+    if config.max_nodes > 1 and uses_file_store(backend, conf):
         return f"their hosts find each other through a file (store_type=file). {_USE_AN_ENDPOINT}, without that key"
-    if backend in _ETCD_BACKENDS and conf.get("protocol") == "https" and "etcd_ca_cert" not in conf:
+    if is_etcd_backend(backend) and conf.get("protocol") == "https" and "etcd_ca_cert" not in conf:
         return (
             "lmres has no certificates for their etcd cluster. To protect them, add etcd_ca_cert=FILE beside "
             "protocol=https, and etcd_cert and etcd_key if the cluster requires a client certificate"

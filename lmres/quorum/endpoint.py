@@ -36,6 +36,7 @@ from lmres.rendezvous.options import parse_options, split_conf
 from lmres.rendezvous.protocol.records import Epoch, EpochMember, RunKeys
 from lmres.store.address import StoreAddress, join_host_port
 from lmres.store.api import Store
+from lmres.store.backends.table import type_of
 from lmres.system.addresses import is_loopback_host
 from lmres.system.auth import read_secret
 from lmres.system.listen import ANY_PORT, PortRange
@@ -317,7 +318,7 @@ def connect_replica(
         quorum_config,
         timeout_s=timeout_s,
         # Agents pass is_host=false, and delete the keys themselves.
-        delete_run_keys=options.store.type == "etcd" and options.is_host is not False,
+        delete_run_keys=type_of(options.store).outlives_run and options.is_host is not False,
         ports=options.ports,
         secret_file=connection.secret_file,
         store_timeout_s=options.read_timeout_s,

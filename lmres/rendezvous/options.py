@@ -16,7 +16,7 @@ import hashlib
 import ipaddress
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeVar
@@ -27,20 +27,19 @@ from lmres.policy.messages import format_value, suggest_name
 from lmres.policy.paths import escape_dollars, local_path, path_or_url
 from lmres.policy.schema import MIN_HEARTBEATS_PER_TIMEOUT, HeartbeatPolicy, Policy
 from lmres.policy.values import parse_bool, parse_number
-from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
+from lmres.store.address import StoreAddress
+from lmres.store.backends.store_type import StoreOption, StoreType
+from lmres.store.backends.table import DEFAULT_TYPE, STORE_OPTIONS, STORE_TYPES, describe_types
 from lmres.system.advice import option_names
 from lmres.system.auth import NO_SECRET
 
 BACKEND = "lm_resiliency"
 DEFAULT_POLICY = "default"
-STORE_TYPES: Final = ("tcp", "etcd", "file")
 FILE_STORE_PORTS: Final = range(10_000, 29_000)
 """The ports for ``store_type=file``, which lie below torch's default ports and Linux's ephemeral port range."""
 
-DEFAULT_PORT: Final = 29400
+DEFAULT_PORT: Final = DEFAULT_TYPE.default_port
 """The default port of torch's ``c10d`` rendezvous backend."""
-ETCD_PORT: Final = 2379
-"""The standard client port of etcd."""
 
 OUTAGE_MARGIN_S: Final = 60.0
 """How much longer than ``join_timeout`` an agent retries by default. The other agents begin to wait only once they have
@@ -52,16 +51,10 @@ MAX_RUN_KEY_CHARS: Final = 128
 MAX_TEXT_CHARS: Final = 4096
 MAX_TIMEOUT_S: Final = 1e8
 MAX_REPORTED_PROBLEMS: Final = 20
-MAX_RETENTION_TIMEOUT_S: Final = 1e6
-MAX_PREFIX_CHARS: Final = 256
-MAX_ENDPOINTS: Final = 9
-"""The maximum number of etcd endpoints. More members would only slow down every write."""
 
-_ETCD_FILES: Final = ("etcd_ca_cert", "etcd_cert", "etcd_key", "etcd_password_file")
-ETCD_KEYS: Final = frozenset({*_ETCD_FILES, "etcd_prefix", "etcd_user", "etcd_binary"})
-PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
+PATH_KEYS: Final = frozenset({"secret_file", *(key for key, option in STORE_OPTIONS.items() if option.is_path)})
 """The store-related ``--rdzv-conf`` keys whose values are file paths."""
-STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
+STORE_KEYS: Final = frozenset({*STORE_OPTIONS, "store_type", "secret_file"})
 POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
 RDZV_CONF_KEYS: Final = {
     "lm_resiliency_worker_config": "path of the policy file, or `default` for all defaults",
@@ -76,8 +69,7 @@ RDZV_CONF_KEYS: Final = {
     "secret_file": "file with a secret shared by all agents (mode 0600; may be group-readable on a read-only mount), or"
     " `none` to run without a secret (default: an automatic secret)",
     "ports": "port range, such as `29400-29440`, for this agent, its vault and rank 0's store (default: any port)",
-    "store_type": "`tcp` (default), or `etcd` to tolerate the loss of any host; `file` is `tcp` for agents on one host,"
-    " with a path as the endpoint",
+    "store_type": describe_types(),
     "is_host": "whether this agent hosts the store (default: the agent that can bind the endpoint's port). With etcd,"
     " only `false` has an effect: this host runs no etcd member",
     "hold_back_store_host": "whether the host of the `tcp` store is the first to become a standby (default: `true`,"
@@ -97,13 +89,7 @@ RDZV_CONF_KEYS: Final = {
     "master_port": "the port on which the program expects torchrun's `TCPStore`; it gets rank 0's store instead",
     "launch_group": "agents with the same value exit immediately if their run ids or group sizes differ",
     "same_command": "`true`: the agents of a `launch_group` must also have the same worker command",
-    "etcd_binary": "path of the etcd executable, if the agents must start it and it is not in `PATH`",
-    "etcd_prefix": f"prefix of the run's keys in etcd (`{DEFAULT_PREFIX}`)",
-    "etcd_ca_cert": "CA certificate file of an existing etcd cluster",
-    "etcd_cert": "client certificate file for etcd; requires `etcd_key`",
-    "etcd_key": "private key file for `etcd_cert`",
-    "etcd_user": "user name for etcd; requires `etcd_password_file`",
-    "etcd_password_file": "file with the password of `etcd_user`",
+    **{key: option.description for key, option in STORE_OPTIONS.items()},
     "lm_resiliency_restart_context_path": "where the agent writes the plan as JSON; a missing directory is created",
     "lm_resiliency_join_timeout_ms": "`join_timeout` in milliseconds",
     "lm_resiliency_heartbeat_timeout_ms": "overrides the policy's `heartbeat.timeout_s`, and must be the same on all"
@@ -156,7 +142,8 @@ class AgentOptions:
 
     endpoint: str
     store: StoreAddress
-    etcd_binary: str | None
+    hosting_options: tuple[tuple[str, str], ...]
+    """The keys and values of the store type's options that only an agent that starts the store needs."""
     run_id: str
     run_key: str
     """The run id, encoded for use in store keys and file names. At most 128 characters."""
@@ -252,10 +239,11 @@ def parse_options(
     if (checkpoints or report_only) and not policy_path:
         policy_path = DEFAULT_POLICY
 
+    hosting_options = reader.store_options(option for option in STORE_OPTIONS.values() if option.is_for_hosting)
     options = AgentOptions(
         endpoint=reader.file_endpoint or endpoint,
         store=store,
-        etcd_binary=reader.path("etcd_binary", to_read=True),
+        hosting_options=tuple(hosting_options.items()),
         run_id=run_id,
         run_key=store.run,
         min_nodes=min_nodes,
@@ -378,24 +366,24 @@ def file_store_endpoint(endpoint: str) -> str:
     return f"127.0.0.1:{port}"
 
 
-def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple[tuple[str, int], ...]:
-    """Parse a ``;``-separated list of endpoints into (host, port) pairs. Only etcd accepts more than one endpoint.
+def parse_endpoints(endpoint: str, store_type: StoreType, max_nodes: int = 1) -> tuple[tuple[str, int], ...]:
+    """Parse a ``;``-separated list of endpoints into (host, port) pairs.
 
     Raises:
         ConfigError: If an endpoint is invalid or repeated, or if there are too many.
     """
     texts = [text for text in endpoint.split(";") if text.strip()] or [""]
-    if store_type != "etcd":
+    limit = store_type.max_endpoints
+    if limit == 1:
         if len(texts) > 1:
-            raise ConfigError(
-                f"{_found_endpoint(endpoint)}; several endpoints need store_type=etcd in {option_names().conf}"
-            )
-        return (parse_endpoint(endpoint, max_nodes),)
+            names = " or ".join(f"store_type={name}" for name, other in STORE_TYPES.items() if other.max_endpoints > 1)
+            raise ConfigError(f"{_found_endpoint(endpoint)}; several endpoints need {names} in {option_names().conf}")
+        return (parse_endpoint(endpoint, max_nodes, store_type.default_port),)
 
-    endpoints = tuple(parse_endpoint(text, max_nodes, default_port=ETCD_PORT) for text in texts)
+    endpoints = tuple(parse_endpoint(text, max_nodes, store_type.default_port) for text in texts)
     has_duplicates = len(set(endpoints)) < len(endpoints)
-    if has_duplicates or len(endpoints) > MAX_ENDPOINTS:
-        raise ConfigError(f"{_found_endpoint(endpoint)}; allowed: 1 to {MAX_ENDPOINTS} distinct endpoints")
+    if has_duplicates or len(endpoints) > limit:
+        raise ConfigError(f"{_found_endpoint(endpoint)}; allowed: 1 to {limit} distinct endpoints")
     return endpoints
 
 
@@ -527,20 +515,17 @@ class _OptionReader:
             endpoint: The value of ``--rdzv-endpoint``.
             run_id: The value of ``--rdzv-id``.
             max_nodes: MAX of ``--nnodes``. The endpoint may be empty only if this is 1.
-            read_timeout_s: How long an agent tolerates an unreachable store. Determines how long etcd retains the keys.
+            read_timeout_s: How long an agent tolerates an unreachable store. The store must keep the keys longer.
         """
-        store_type = (self.text("store_type") or "tcp").lower()
-        if store_type not in STORE_TYPES:
-            self.problems.append(
-                f"store_type: found {format_value(store_type)}; {suggest_name(store_type, STORE_TYPES)}"
-            )
-        if store_type == "file":
-            store_type = "tcp"
+        name = (self.text("store_type") or DEFAULT_TYPE.name).lower()
+        store_type = STORE_TYPES.get(name, DEFAULT_TYPE)
+        if store_type.has_path_endpoint:
             endpoint = self.try_parse(lambda: file_store_endpoint(endpoint)) or "localhost"
             self.file_endpoint = endpoint
-        if store_type == "tcp":
-            for key in sorted(self.config.keys() & ETCD_KEYS):
-                self.problems.append(f"{key}: found {format_value(self.config[key])}; it needs store_type=etcd")
+        if name in STORE_TYPES:
+            self.check_options_of_other_types(store_type)
+        else:
+            self.problems.append(f"store_type: found {format_value(name)}; {suggest_name(name, STORE_TYPES)}")
 
         secret_file = None
         if str(self.config.get("secret_file")).lower() != NO_SECRET:
@@ -551,14 +536,21 @@ class _OptionReader:
 
         endpoints = self.try_parse(lambda: parse_endpoints(endpoint, store_type, max_nodes))
         run_key = self.try_parse(lambda: encode_run_id(run_id))
-        return StoreAddress(
-            type="etcd" if store_type == "etcd" else "tcp",
+        address = StoreAddress(
+            type=store_type.name,
             endpoints=endpoints or (("", 0),),
             run=run_key or "",
-            etcd=self.etcd_access(read_timeout_s) if store_type == "etcd" else EtcdAccess(),
             secret_file=secret_file,
             finds_secret=self.config.get("secret_file") is None,
         )
+        return store_type.read_options(address, self, read_timeout_s)
+
+    def check_options_of_other_types(self, store_type: StoreType) -> None:
+        for key in sorted(self.config.keys() & STORE_OPTIONS.keys()):
+            owners = [other for other in STORE_TYPES.values() if STORE_OPTIONS[key] in other.options]
+            if store_type not in owners:
+                found = format_value(self.config[key])
+                self.problems.append(f"{key}: found {found}; it needs store_type={owners[0].name}")
 
     def ports(self) -> tuple[int, int]:
         value = self.text("ports")
@@ -573,28 +565,13 @@ class _OptionReader:
             self.reject("ports", value, f"a range of at least {MIN_PORTS} ports, since each agent needs that many")
         return int(first), int(last)
 
-    def etcd_access(self, read_timeout_s: float) -> EtcdAccess:
-        prefix = self.text("etcd_prefix") or DEFAULT_PREFIX
-        if not prefix.startswith("/") or prefix.endswith("/") or len(prefix) > MAX_PREFIX_CHARS:
-            allowed = f"a path that starts with / and does not end with /, at most {MAX_PREFIX_CHARS} characters"
-            self.reject("etcd_prefix", prefix, allowed)
-
-        values = {key: self.path(key, to_read=True) for key in _ETCD_FILES}
-        values["etcd_user"] = self.text("etcd_user")
-        for first_key, second_key in (("etcd_cert", "etcd_key"), ("etcd_user", "etcd_password_file")):
-            if (values[first_key] is None) != (values[second_key] is None):
-                self.problems.append(f"{first_key}, {second_key}: found only one of them; set both")
-
-        return EtcdAccess(
-            prefix=prefix,
-            ca_cert=values["etcd_ca_cert"],
-            cert=values["etcd_cert"],
-            key=values["etcd_key"],
-            user=values["etcd_user"],
-            password_file=values["etcd_password_file"],
-            # Retain the keys for longer than agents tolerate an outage, so that they do not expire during one.
-            keep_s=round(2 * min(read_timeout_s, MAX_RETENTION_TIMEOUT_S)) + 60,
-        )
+    def store_options(self, options: Iterable[StoreOption]) -> dict[str, str]:
+        values = {}
+        for option in options:
+            value = self.path(option.key, to_read=True) if option.is_path else self.text(option.key)
+            if value is not None:
+                values[option.key] = value
+        return values
 
     def text(self, key: str) -> str | None:
         value = self.config.get(key)

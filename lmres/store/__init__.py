@@ -1,4 +1,5 @@
 """The key-value store through which the agents of a run coordinate.
 
-``api`` defines the interface, and ``tcp`` and ``etcd`` implement it.
+``api`` defines the interface, and ``tcp`` and ``etcd`` implement it. ``backends`` describes each store type to the
+rest of lmres.
 """

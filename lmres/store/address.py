@@ -1,7 +1,6 @@
 """The location of a run's store and the credentials for it. The agent passes both to its workers as JSON."""
 
 import hashlib
-from typing import Literal
 
 import msgspec
 
@@ -52,19 +51,21 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
     """Everything a client needs to connect to the store of a run.
 
     Attributes:
-        type: The store backend.
-        endpoints: The ``(host, port)`` pairs to connect to. Only etcd has more than one.
+        type: The name of the store type (``lmres.store.backends.table``).
+        endpoints: The ``(host, port)`` pairs to connect to.
         run: The run id, escaped for use in keys.
         etcd: The settings for the etcd backend.
+        settings: The ``--rdzv-conf`` keys and values of a store type that has no field of its own here.
         secret_file: The path of the run's secret. If set, only processes that know the secret can join the run.
         finds_secret: Whether the user has set no ``secret_file``, so that lmres must choose or find the secret.
         secret_dirs: Where to look for the secret besides the private directories of this process.
     """
 
-    type: Literal["tcp", "etcd"] = "tcp"
+    type: str = "tcp"
     endpoints: tuple[tuple[str, int], ...]
     run: str
     etcd: EtcdAccess = EtcdAccess()
+    settings: tuple[tuple[str, str], ...] = ()
     secret_file: str | None = None
     finds_secret: bool = False
     secret_dirs: tuple[str, ...] = ()
@@ -82,6 +83,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
             "etcd_key": etcd.key,
             "etcd_user": etcd.user,
             "etcd_password_file": etcd.password_file,
+            **dict(self.settings),
         }
         return {key: value for key, value in options.items() if value is not None}
 
@@ -91,3 +93,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
         digest = hashlib.sha256(f"{self.etcd.prefix}\0{self.run}".encode()).digest()
         # A lease id must be a positive int64. For 0, etcd would choose the id itself.
         return (int.from_bytes(digest[:8], "big") >> 1) | 1
+
+
+def with_secret_file(address: StoreAddress, file: str | None) -> StoreAddress:
+    return msgspec.structs.replace(address, secret_file=file, finds_secret=False)

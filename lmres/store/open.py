@@ -2,8 +2,8 @@
 
 from lmres.store.address import StoreAddress
 from lmres.store.api import StoreClient
-from lmres.store.etcd.client import EtcdStore
-from lmres.store.tcp.client import TcpStore
+from lmres.store.backends.store_type import StoreCaller
+from lmres.store.backends.table import type_of
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret, read_secret
 
@@ -23,6 +23,4 @@ def open_store(
         ConfigError: If the run's secret cannot be read.
     """
     secret = secret or read_secret(address.secret_file)
-    if address.type == "etcd":
-        return EtcdStore(address, client_id=client_id, role=role, secret=secret)
-    return TcpStore(address.endpoints[0], client_id=client_id, role=role, secret=secret)
+    return type_of(address).open(address, StoreCaller(client_id=client_id, role=role, secret=secret))

@@ -12,9 +12,10 @@ from dataclasses import dataclass, replace
 from unittest import mock
 
 from lmres.rendezvous.agent import access
-from lmres.rendezvous.agent.connect import REFUSAL_TIMEOUTS_S, StoreConnection
+from lmres.rendezvous.agent.connect import StoreConnection
 from lmres.rendezvous.protocol.records import ElasticRange
 from lmres.store.api import Txn, TxnResult
+from lmres.store.backends.tcp import REFUSAL_TIMEOUTS_S
 from lmres.store.tcp.admission import Admission, Refusal
 from lmres.store.tcp.client import StoreAccess
 from lmres.system.auth import Secret

@@ -14,7 +14,7 @@ from lmres.adapters.interpose.table import OPTIONAL, TABLE
 from lmres.cli.command import CommandOutput, number_in_range
 from lmres.cli.doctor import gpu, host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult, run_checks
-from lmres.cli.doctor.run import check_compaction, check_run, is_store_reachable
+from lmres.cli.doctor.run import check_run, check_store_types, is_store_reachable
 from lmres.cli.doctor.site import SiteSettings
 from lmres.cli.run_selection import add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
@@ -24,6 +24,7 @@ from lmres.policy.paths import resolve_directory
 from lmres.policy.schema import Policy
 from lmres.rendezvous.options import file_store_endpoint, parse_options
 from lmres.rendezvous.protocol.records import MAX_SLOT
+from lmres.store.backends.table import DEFAULT_TYPE, STORE_TYPES
 from lmres.system.storage_url import local_directory
 
 HELP = "check this host and the installed plugin; exit 1 if a check fails"
@@ -176,7 +177,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     store = run
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         store = select_run(arguments)
-        if store.conf.get("store_type", "").lower() == "file":
+        if STORE_TYPES.get(store.conf.get("store_type", "").lower(), DEFAULT_TYPE).has_path_endpoint:
             endpoint = file_store_endpoint(store.endpoint)
 
     policy = None
@@ -198,7 +199,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "secret": lambda: launch.check_secret(
                 resolve_rdzv_conf(arguments, os.environ).get("secret_file"), endpoint
             ),
-            "etcd": lambda: check_compaction(store),
+            "store": lambda: check_store_types(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_loopback_endpoint(endpoint)),
             "copy_network": lambda: host.check_copy_network(policy),
             "memory": lambda: memory.check_memory(policy, arguments.total_state_gib, arguments.sharded_over or 1),

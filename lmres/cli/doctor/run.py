@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 
-from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.cli.text import format_bytes, sanitize
 from lmres.errors import ConfigError, StoreDenied, StoreError, StoreSecretMismatch
 from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
@@ -25,7 +26,8 @@ from lmres.rendezvous.agent.secret import ObserverStore
 from lmres.rendezvous.agent.site.advice import MAX_CLOCK_DIFFERENCE_S, ports_advice
 from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
-from lmres.store.api import Get, Txn
+from lmres.store.backends.store_type import StoreCheck, StoreType
+from lmres.store.backends.table import STORE_TYPES, type_of
 from lmres.system.formatting import join_truncated, pluralize
 from lmres.system.listen import ANY_PORT
 
@@ -35,7 +37,7 @@ MAX_CONNECTIONS = 100
 """Number of concurrent connection attempts, so that even a large run behind a firewall is checked in seconds."""
 MAX_SLOWDOWN = 5
 """How many times slower than the median a vault may receive peer copies, which share the network with training."""
-WATCH_MS = 2_000
+
 """How long to wait for etcd to cancel a watch on a compacted revision. etcd processes such watches every 100 ms."""
 
 
@@ -79,32 +81,29 @@ def is_store_reachable(run: RunAddress) -> bool:
     return False
 
 
-def check_compaction(run: RunAddress | None) -> CheckResult:
-    """Check that etcd compacts its history, which otherwise grows with each heartbeat until etcd rejects all writes.
+def check_store_types(run: RunAddress | None) -> dict[str, CheckResult]:
+    """Run the checks of the run's store type, and list those of the other types as skipped."""
+    checks = {
+        name: partial(_check_store, run, store_type, check)
+        for store_type in STORE_TYPES.values()
+        for name, check in store_type.doctor_checks().items()
+    }
+    return run_checks(checks)
 
-    etcd has no request that returns its settings. However, it cancels a watch that starts before the last compaction
-    (``compact_revision`` in ``WatchResponse``), which the client reports as a possible change. A watch on unused keys
-    from the first revision therefore returns early only if etcd has compacted.
-    """
-    if run is None or run.store.type != "etcd":
-        return CheckResult("skip", "no etcd given; give --rdzv-endpoint and --store-type etcd to check one")
-    unused_prefix = f"{run.keys.base}doctor/"
+
+def _check_store(run: RunAddress | None, store_type: StoreType, check: StoreCheck) -> CheckResult:
+    name = store_type.name
+    if run is None or type_of(run.store) is not store_type:
+        return CheckResult("skip", f"no {name} given; give --rdzv-endpoint and --store-type {name} to check one")
     try:
         with closing(ObserverStore(run.store, "doctor")) as store:
-            revision = store.transact(Txn(success=(Get(key=unused_prefix),)), timeout_ms=TIMEOUT_MS).revision
-            has_compacted = store.wait((unused_prefix,), after_revision=0, timeout_ms=WATCH_MS)
+            finding = check(store, f"{run.keys.base}doctor/", TIMEOUT_MS)
     except (StoreDenied, StoreSecretMismatch, ConfigError) as error:
         return CheckResult("fail", str(error), "give the same --rdzv-conf as to torchrun")
     except StoreError as error:
-        return CheckResult("skip", f"etcd is not reachable, which is fine if the agents will start it: {error}")
-
-    if has_compacted:
-        return CheckResult("ok", f"etcd has compacted its history (it is at revision {revision})")
-    return CheckResult(
-        "warn",
-        f"etcd has never compacted its history (it is at revision {revision}); a long run would fill it",
-        "start etcd with --auto-compaction-retention=5m; if it has that flag or the agents started it, ignore this",
-    )
+        remark = ", which is fine if the agents will start it" if store_type.cluster_size else ""
+        return CheckResult("skip", f"{name} is not reachable{remark}: {error}")
+    return CheckResult(finding.status, finding.found, finding.advice)
 
 
 def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:

@@ -67,10 +67,10 @@ from lmres.rendezvous.torch_agent import WorkerSpec
 from lmres.rendezvous.workers.error_handlers import NoRestore
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.store.backends.table import type_of
 
 log = logging.getLogger("lmres")
 
-ETCD_REQUEST_TIMEOUT_MS = 500
 CUT_OFF_PROBE_MS = 1_500
 CLOSE_TIMEOUT_S = 8.0
 POLL_TIMEOUT_S = 2.0
@@ -325,7 +325,7 @@ class ControlLoop:
     def close(self, torch_state: str) -> None:
         """Leave the run and shut down all components. Finishes in bounded time and never raises."""
         run_cleanup_steps(
-            self._stop_etcd_supervisor,
+            self._stop_store_supervisor,
             lambda: self._finish_unmanaged_workers(torch_state),
             lambda: self._lifecycle.close(torch_state, is_run_over=self._is_run_over()),
             self.workers.stop,
@@ -349,7 +349,7 @@ class ControlLoop:
             self._reap_server,
         )
 
-    def _stop_etcd_supervisor(self) -> None:
+    def _stop_store_supervisor(self) -> None:
         if self._connection.supervisor is not None:
             self._connection.supervisor.stop()
 
@@ -420,7 +420,7 @@ class ControlLoop:
             heartbeat_timeout_s=heartbeat.timeout_s,
             on_preempted_outage=self._rescue_snapshots,
             on_long_outage=self._on_long_outage,
-            first_request_ms=ETCD_REQUEST_TIMEOUT_MS if self._options.store.type == "etcd" else None,
+            first_request_ms=type_of(self._options.store).first_request_ms,
             # Quorum mode needs no fence, because a partitioned replica cannot change the membership epoch.
             fence=None if self.context.is_quorum_mode else fence,
         )

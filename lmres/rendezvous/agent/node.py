@@ -22,7 +22,7 @@ from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_cleanu
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.launch_check import LaunchCheck, UnequalHostsCheck
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
-from lmres.rendezvous.agent.secret import choose_secret, with_secret_file
+from lmres.rendezvous.agent.secret import choose_secret
 from lmres.rendezvous.agent.site.check import SiteCheck
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.agent.vault_supervisor import durable_directory
@@ -37,6 +37,7 @@ from lmres.rendezvous.torch_agent import WorkerSpec, completed_barrier_store
 from lmres.rendezvous.workers.slow_exit import ExitOutcome
 from lmres.rendezvous.workers.standard_input import StandardInput
 from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE, ROLE_VARIABLE
+from lmres.store.address import with_secret_file
 from lmres.system.addresses import default_node_id, gloo_interface, interface_of, is_loopback_host
 from lmres.system.listen import ANY_PORT
 from lmres.system.user_secret import restore_user_secret

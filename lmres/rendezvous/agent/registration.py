@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lmres import __version__
 from lmres.policy.schema import Policy, policy_to_dict
-from lmres.rendezvous.agent.connect import MAX_RETRY_S, StoreConnection
+from lmres.rendezvous.agent.connect import StoreConnection
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.control_cycle import AgentSettings
 from lmres.rendezvous.protocol.planner.ordering import ORDER_WAIT_MS
@@ -18,6 +18,7 @@ from lmres.rendezvous.protocol.records import ElasticRange, Member, RunConfig, R
 from lmres.rendezvous.torch_agent import WorkerSpec, explicit_node_rank, explicit_shutdown_timeout_s, host_index
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
+from lmres.store.connection import MAX_RETRY_S
 from lmres.system.addresses import is_loopback_host, pid_namespace_id
 
 FORM_TIMEOUT_S = 60.0

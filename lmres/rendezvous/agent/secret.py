@@ -3,105 +3,35 @@
 | the run | its secret |
 | --- | --- |
 | has one node, or a loopback endpoint | the user's (``lmres.system.user_secret``) |
-| has agents on several hosts, and a ``tcp`` store | a random one, which the store hands out |
+| has agents on several hosts, and a store that hands out secrets, as ``tcp`` does | a random one from the store |
 | any other | the user's file in a home or checkpoint directory on a network file system, or else none |
-
-A process that joins a ``tcp`` store tries the secrets that it can read. The handshake is the probe of what its host
-shares with the first host. If no secret fits, the process asks the store, which ``lmres.store.tcp.admission`` decides.
 """
 
 from __future__ import annotations
 
-import contextlib
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
-from msgspec import structs
-
-from lmres.errors import StoreDenied, StoreSecretMismatch, StoreUnavailable
+from lmres.errors import StoreUnavailable
 from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.address import StoreAddress
-from lmres.store.api import Get, Store, Txn, TxnResult
-from lmres.store.etcd.client import EtcdStore
+from lmres.store.api import Store, Txn, TxnResult
+from lmres.store.backends.table import type_of
 from lmres.store.open import open_store
-from lmres.store.signed import Signer, is_signed
-from lmres.store.tcp.admission import Refusal
-from lmres.store.tcp.client import TcpStore
+from lmres.store.run_secret import FoundSecret as FoundSecret  # noqa: PLC0414 (re-exported)
+from lmres.store.run_secret import SecretChoice as SecretChoice  # noqa: PLC0414 (re-exported)
 from lmres.system.addresses import is_on_one_host
-from lmres.system.advice import option_names
-from lmres.system.auth import Secret, read_secret
 from lmres.system.storage_url import is_url
 from lmres.system.user_secret import (
     is_on_network_file_system,
     keep_run_secret,
-    known_secret_files,
     share_secret,
     shared_secret_path,
     try_read_secret,
     user_secret_file,
 )
 
-_CLIENT_ID = "secret-probe"
 _TIMEOUT_MS = 5_000
-_SAME_HOST = "an agent of the run is on this host, but belongs to another user or has another home"
-_REFUSAL_REASONS = {
-    Refusal.STORE_HOST: _SAME_HOST,
-    Refusal.AGENT_HOST: _SAME_HOST,
-    Refusal.NOT_NEEDED: "the run's hosts share a secret that this host cannot read, and it would only be a standby",
-    Refusal.FULL: "the run already has all its hosts",
-}
-
-
-class NotAdmitted(StoreSecretMismatch):
-    """This process has none of the run's secrets, and the store has refused to give it one."""
-
-    def __init__(self, refusal: Refusal) -> None:
-        self.refusal = refusal
-        self.reason = _REFUSAL_REASONS.get(refusal, "")
-        super().__init__(describe_mismatch(self.reason))
-
-
-def describe_mismatch(reason: str = "") -> str:
-    """Return the error message for a process that was given no ``secret_file`` and cannot get the run's secret."""
-    found = "the run does not have the same secret as this process, which was given no secret_file"
-    if reason:
-        found += f": {reason}"
-    return (
-        f"{found}. If the run is yours, {option_names().add_conf('secret_file=FILE')}, with the file that the run's "
-        "log names. Agents of different users or containers need one common file (see lmres secret), or "
-        "secret_file=none to run without a secret. If the run is someone else's, choose another port"
-    )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SecretChoice:
-    """The secret files with which one agent starts or joins a store.
-
-    Attributes:
-        own: The file with the run's secret if this agent starts the store, or if the store is etcd.
-        user_files: If not empty, a store that this agent starts creates a secret, and gives it to those who know one
-            of these files.
-        shared_file: The user's secret in the checkpoint directory, if there is one.
-        accepts_none: Whether this agent joins a store that has no secret.
-    """
-
-    own: str | None = None
-    user_files: tuple[str, ...] = ()
-    shared_file: str | None = None
-    accepts_none: bool = True
-
-    def candidates(self, other_dirs: Iterable[str] = ()) -> Iterator[tuple[str | None, Secret | None]]:
-        """Yield the files to try with their secrets, and then ``(None, None)`` if no secret is acceptable too.
-
-        The files are read on each call, because another agent on this host may have obtained the secret meanwhile.
-        """
-        for file in dict.fromkeys((*self.user_files, self.own, self.shared_file, *known_secret_files(other_dirs))):
-            if file is not None and (secret := try_read_secret(file, may_be_exposed=True)):
-                yield file, secret
-        if self.accepts_none:
-            yield None, None
 
 
 def choose_secret(
@@ -124,7 +54,7 @@ def choose_secret(
     if is_on_one_host(max_nodes, (host for host, _ in store.endpoints)):
         return SecretChoice(own=user_file, accepts_none=False)
 
-    is_handed_out = store.type == "tcp" and has_agents
+    is_handed_out = type_of(store).hands_out_secret and has_agents
     shared_file = None
     shared_secret = None
     if checkpoint_dir and not is_url(checkpoint_dir):
@@ -141,48 +71,6 @@ def choose_secret(
     return SecretChoice(own=user_file if is_on_network_file_system(Path(user_file)) else None)
 
 
-def join_tcp_store(
-    store: TcpStore, candidates: Iterable[tuple[str | None, Secret | None]], *, timeout_ms: int
-) -> str | None:
-    """Connect a client with the first secret that fits, or with the one that the store gives it on request.
-
-    Afterwards ``store.secret`` is the run's secret.
-
-    Returns:
-        The file whose secret has fitted, or None if there is none.
-
-    Raises:
-        NotAdmitted: If no secret fits, and the store refuses the request.
-        StoreError: If the store cannot be reached.
-    """
-    for file, secret in candidates:
-        store.secret = secret
-        with contextlib.suppress(StoreSecretMismatch):
-            store.connect_probe(timeout_ms=timeout_ms)
-            store.secret = store.access.run_secret or secret
-            return file
-
-    answer = store.ask_for_secret(timeout_ms=timeout_ms)
-    if isinstance(answer, Refusal):
-        raise NotAdmitted(answer)
-    store.secret = answer
-    store.connect_probe(timeout_ms=timeout_ms)
-    return None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FoundSecret:
-    """The secret of a running job.
-
-    Attributes:
-        secret: What its store and vaults demand, or None.
-        is_private: Whether it keeps other hosts out.
-    """
-
-    secret: Secret | None
-    is_private: bool
-
-
 def find_secret(address: StoreAddress, timeout_ms: int = _TIMEOUT_MS) -> FoundSecret:
     """Find the secret of a running job, for a process that is no agent.
 
@@ -192,59 +80,12 @@ def find_secret(address: StoreAddress, timeout_ms: int = _TIMEOUT_MS) -> FoundSe
     """
     if address.secret_file is None and not address.finds_secret:
         return FoundSecret(secret=None, is_private=False)
-    if address.type == "etcd":
-        file = address.secret_file
-        if address.finds_secret:
-            file = find_in_etcd(address, [*known_secret_files(address.secret_dirs), None], timeout_ms)
-        return FoundSecret(secret=read_secret(file), is_private=file is not None)
-
-    with contextlib.closing(TcpStore(address.endpoints[0], client_id=_CLIENT_ID, role="observer")) as store:
-        if address.finds_secret:
-            join_tcp_store(store, SecretChoice().candidates(address.secret_dirs), timeout_ms=timeout_ms)
-        else:
-            store.secret = read_secret(address.secret_file)
-            store.connect_probe(timeout_ms=timeout_ms)
-        secret = store.access.run_secret or store.secret
-        return FoundSecret(secret=secret, is_private=secret is not None and store.access.opened_for is None)
+    return type_of(address).find_secret(address, signed_key(address), timeout_ms)
 
 
-def find_in_etcd(address: StoreAddress, files: Sequence[str | None], timeout_ms: int = _TIMEOUT_MS) -> str | None:
-    """Return the file whose secret has signed the run's records, or is the login of a cluster that the agents started.
-
-    Raises:
-        StoreSecretMismatch: If none of the files fits. None stands for no secret.
-        StoreError: If the store cannot be reached.
-    """
-    read_config = Txn(success=(Get(key=RunKeys(run=address.run).key(RunConfig)),))
-
-    def read(secret: Secret | None) -> TxnResult:
-        with contextlib.closing(EtcdStore(address, client_id=_CLIENT_ID, role="observer", secret=secret)) as store:
-            return store.transact(read_config, timeout_ms=timeout_ms)
-
-    secrets = {file: secret for file in files if (secret := read_secret(file))}
-    try:
-        (entries,) = read(None).reads
-    except StoreDenied as error:
-        if not address.etcd.may_be_embedded:
-            raise
-        for file, secret in secrets.items():
-            with contextlib.suppress(StoreDenied):
-                read(secret)
-                return file
-        raise StoreSecretMismatch(f"{error}; {describe_mismatch()}") from error
-
-    if not entries:  # the run has not begun
-        return files[0]
-    if not is_signed(entries[0].value) and None in files:
-        return None
-    for file, secret in secrets.items():
-        if Signer(secret).is_valid(entries[0]):
-            return file
-    raise StoreSecretMismatch(describe_mismatch())
-
-
-def with_secret_file(address: StoreAddress, file: str | None) -> StoreAddress:
-    return structs.replace(address, secret_file=file, finds_secret=False)
+def signed_key(address: StoreAddress) -> str:
+    """Return the key of a record that every run has, whose signature shows which secret the run uses."""
+    return RunKeys(run=address.run).key(RunConfig)
 
 
 class ObserverStore:

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from lmres.cli.doctor.run import check_compaction
+from lmres.cli.doctor.run import check_store_types
 from lmres.drill.cluster import free_port, wait_until
 from lmres.observer.client import RunAddress
 from lmres.store.api import Put, Txn
@@ -12,7 +12,7 @@ from tests.contract.store.etcd_members import client_of, running_etcd
 
 
 def check(port):
-    return check_compaction(RunAddress(f"127.0.0.1:{port}", "run", {"store_type": "etcd"}))
+    return check_store_types(RunAddress(f"127.0.0.1:{port}", "run", {"store_type": "etcd"}))["etcd"]
 
 
 @pytest.mark.parametrize("compacts", [True, False])

@@ -31,7 +31,8 @@ def upkeep_of(folder: Path, *ports: int, **conf: str) -> tuple[EtcdStore, Member
     config = {"store_type": "etcd", **conf}
     options = parse_options(endpoint=endpoint, run_id="run", min_nodes=1, max_nodes=1, local_addr=None, config=config)
     store = EtcdStore(options.store, client_id="a")
-    given = {name: getattr(options, name) for name in ("max_nodes", "is_host", "etcd_binary", "read_timeout_s")}
+    given = {name: getattr(options, name) for name in ("max_nodes", "is_host", "read_timeout_s")}
+    given["etcd_binary"] = dict(options.hosting_options).get("etcd_binary")
     return store, MemberSupervisor(store=store, state_dir=folder, idle_timeout_s=600, **given)
 
 
