@@ -299,6 +299,8 @@ class CodeKeeper:
             differing = self._disk.differing(version.files)
             if version.missing or differing:
                 if self._shares_contents() and any(map(_has_just_changed, differing)):
+                    with self._logging_failures():
+                        self._exchange(version)  # the other nodes wait just as long for what this one knows
                     time.sleep(TICK_S)  # the node that has written it may not have published that yet
                 with self._logging_failures():
                     self._exchange(version)  # another node may know that the job has written the file
