@@ -23,7 +23,7 @@ import functools
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from operator import is_
 from typing import TypeAlias, TypeVar
@@ -32,6 +32,7 @@ import torch
 
 from lmres.adapters.capture import checksum
 from lmres.adapters.capture.copy_cuda import DeviceChecks, DeviceCopy
+from lmres.adapters.capture.executor import SerialExecutor
 from lmres.adapters.capture.fingerprint import pick_evenly, strided_sample
 from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.pinning import MemoryPinner, MemoryRegion, region_of
@@ -98,7 +99,7 @@ class Copier:
         self._pinner: MemoryPinner | None = None
         self._buffers: Sequence[memoryview] = ()
         self._pending: PendingCopy | None = None
-        self.executor = ThreadPoolExecutor(1, thread_name_prefix="lmres-capture")
+        self.executor = SerialExecutor("lmres-capture")
 
     def start(
         self,

@@ -14,12 +14,13 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 import torch
 from torch import cuda
 
+from lmres.adapters.capture.executor import SerialExecutor
 from lmres.adapters.capture.transfer import next_pin_boundary
 from lmres.system.log_output import write_log_line
 
@@ -62,7 +63,7 @@ class MemoryPinner:
         self.failed_chunks = 0
         self._device = device
         self._lock = threading.Lock()
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix="lmres-pins")
+        self._executor = SerialExecutor("lmres-pins")
         self._buffers: dict[MemoryRegion, _PinnedBuffer] = {}
 
     def add(self, buffers: Sequence[memoryview]) -> None:
