@@ -57,6 +57,21 @@ def write_global_rng(data: bytes) -> None:
         torch.cuda.set_rng_state(torch.frombuffer(bytearray(on_device), dtype=torch.uint8))
 
 
+def _without_stale_position(state: Any) -> Any:
+    """Correct the state of a torchdata loader whose pass has not begun, wherever it is nested in dictionaries.
+
+    ``StatefulDistributedSampler`` resets its count only when the first index is drawn. Until then the state has the
+    count of the previous epoch, with which a restored loader would skip the whole new one.
+    """
+    if type(state) is not dict:
+        return state
+    sampler = state.get("sampler_state")
+    count = state.get("samples_yielded")
+    if type(count) is int and count == 0 and type(sampler) is dict and "yielded" in sampler:
+        return {**state, "sampler_state": {**sampler, "yielded": 0}}
+    return {key: _without_stale_position(value) for key, value in state.items()}
+
+
 class _CopiedState:
     """A copy of an object's ``state_dict``, which a snapshot stores in place of the object."""
 
@@ -69,7 +84,8 @@ class _CopiedState:
                 tensors.append(tensor.detach().clone() if is_copied else tensor)
             return str(len(tensors) - 1)
 
-        self._encoded = values.encode(added.state_dict(), (f"the state of a {type(added).__name__}",), copy_tensor)
+        state = _without_stale_position(added.state_dict())
+        self._encoded = values.encode(state, (f"the state of a {type(added).__name__}",), copy_tensor)
         self._tensors = tensors
 
     def state_dict(self) -> object:

@@ -32,6 +32,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.declared.batch_start import LoaderFetches, is_iterable, is_weights, write_global_rng
 from lmres.adapters.declared.metadata import EARLY_RNG, EARLY_SUFFIX, DeclaredReader
+from lmres.adapters.declared.next_batch import NEXT_BATCH, is_same_sample, sample_batch
 from lmres.adapters.declared.source import START_ADVICE, UNREAD_STEP, describe_setup
 from lmres.adapters.declared.step_reads import step_reads
 from lmres.adapters.runtime import device_waits
@@ -256,6 +257,7 @@ class DeclaredResumer(ResumeListener):
         if self._has_optimizers:
             with self._fail_on_error():
                 self._check_start(arguments)
+                self._check_batch(arguments)
                 self._restore()
 
     def _check_start(self, arguments: ForwardArguments) -> None:
@@ -274,6 +276,18 @@ class DeclaredResumer(ResumeListener):
             self._findings.differences.append(f"{UNREAD_STEP}, so it may train {self._step} steps too many")
         elif repeats_first_batch:
             self._findings.unverified.append(f"the program begins with its first batch again: {_ADD_STATE_ADVICE}")
+
+    def _check_batch(self, arguments: ForwardArguments) -> None:
+        """Record a difference if another batch has followed the snapshot in the process that took it."""
+        item = self._captured.item_names.get(NEXT_BATCH)
+        current = sample_batch(arguments)
+        if item is None or current is None or self._resharding is not None:
+            return
+        (stored,) = self._captured.small_tensors([item])
+        if not is_same_sample(stored, current):
+            self._findings.differences.append(
+                f"the batch of step {self._step + 1} differs from the one before the restart: {_ADD_STATE_ADVICE}"
+            )
 
     def _restore(self) -> None:
         attachment = self._attachment

@@ -10,6 +10,7 @@ from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup
 from lmres.adapters.declared.batch_start import BatchStart
 from lmres.adapters.declared.metadata import EARLY_RNG, DeclaredMetadata
+from lmres.adapters.declared.next_batch import NEXT_BATCH, sample_batch
 from lmres.adapters.declared.step_reads import step_reads
 from lmres.adapters.replay import machine
 from lmres.adapters.snapshots.metadata import SetupMetadata
@@ -108,7 +109,9 @@ class DeclaredSource(SnapshotSource):
             **self._contents.common_metadata(self._hashes.process_id),
         )
         blobs = {EARLY_RNG: early_rng} if early_rng else {}
-        return self._contents.assemble(metadata, blobs, tensors={}, states=self.batch_start.marked_states())
+        sample = sample_batch(arguments) if arguments is not None else None
+        tensors = {NEXT_BATCH: sample} if sample is not None else {}
+        return self._contents.assemble(metadata, blobs, tensors=tensors, states=self.batch_start.marked_states())
 
     def inexact_reason(self) -> str:
         if ranks.env_rank() == 0 and not step_reads.has_read:

@@ -38,6 +38,13 @@ def test_unregistered_data_lowers_the_level_and_says_what_to_do(trainer):
     assert level == "state" and "session.add_state" in reason
 
 
+def test_a_wrong_batch_is_noticed_without_a_repeated_step(trainer):
+    trial = trainer("unregistered")
+    trial.recorded(7, **DECLARED)
+    level, reason = resumed_well(trial, 7, **DECLARED).level
+    assert level == "state" and "the batch of step 8 differs" in reason
+
+
 def test_a_program_that_ignores_its_step_is_told_and_does_not_train(trainer):
     trial = trainer("stream", "ignores")
     assert "has not read LMRES_RESUME_STEP" in trial.recorded(7, **DECLARED).noted("unsought")[0][1]

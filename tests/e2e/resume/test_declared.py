@@ -34,7 +34,8 @@ def test_a_killed_worker_a_nan_a_lost_host_and_a_preemption(tmp_path, monkeypatc
             pytest.skip(reason)
         for name, value in {**ON_DEVICE, "FAKECUDA_SEED": "1", "FAKECUDA_NOISE": "0"}.items():
             monkeypatch.setenv(name, value)
-    program = ("own_trainer.py", "--steps=120", "--characters=20000", *["--ddp"] * (layout == "ddp"))
+    # An epoch has three batches, so some resumes begin a new one.
+    program = ("own_trainer.py", "--steps=120", "--characters=6500", *["--ddp"] * (layout == "ddp"))
 
     with job(tmp_path / "first", tmp_path / "files", program) as first:
         a, b, s = first.begin("a", "b", "s")
@@ -52,7 +53,9 @@ def test_a_killed_worker_a_nan_a_lost_host_and_a_preemption(tmp_path, monkeypatc
         assert second.plan(1)["recovery_step"] >= first.safe_step
         second.plant("stop")
         assert [node.wait_exit() for node in nodes] == [0, 0]
-        assert ends(second.folder) == clean_end(program, 2, str(PYTHON), IMPORTED)
+        assert max(second.in_files(str(tmp_path / "files"))) == 120 and "Traceback" not in second.logs()
+        clean = clean_end.__wrapped__(program, 2, str(PYTHON), IMPORTED)  # the cache does not know the device
+        assert ends(second.folder) == clean
         assert ("cuda" in ends(second.folder)[0]) == (device == "gpu")
 
     seen = {line for path in tmp_path.glob("*/final/seen-*") for line in path.read_text().splitlines()}

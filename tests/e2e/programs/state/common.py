@@ -65,7 +65,7 @@ def plant_wrong_kernel(step):
 def bits(tensor):
     """The bytes of a tensor, also of a type that NumPy does not have. Of a sharded one, those of this rank."""
     tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
-    return tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
 
 
 def _digest(tensors):
