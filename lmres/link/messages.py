@@ -25,8 +25,6 @@ MAX_CHARS = 4096
 Text: TypeAlias = Annotated[str, msgspec.Meta(max_length=MAX_CHARS)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Number: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e18)]  # neither NaN nor infinite
-FaultReaction: TypeAlias = Literal["report", "recover", "replace"]
-"""The response to a fault: only an event, a restart of the workers, or a standby for the node as soon as one joins."""
 
 
 def _snake_case(name: str) -> str:
@@ -249,7 +247,7 @@ class FaultDetected(LinkMessage, frozen=True):
     failure_class: Text
     detail: Text
     step: Count
-    reaction: FaultReaction
+    wants_replacement: bool
 
 
 class Losses(LinkMessage, frozen=True):

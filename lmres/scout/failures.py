@@ -1,7 +1,7 @@
 """The failure classes, and the traits that determine how each class is handled.
 
-To add a class, extend ``FailureClass`` and ``_TRAITS``, and add a detector in ``rendezvous/agent/detectors`` that
-reports it. Importing this module fails if a class has no entry in ``_TRAITS``.
+To add a class, extend ``FailureClass`` and ``_TRAITS``, and let a detector in the agent or in the worker
+report it. Importing this module fails if a class has no entry in ``_TRAITS``.
 """
 
 from __future__ import annotations

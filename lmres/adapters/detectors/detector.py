@@ -11,7 +11,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.listeners import StepListener
-from lmres.link.messages import FaultDetected, FaultReaction
+from lmres.link.messages import FaultDetected
 from lmres.link.settings import ResumeSettings
 from lmres.scout.failures import FailureClass
 
@@ -55,12 +55,12 @@ class Detector(StepListener):
         """Return whether the detector runs in this worker. It is asked once, before the program starts."""
         return self.context.settings.detection_enabled
 
-    def report_fault(self, failure_class: FailureClass, detail: str, *, reaction: FaultReaction = "report") -> None:
+    def report_fault(self, failure_class: FailureClass, detail: str, *, wants_replacement: bool = False) -> None:
         """Report a fault of this rank after the current step. The worker continues until a plan stops it.
 
         Args:
             failure_class: The class of the fault, as events and ``lmres status`` name it.
             detail: What was found, for the user.
-            reaction: The response to request. Under ``detection.action: report``, the agent only reports the fault.
+            wants_replacement: Whether a standby should take over this node, unless ``detection.action`` is ``report``.
         """
-        self.context.reporter.send(FaultDetected(failure_class, detail, self.context.engine.steps, reaction))
+        self.context.reporter.send(FaultDetected(failure_class, detail, self.context.engine.steps, wants_replacement))

@@ -75,7 +75,7 @@ class ChangeCounter:
         """
         with torch._C.DisableTorchFunction():
             self._versions = list(map(_version, self.watched or ()))
-        self._rewrites.after_update()
+        self._rewrites.begin_gap()
         if isinstance(optimizer, torch.optim.Optimizer):
             # Rates that are tensors are left out, because reading them may wait for the GPU.
             rates = tuple(filter(float.__instancecheck__, map(_learning_rate, optimizer.param_groups)))
@@ -97,7 +97,7 @@ class ChangeCounter:
 
     def before_update(self) -> None:
         """Count the parameter writes since the previous optimizer step. Call it before every optimizer step."""
-        self._rewrites.before_update()
+        self._rewrites.end_gap()
         if self._versions is not None:
             with torch._C.DisableTorchFunction():
                 is_unchanged = list(map(_version, self.watched or ())) == self._versions

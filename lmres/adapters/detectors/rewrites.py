@@ -58,7 +58,7 @@ class RewriteCounter:
 
     def __init__(self) -> None:
         self._parameters: list[torch.Tensor] = []
-        self._post_update_sample: _Sample | None = None
+        self._gap_start: _Sample | None = None
         self._pending: deque[tuple[_Sample, _Sample]] = deque()
         self._count = 0
         self._host_views: list[memoryview] = []
@@ -74,16 +74,48 @@ class RewriteCounter:
         distinct = list(by_address.values())
         count = min(SAMPLED_TENSORS, len(distinct))
         self._parameters = [distinct[index * len(distinct) // count] for index in range(count)]
-        self._post_update_sample = None
+        self._gap_start = None
 
-    def after_update(self) -> None:
-        self._post_update_sample = self._take_sample()
+    def begin_gap(self) -> None:
+        """Copy a few elements of each watched parameter, if they can be sampled. Call this after an update.
 
-    def before_update(self) -> None:
-        previous, self._post_update_sample = self._post_update_sample, None
-        current = self._take_sample() if previous is not None else None
-        if previous is not None and current is not None and current.values != previous.values:
-            self._pending.append((previous, current))
+        No tensor view is cached, because a program that replaces ``.data`` expects the old memory to be freed.
+        """
+        self._gap_start = None
+        parameters = self._parameters
+        if len(parameters) < 2:
+            return
+
+        try:
+            with plain_tensor_ops() if torch._C._len_torch_dispatch_stack() else torch._C.DisableTorchFunction():
+                if not all(map(_is_cpu, parameters)):
+                    counts, strides = _sample_layout(tuple(map(torch.Tensor.numel, parameters)))
+                    detached = map(torch.Tensor.detach, parameters)
+                    values = torch.cat(list(map(torch.Tensor.as_strided, detached, counts, strides)))
+                    if values.is_cuda:
+                        sizes = list(map(values.element_size().__mul__, map(sum, counts)))
+                        self._gap_start = _Sample(AsyncRead(values), sizes)
+                    return
+                extents = [*map(torch.Tensor.data_ptr, parameters), *map(_nbytes, parameters)]
+            if extents != self._host_extents:
+                with plain_tensor_ops():
+                    self._host_views = [_host_view(parameter) for parameter in parameters]
+                self._host_extents = extents
+        except RuntimeError:  # the program has freed parameters, or has them on several devices
+            return
+
+        pieces = list(map(memoryview.tobytes, self._host_views))
+        self._gap_start = _Sample(b"".join(pieces), list(map(len, pieces)))
+
+    def end_gap(self) -> None:
+        """Sample the parameters again, for a comparison with the start of the gap. Call this before an update."""
+        before = self._gap_start
+        if before is None:
+            return
+        self.begin_gap()
+        after, self._gap_start = self._gap_start, None
+        if after is not None and after.values != before.values:
+            self._pending.append((before, after))
 
     def compare_arrived(self) -> None:
         """Compare the samples that have reached the host."""
@@ -103,48 +135,14 @@ class RewriteCounter:
 
     def _sample_current_gap(self) -> list[tuple[_Sample, _Sample]]:
         """Return ``[(sample after the last update, new sample)]``, or an empty list if there is nothing to compare."""
-        before = self._post_update_sample
+        before = self._gap_start
         if before is None:
             return []
-        current = self._take_sample()
+        self.begin_gap()
+        current, self._gap_start = self._gap_start, before
         if current is None or current.values == before.values:
             return []
         return [(before, current)]
-
-    def _take_sample(self) -> _Sample | None:
-        """Copy a few elements of each watched parameter. Return None if they cannot be sampled.
-
-        No tensor view is cached, because a program that replaces ``.data`` expects the old memory to be freed.
-        """
-        parameters = self._parameters
-        if len(parameters) < 2:
-            return None
-
-        try:
-            with torch._C.DisableTorchFunction():
-                is_on_host = all(map(_is_cpu, parameters))
-                extents = [*map(torch.Tensor.data_ptr, parameters), *map(_nbytes, parameters)] if is_on_host else []
-            if not is_on_host:
-                return _sample_on_device(parameters)
-            if extents != self._host_extents:
-                with plain_tensor_ops():
-                    self._host_views = [_host_view(parameter) for parameter in parameters]
-                self._host_extents = extents
-        except RuntimeError:  # the program has freed parameters, or has them on several devices
-            return None
-
-        pieces = list(map(memoryview.tobytes, self._host_views))
-        return _Sample(b"".join(pieces), list(map(len, pieces)))
-
-
-def _sample_on_device(parameters: Sequence[torch.Tensor]) -> _Sample | None:
-    """Start copying a sample of the parameters to the host. Return None if their device is not a GPU."""
-    with plain_tensor_ops() if torch._C._len_torch_dispatch_stack() else torch._C.DisableTorchFunction():
-        counts, strides = _sample_layout(tuple(map(torch.Tensor.numel, parameters)))
-        values = torch.cat(list(map(torch.Tensor.as_strided, map(torch.Tensor.detach, parameters), counts, strides)))
-        if not values.is_cuda:
-            return None
-        return _Sample(AsyncRead(values), list(map(values.element_size().__mul__, map(sum, counts))))
 
 
 def _host_view(parameter: torch.Tensor) -> memoryview:

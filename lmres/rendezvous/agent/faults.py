@@ -394,9 +394,10 @@ class NodeFaults:
             local_rank=identity.local_rank,
             pid=worker.training_pid,
             step=fault.step,
+            wants_replacement=fault.wants_replacement,
         )
-        reaction = "report" if self._context.policy.only_reports else fault.reaction
-        charge = CorruptionEvidence(cause=cause, reaction=reaction, attributed=True)
+        replaces = fault.wants_replacement and not self._context.policy.only_reports
+        charge = CorruptionEvidence(cause=cause, reaction="replace" if replaces else "report", attributed=True)
         self.add(cause, generation=identity.generation, charge=charge)
 
     def on_replica_mismatch(

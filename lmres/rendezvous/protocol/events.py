@@ -61,6 +61,8 @@ def make_fault_event(
     if cause.trouble is not None:
         fields["trouble"] = cause.trouble.kind
         fields["reaction"] = reaction
+    if cause.wants_replacement is not None:
+        fields["wants_replacement"] = cause.wants_replacement
     return PendingEvent(event="fault_detected", fields=fields, is_report_only=reaction == "report")
 
 

@@ -65,6 +65,7 @@ class Cause:
         has_leaked: Whether the worker's memory grew with its steps until it was killed or an allocation failed.
         cold_start_ms: How long the node's first workers took to reach their first step or failure.
         trouble: The numerical fault, if the failure class is ``bad_numbers``.
+        wants_replacement: What a detector in the worker has requested, or None if the policy decides by the class.
     """
 
     failure_class: RecordedFailureClass
@@ -88,6 +89,7 @@ class Cause:
     has_leaked: bool = False
     cold_start_ms: int = 0
     trouble: NumericalFault | None = None
+    wants_replacement: bool | None = None
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""

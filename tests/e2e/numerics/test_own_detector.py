@@ -18,3 +18,4 @@ def test_its_finding_names_the_rank_and_gets_the_reaction_that_the_policy_allows
         else:
             run.wait_steps(10)
             assert fault["reaction"] == "report" and run.generation() == 1
+            assert fault["would_have"] == "replaced the node, if there is a standby"

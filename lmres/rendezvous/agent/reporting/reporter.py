@@ -185,9 +185,12 @@ class AgentReporter:
         fields = dict(pending.fields)
         generation = int(fields.pop("generation", self._agent.generation))
         policy = self._context.policy
+        wants_replacement = fields.pop("wants_replacement", None)
         if pending.is_report_only and policy.only_reports:
             fields["reaction"] = "report"
-            fields["would_have"] = withheld_reactions.describe(policy, fields["failure_class"], fields.get("trouble"))
+            fields["would_have"] = withheld_reactions.describe(
+                policy, fields["failure_class"], fields.get("trouble"), wants_replacement=wants_replacement
+            )
             fields["detail"] += f". Without detection.action: report, lmres would have {fields['would_have']}"
         self._events.emit(pending.event, generation, **fields)
         if pending.event == "fault_detected":

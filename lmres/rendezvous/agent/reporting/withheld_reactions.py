@@ -3,10 +3,20 @@
 from lmres.policy.schema import Policy
 
 _REPLACES = "replaced the node, if there is a standby"
+_REPORTS = "only reported it, too"
 
 
-def describe(policy: Policy, failure_class: str, trouble: str | None) -> str:
-    """Return a phrase that completes "lmres would have", given the kind of a numerical fault as ``trouble``."""
+def describe(policy: Policy, failure_class: str, trouble: str | None, *, wants_replacement: bool | None = None) -> str:
+    """Return a phrase that completes "lmres would have".
+
+    Args:
+        policy: The run's policy.
+        failure_class: The class of the finding.
+        trouble: The kind of a numerical fault.
+        wants_replacement: See ``Cause.wants_replacement``.
+    """
+    if wants_replacement is not None:
+        return _REPLACES if wants_replacement else _REPORTS
     detection = policy.detection
     if failure_class in ("hang", "collective_desync"):
         return "restarted the workers"
@@ -18,4 +28,4 @@ def describe(policy: Policy, failure_class: str, trouble: str | None) -> str:
         return "rolled back and repeated the steps, unless the model had recovered"
     if trouble == "spike" and policy.recovery.on_spike == "skip":
         return "rolled back and skipped the updates"
-    return "only reported it, too"
+    return _REPORTS

@@ -45,6 +45,10 @@ from lmres.rendezvous.protocol.planner.blame import HOST_LEAD_STEPS, LOW_PROGRES
 from lmres.scout.evidence import is_address_in_use
 from lmres.scout.failures import failure_traits
 
+DECLARED_ADVICE = (
+    "If the program can start its loop at a given step, workers.resume: declared resumes it without seeking"
+    ' (see the guide "Your own trainer")'
+)
 RESUME_ERROR = "lmres.errors.ResumeError"
 """The exception type that a worker reports if this attempt could not restore the snapshot."""
 STATE_MISMATCH = "lmres.errors.StateMismatch"

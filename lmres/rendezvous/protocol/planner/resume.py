@@ -59,6 +59,7 @@ class Checkpointing:
         enabled: Whether snapshots are taken and restored.
         replicas: The policy's ``checkpoint.replicas``.
         exact: Whether the run must stop if it cannot resume exactly.
+        resumes_unchanged_program: Whether the workers seek, so that ``workers.resume: declared`` is an alternative.
         directory: The checkpoint directory, or None if snapshots are not persisted.
         keep_every: The interval in steps between permanently retained checkpoints, or 0 if there are none.
     """
@@ -66,6 +67,7 @@ class Checkpointing:
     enabled: bool = False
     replicas: int = 2
     exact: bool = False
+    resumes_unchanged_program: bool = False
     directory: str | None = None
     keep_every: int = 0
 
@@ -80,6 +82,7 @@ class Checkpointing:
             enabled=enabled,
             replicas=policy.checkpoint.replicas,
             exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # replicas heal without a snapshot
+            resumes_unchanged_program=policy.workers.resume != "declared" and policy.mode != "quorum",
             directory=durable.directory if enabled else None,
             keep_every=(durable.keep_every or 0) if durable.directory else 0,
         )

@@ -306,6 +306,9 @@ def _stop_instead_of_fallback(
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     if not is_refused:
         plan = with_state_preserved(rules, newest, plan, case.state, steps_made)
+    is_misfit = fallback.is_state_mismatch(cause) or fallback.is_reshard_refusal(cause)
+    if resume_failed and rules.checkpointing.resumes_unchanged_program and not is_misfit:
+        plan = with_plan_id(replace(plan, reason=f"{plan.reason.rstrip('.')}. {fallback.DECLARED_ADVICE}"))
     return Commit(plan=plan, settle="window", failure=case.fallback.reason)
 
 
