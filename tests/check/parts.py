@@ -68,6 +68,8 @@ NEEDS = {
     "device/test_torchtitan.py::test_0_3_trains_on_after_a_nan": "frameworks",
     "e2e/code/test_update.py::test_a_framework_that_loads_its_own_checkpoint": "frameworks",
     "e2e/docs/test_guides.py::test_a_framework": "frameworks",
+    "e2e/docs/test_guides.py::test_your_own_trainer": "frameworks",
+    "e2e/resume/test_declared.py": "frameworks",
     "e2e/docs/test_guides.py::test_slurm": "slurm",
     "e2e/hosts/test_readme.py::test_accelerate_launch": "frameworks",
     "e2e/hosts/test_readme.py::test_srun": "slurm",

@@ -59,7 +59,8 @@ def test_all_name_the_same_version(unpacked: dict[str, Path], capsys: pytest.Cap
     info = unpacked["wheel"] / f"lmres-{__version__}.dist-info"
     assert email.message_from_bytes((info / "METADATA").read_bytes())["Version"] == __version__
     assert (info / "licenses" / "LICENSE").exists()
-    assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)[0] == __version__
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert re.findall(r"^## (\S+) (?!\(unreleased\))", changelog, re.MULTILINE)[0] == __version__
     assert f'\nversion = "{__version__}"' in (ROOT / "compat/torchft/pyproject.toml").read_text(encoding="utf-8")
     shown = subprocess.check_output(
         [sys.executable, "-m", "lmres", "-V"], cwd=unpacked["wheel"], text=True, timeout=120

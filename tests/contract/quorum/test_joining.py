@@ -351,7 +351,7 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
             sys.exit()
 
         here.rejoin = note  # type: ignore[method-assign]
-        others: Any = SimpleNamespace(has_started=lambda: True, stored_snapshot=None)
+        others: Any = SimpleNamespace(has_started=lambda: True, stored_snapshot=None, read_stored_timeline_id=int)
         with pytest.raises(SystemExit):
             HealReceiver(others, here, others, others).fetch_first_state()
     assert asked == [2]

@@ -13,7 +13,7 @@ import pytest
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from lmres.adapters.capture.layout import read
-from lmres.adapters.replica.engine import TIMELINE_ID_KEY
+from lmres.autoresume.replica.engine import TIMELINE_ID_KEY
 from lmres.export.directory import CheckpointDirectory
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
