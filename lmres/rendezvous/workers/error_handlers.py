@@ -60,7 +60,8 @@ def await_error_handlers(
         view = worker.progress.read(worker.training_pid)
         if not has_dead_peer or view is None or not worker.reported.has_torch or view.step >= last_steps[worker]:
             return False
-        step_s = (view.step_ns - view.first_ns) / 1e9 / max(1, view.step - restored_step - 1)
+        trained_ns = view.step_ns - view.first_ns if view.first_ns else 0  # a restore sets step_ns too
+        step_s = trained_ns / 1e9 / max(1, view.step - restored_step - 1)
         quiet_s = time.monotonic() - max(start_s, view.event_ns / 1e9)
         return quiet_s < QUIET_S + MAX_STEPS * step_s
 
