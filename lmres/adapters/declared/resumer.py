@@ -38,17 +38,15 @@ from lmres.adapters.declared.step_reads import step_reads
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.snapshots import restoring
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.spi.registry import exposed_state, incompatibilities
 from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments, StepListener
 from lmres.adapters.steps.registry import REGISTRY_NAMES
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY, FirstBatch
+from lmres.adapters.verification.first_batch import FirstBatch
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import ResumeError, StateError, StateMismatch, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
-from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
@@ -143,20 +141,17 @@ class DeclaredResumer(ResumeListener):
             raise failure from error
 
     def _restore_metadata(self) -> None:
-        engine = self._engine
-        notes = self._captured.metadata
+        attachment = self._attachment
         if self._settings.follows_rejected_update:
-            self._attachment.hashes.retry_hints.discard_previous()
-        now_s = mtime_barrier()
-        engine.restore_metadata(notes.learned, [*notes.lost_times, (notes.time or now_s, now_s)])
-        engine.set_eval_is_training(enabled=notes.evaluation_counts)
-        engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
-        if self._resharding is None:
-            self._attachment.verifier.load_expected(notes.process)
-        else:
-            engine.learned.pop(FIRST_BATCH_KEY, None)
-        if not self._shares_snapshot:
-            self._attachment.contents.restore_initial_rng(self._captured.initial_rng)
+            attachment.hashes.retry_hints.discard_previous()
+        restoring.restore_engine_state(
+            self._captured,
+            self._engine,
+            attachment.contents,
+            attachment.verifier,
+            is_resharded=self._resharding is not None,
+            is_shared=self._shares_snapshot,
+        )
 
     # -- during the setup ----------------------------------------------------------------------------------------------
 

@@ -20,12 +20,18 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.metadata import StateReader
+from lmres.adapters.snapshots.state import StateContents
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.spi.registry import managed_modules
+from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
+from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import ReshardRefused, StateMismatch
 from lmres.gemini.reading import StepSource
 from lmres.link.settings import ResumeSettings
 from lmres.system.formatting import pluralize
+from lmres.system.linux import mtime_barrier
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
 RestoreTargets = dict[str, list[Any]]
@@ -57,6 +63,40 @@ def prepare_resharding(
         )
     captured.reshard(resharder)
     return resharder
+
+
+def restore_engine_state(
+    captured: StateReader,
+    engine: StepEngine,
+    contents: StateContents,
+    verifier: ResumeVerifier,
+    *,
+    is_resharded: bool,
+    is_shared: bool,
+) -> None:
+    """Restore the engine's metadata and the initial RNG state, so that the setup runs as in the captured process.
+
+    Args:
+        captured: The snapshot.
+        engine: Receives what the earlier processes have learned.
+        contents: Restores the initial RNG state.
+        verifier: Receives the results that the repeated steps must have.
+        is_resharded: Whether the snapshot was taken with a different world size.
+        is_shared: Whether another rank continues from the same snapshot.
+    """
+    notes = captured.metadata
+    now_s = mtime_barrier()
+    captured_s = now_s if notes.time is None else notes.time
+    engine.restore_metadata(notes.learned, [*notes.lost_times, (captured_s, now_s)])
+    engine.set_eval_is_training(enabled=notes.evaluation_counts)
+    engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
+
+    if not is_resharded:
+        verifier.load_expected(notes.process)
+    if is_resharded or is_shared:  # the hash is not of this rank's data
+        engine.learned.pop(FIRST_BATCH_KEY, None)
+    if not is_shared:  # otherwise two ranks would draw the same random numbers
+        contents.restore_initial_rng(captured.initial_rng)
 
 
 def find_targets(

@@ -32,13 +32,12 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.restoring import prepare_resharding
+from lmres.adapters.snapshots.restoring import prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
 from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.call_path import CallPath, LoopSite
@@ -69,7 +68,6 @@ from lmres.autoresume.variables.write import TooShort
 from lmres.errors import ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
-from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
@@ -767,25 +765,18 @@ def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
 
 
 def _restore_engine_state(attempt: ResumeAttempt) -> None:
-    """Restore the engine's metadata and the initial RNG state, so that the setup runs as in the captured process."""
+    """Restore what the earlier processes have learned, including the previous attempt."""
     attempt.captured.validate_metadata()
-    engine = attempt.engine
-    notes = attempt.captured.metadata
-
-    now_s = mtime_barrier()
-    captured_s = now_s if notes.time is None else notes.time
-    engine.restore_metadata(notes.learned, [*notes.lost_times, (captured_s, now_s)])
-    engine.set_eval_is_training(enabled=notes.evaluation_counts)
-    engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
+    restore_engine_state(
+        attempt.captured,
+        attempt.engine,
+        attempt.contents,
+        attempt.verifier,
+        is_resharded=attempt.resharding is not None,
+        is_shared=attempt.is_snapshot_shared,
+    )
     if attempt.hashes.retry_hints.previous.get("other_data"):
-        engine.learned[REREAD_DATA] = True
-
-    if attempt.resharding is None:
-        attempt.verifier.load_expected(notes.process)
-    if attempt.resharding is not None or attempt.is_snapshot_shared:  # the hash is not of this rank's data
-        engine.learned.pop(FIRST_BATCH_KEY, None)
-    if not attempt.is_snapshot_shared:  # otherwise two ranks would draw the same random numbers
-        attempt.contents.restore_initial_rng(attempt.captured.initial_rng)
+        attempt.engine.learned[REREAD_DATA] = True
 
 
 def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
