@@ -7,8 +7,8 @@ meaning those outside the standard library and the site directories, are never p
 Besides module names, the *import list* has three kinds of entries:
 
 - ``$NAME=CHECKSUM:VALUE``: an environment variable changed at this point (``$NAME=:`` means it was removed). The fork
-  server makes the same change at the same point. Without ``:VALUE`` it cannot, so it does not preload modules that read
-  the variable.
+  server makes the same change at the same point. Without ``:VALUE`` it cannot, so it does not preload the later modules
+  that read the variable.
 - ``!NAME``: one of the program's modules. An installed module with the same name must not be imported in its place.
 - ``~NAME``: an installed module that was imported after the program monkey-patched another module. Each worker imports
   it itself.
@@ -39,7 +39,7 @@ MAX_MESSAGE_BYTES = 4 << 20
 ALL_VARIABLES = "(all names)"
 """Used in place of a variable's name when an import enumerates the environment instead of reading one variable."""
 LOAD_TIME_ENV_PREFIXES = (
-    *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "LD_", "MALLOC_", "TQDM_", "NETWORKX_", "FSSPEC"),
+    *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "MALLOC_", "TQDM_", "NETWORKX_", "FSSPEC"),
     *("DNNL_", "MKLDNN_", "ONEDNN_", "NPY_", "GFORTRAN_", "GOTO_NUM_THREADS", "OPENSSL_CONF", "KINETO_"),
     *("TORCH_DISTRIBUTED_DEBUG", "TORCH_CPP_LOG_LEVEL", "TORCH_SHOW_CPP_STACKTRACES", "TORCH_CUSTOM_TERMINATE"),
     *("TORCH_ALLOW_TF32", "TORCH_BLAS_PREFER_", "TORCH_LINALG_PREFER_", "TORCH_ROCM_"),
@@ -142,6 +142,8 @@ class ImportOrderRecorder:
         if is_third_party and top_level == fullname and self._should_detect_patches and "torch" in sys.modules:
             self._detect_patches()
 
+        if fullname in self.entries and _is_executing(fullname):  # OpenCV replaces itself during its import
+            return
         self.entries.pop(fullname, None)  # any earlier lookup only checked whether the module is installed
         if is_third_party and self._is_patched:
             self.entries[fullname] = LATE_IMPORT_PREFIX + fullname
@@ -241,6 +243,16 @@ class ImportOrderRecorder:
         """Return the entries in order, without the modules that were looked up but are not among ``imported``."""
         entries = self.entries.copy()
         return [entry for key, entry in entries.items() if key in imported or entry.startswith(ENV_ENTRY_PREFIX)]
+
+
+def _is_executing(module: str) -> bool:
+    """Return whether this thread is executing the body of a module."""
+    frame = sys._getframe().f_back
+    while frame is not None:
+        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == module:
+            return True
+        frame = frame.f_back
+    return False
 
 
 def list_imported_modules() -> list[str]:

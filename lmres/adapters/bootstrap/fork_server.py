@@ -6,8 +6,8 @@ installed packages. Each forked child takes over a worker's environment, streams
 cold worker, and returns to the interpreter's startup. The interpreter then handles ``__main__``, ``sys.path[0]`` and
 ``-m`` itself, so tracebacks and exit codes are unchanged.
 
-If an import has a side effect that a cold worker would not have (``preimport``), the server reports ``unfit`` to the
-agent and exits.
+If an import has a side effect that a cold worker would not have (``preimport``), the server reports it to the agent,
+which replaces the server.
 
 The output of the imports is buffered and printed when a worker starts. If a child fails to initialize, or if the
 program sets environment variables to other values than the imports saw, the child re-executes the command. The result
@@ -15,8 +15,8 @@ is a slightly delayed cold start with the same pid.
 
 The server and the agent exchange JSON messages with a 4-byte length prefix over a stream socket. The agent sends module
 names as it learns them, and the server replies after importing each batch. It reports at once if an import reads a
-variable whose value is unknown, and tells on request which modules depend on a reader. A message with an environment
-and five file descriptors requests a worker.
+variable whose value is unknown or starts a thread, and tells on request which modules depend on others.
+A message with an environment and five file descriptors requests a worker.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from lmres.link.environment import (
     TOKEN_VARIABLE,
     WORKER_FDS_VARIABLE,
 )
-from lmres.link.modules import ENV_ENTRY_PREFIX, MAX_MESSAGE_BYTES, InstallLocations, pack
+from lmres.link.modules import ALL_VARIABLES, ENV_ENTRY_PREFIX, MAX_MESSAGE_BYTES, InstallLocations, pack
 from lmres.system import linux
 from lmres.system.log_output import write_log_line
 
@@ -87,16 +87,20 @@ def serve() -> Callable[[], None]:
     sys.modules.pop(linux.__name__)  # a cold worker has not imported this module yet
     del vars(sys.modules["lmres.system"])["linux"]
 
+    def report_obstacle(reason: str) -> None:
+        _send(channel, {"kind": "obstacle", "reason": reason})
+
     def report_unknown_value(variable: str) -> None:
         if variable in message.get("unknown", ()):
-            _send(channel, {"kind": "read", "variable": variable})
+            subject = "the whole environment" if variable == ALL_VARIABLES else variable
+            report_obstacle(f"an installed module reads {subject} at its import")
 
     try:
         # Python 3.15 counts as initialized only after ``site``. Until then, torch does not count its references to
         # Python objects, so tensors would be freed while in use.
         if not ctypes.pythonapi.Py_IsInitialized():
             raise CannotStartWarm("torch cannot be used during the startup of this Python version")
-        preimporter = Preimporter(InstallLocations(), report_unknown_value)
+        preimporter = Preimporter(InstallLocations(), report_unknown_value, report_obstacle)
         env_block = _EnvironmentBlock(token_placeholder)
         while True:
             if "modules" in message:
@@ -141,7 +145,7 @@ def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple
     worker_pid = os.getpid()
     working_dir = os.getcwd()  # noqa: PTH109
 
-    def check_up_to(position: int) -> None:
+    def check_before(module: str, position: int) -> None:
         due = {variable: value for index, variable, value in pending if index < position}
         pending[:] = [(index, variable, value) for index, variable, value in pending if index >= position]
         mismatched = [variable for variable, value in due.items() if os.environ.get(variable) != value]
@@ -154,7 +158,11 @@ def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple
                     ImportedModules(pack([f"{ENV_ENTRY_PREFIX}{variable}=differs" for variable in mismatched]))
                 )
             os.chdir(working_dir)
-            _start_cold(env, fds, f"the program did not set {mismatched[0]} to the same value as in an earlier start")
+            reason = (
+                f"the program imports {module} with another value of {mismatched[0]} than the first worker did."
+                " From now on, each worker imports the modules that may depend on that variable itself"
+            )
+            _start_cold(env, fds, reason)
         if not pending:
             patches.remove(table.IMPORTS)
 
@@ -164,7 +172,7 @@ def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple
             if pending:
                 next_index, _, _ = pending[0]
                 if next_index < position and not str((globals or {}).get("__name__")).startswith("lmres."):
-                    check_up_to(position)
+                    check_before(name, position)
         return original_import(name, globals, locals, fromlist, level)
 
     patches.set_attribute(table.IMPORTS, builtins, "__import__", __import__)

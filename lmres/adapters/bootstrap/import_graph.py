@@ -6,7 +6,8 @@ The graph only has to be nearly complete. If it misses an import, the next serve
 import builtins
 import importlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from importlib.machinery import ModuleSpec
 from importlib.util import resolve_name
 from types import FrameType
 from typing import Any
@@ -24,11 +25,18 @@ def importing_module(frame: FrameType | None) -> str:
 
 
 class ImportGraph:
-    """Observes import statements and ``importlib.import_module`` while it is installed."""
+    """Observes import statements and ``importlib.import_module`` while it is installed.
 
-    def __init__(self) -> None:
+    Args:
+        on_switch: Called before and after each module is loaded, with the module whose code has run until then. The
+            name is empty if no module was being loaded.
+    """
+
+    def __init__(self, on_switch: Callable[[str], None]) -> None:
+        self._on_switch = on_switch
+        self._loading = [""]
         self._importers: dict[str, set[str]] = {}
-        self._originals: tuple[Any, Any] | None = None
+        self._originals: tuple[Any, Any, Any] | None = None
         self._installed: object = None
         self._loaded_lazily: list[list[str]] = [[]]
         """For each running import statement, the modules that ``import_module`` has loaded for it."""
@@ -39,7 +47,8 @@ class ImportGraph:
         bootstrap: Any = vars(importlib)["_bootstrap"]
         original_import = builtins.__import__
         original_gcd_import = bootstrap._gcd_import
-        self._originals = (original_import, original_gcd_import)
+        original_load = bootstrap._load_unlocked
+        self._originals = (original_import, original_gcd_import, original_load)
 
         def record_import(
             name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
@@ -66,13 +75,27 @@ class ImportGraph:
             self._loaded_lazily[-1].append(name)
             return module
 
+        def record_load(spec: ModuleSpec) -> Any:
+            importer = self._loading[-1]
+            self._on_switch(importer)
+            self._loading.append(spec.name)
+            try:
+                return original_load(spec)
+            finally:
+                self._loading.pop()
+                self._on_switch(spec.name)
+                if importer:  # also if the import fails, or if a compiled module has requested it
+                    self._importers.setdefault(spec.name, set()).add(importer)
+
+        bootstrap._load_unlocked = record_load
         builtins.__import__ = record_import
         bootstrap._gcd_import = record_gcd_import
         self._installed = record_import
 
     def uninstall(self) -> None:
         assert self._originals is not None
-        original_import, vars(importlib)["_bootstrap"]._gcd_import = self._originals
+        bootstrap: Any = vars(importlib)["_bootstrap"]
+        original_import, bootstrap._gcd_import, bootstrap._load_unlocked = self._originals
         if builtins.__import__ is self._installed:  # otherwise a module has put its own function around it
             builtins.__import__ = original_import
         self._originals = None

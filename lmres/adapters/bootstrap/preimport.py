@@ -1,16 +1,17 @@
 """Import a program's dependencies ahead of time in the fork server (``fork_server``).
 
-A forked worker must be indistinguishable from a cold worker. Each import is therefore checked against these rules, and
-a violation raises ``CannotStartWarm`` with the name of the module to skip:
+A forked worker must be indistinguishable from a cold worker. Each import is therefore checked against these rules:
 
 1. No code of the program runs early (``Preimporter.find_spec``), and the user has no ``sitecustomize``.
 2. An import leaves no open accelerator, child process or thread behind, and draws no random numbers.
 3. No import fails, because that would leave a partially imported package behind.
 
-``EnvReadTracker`` records the environment variables that each module reads at its import, and the agent evaluates them.
-``ImportGraph`` tells which other modules need such a module, so that the next server skips all of them. If the program
-sets a variable between two imports, the variable is *preset* here at the same position. A worker starts without the
-variable and sets it itself, which ``fork_server`` verifies.
+``TaskTracker`` records which module starts a thread or process, and ``EnvReadTracker`` the environment variables that
+each module reads. The imports then continue, and the agent evaluates both. ``ImportGraph`` tells which other modules
+need such a module, so that the next server skips all of them. Any other violation raises ``CannotStartWarm`` at once.
+
+If the program sets a variable between two imports, the variable is *preset* here at the same position. A worker starts
+without the variable and sets it itself, which ``fork_server`` verifies.
 
 A process that is forked after the GPU driver was initialized cannot use a GPU. ``torch.cuda.is_available()`` and native
 libraries can call ``cuInit`` without affecting ``is_initialized()``, so the driver and the kernel are queried directly.
@@ -23,7 +24,7 @@ import ctypes
 import importlib
 import os
 import sys
-import threading
+import time
 import warnings
 from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec, PathFinder
@@ -76,6 +77,8 @@ DEVICE_PATH_PREFIXES = (
     "/dev/infiniband",
     "/dev/hl",
 )
+_TASK_EXIT_TIMEOUT_S = 0.5
+"""How long a thread or child process may outlive the import that started it. A joined thread needs a moment to exit."""
 _CHILD_FAILED = 255
 """The exit code of a child of ``_run_in_child`` that has no result."""
 _DRIVER_UNINITIALIZED_CODES = (3, 34)  # CUDA_ERROR_NOT_INITIALIZED, CUDA_ERROR_STUB_LIBRARY
@@ -112,9 +115,17 @@ def _with_parents(names: Iterable[str]) -> Iterable[str]:
 
 
 class Preimporter:
-    """Imports modules and checks them for side effects. During imports, it is the first finder in ``sys.meta_path``."""
+    """Imports modules and checks them for side effects. During imports, it is the first finder in ``sys.meta_path``.
 
-    def __init__(self, install_paths: InstallLocations, on_read: Callable[[str], None] = lambda _: None) -> None:
+    Args:
+        install_paths: Tells installed modules from those of the program.
+        on_read: Called with the name of each environment variable at its first read.
+        on_task: Called with a description whenever a module is found to leave a thread or process behind.
+    """
+
+    def __init__(
+        self, install_paths: InstallLocations, on_read: Callable[[str], None], on_task: Callable[[str], None]
+    ) -> None:
         for name in ("sitecustomize", "usercustomize"):  # these must run before all other imports
             spec = PathFinder.find_spec(name)
             if spec is None:
@@ -130,13 +141,15 @@ class Preimporter:
         self._order = ImportOrderRecorder()
         self._working_dir = os.getcwd()  # noqa: PTH109
         self._environ = EnvReadTracker(on_read)
-        self.graph = ImportGraph()
+        self.tasks = TaskTracker(on_task)
+        self.graph = ImportGraph(self.tasks.attribute_to)
         self._device_counts = DeviceCountProxy()
         self.changed_variables: dict[str, str | None] = {}
         """The environment variables that the imports have changed. None marks a deleted variable."""
         self._preset_variables: list[tuple[int, str, str | None]] = []
+        self._lookup_positions: dict[str, int] = {}
         self.import_positions: dict[str, int] = {}
-        """For each module outside the standard library, the number of variables that were preset before its import."""
+        """For each loaded third-party module, the number of variables that were preset before its import."""
 
     def import_modules(self, names: Iterable[str]) -> None:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
@@ -157,15 +170,20 @@ class Preimporter:
                 rng_state = _random_state()
                 if any(old is not None and old != new for old, new in zip(previous_rng_state, rng_state, strict=True)):
                     raise CannotStartWarm(f"import {name} draws random numbers", name)
-                _check_side_effects(name)
+                if (driver_use := _describe_driver_use()) is not None:
+                    raise CannotStartWarm(f"import {name} {driver_use}", name)
+                self.tasks.check(name)
         finally:
             self.graph.uninstall()
             self._environ.uninstall()
             self._device_counts.uninstall()
             sys.meta_path.remove(self)
 
+        # A missing optional package is looked up again and again, so its position says nothing about the program.
+        self.import_positions = {name: count for name, count in self._lookup_positions.items() if name in sys.modules}
         is_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
-        if is_bad_fork is not None and _run_in_child(is_bad_fork) != 0:  # detectable only in a forked child
+        can_fork = not self.tasks.starters
+        if is_bad_fork is not None and can_fork and _run_in_child(is_bad_fork) != 0:  # only a forked child can tell
             raise CannotStartWarm("an import uses CUDA, which torch cannot re-initialize in a forked worker")
         if os.getcwd() != self._working_dir:  # noqa: PTH109
             raise CannotStartWarm("an import changed the working directory")
@@ -186,6 +204,7 @@ class Preimporter:
             value = os.fsdecode(bytes.fromhex(hex_value))
             os.environ[name] = value
         self._preset_variables.append((len(self._preset_variables), name, value))
+        self._environ.position = len(self._preset_variables)
         self._order.record_env_changes()
 
     def expected_variables(self) -> list[tuple[int, str, str | None]]:
@@ -193,7 +212,7 @@ class Preimporter:
         return [
             (index, name, value)
             for index, name, value in self._preset_variables
-            if name in self._environ.readers or name.startswith(LOAD_TIME_ENV_PREFIXES)
+            if self._environ.last_read_positions.get(name, 0) > index or name.startswith(LOAD_TIME_ENV_PREFIXES)
         ]
 
     def _import(self, name: str) -> None:
@@ -224,8 +243,8 @@ class Preimporter:
         self._device_counts.install()  # torch may be in the middle of its import
         self._order.record_env_changes()
         package, _, _ = fullname.partition(".")
-        if package not in sys.stdlib_module_names:
-            self.import_positions[fullname] = len(self._preset_variables)
+        if package not in sys.stdlib_module_names and self._environ.current_import not in LMRES_MODULES:
+            self._lookup_positions[fullname] = len(self._preset_variables)
 
         for finder in list(sys.meta_path):
             find = getattr(finder, "find_spec", None)
@@ -258,6 +277,7 @@ class Preimporter:
         assignments = [without_value(entry) for entry in self._order.entries.values()]
         return {
             "readers": {variable: list(modules) for variable, modules in self._environ.readers.items()},
+            "starters": self.tasks.starters,
             "set": assignments,
             "set_by_imports": [entry for entry in assignments if env_name_of(entry) in self.changed_variables],
             "files": {path: stamp for path, stamp in stamps.items() if stamp is not None},
@@ -279,6 +299,9 @@ class EnvReadTracker:
         self.current_import = ""
         self.readers: dict[str, dict[str, None]] = {}
         """The modules whose own code has led to a read, by variable. ``ALL_VARIABLES`` means that all were listed."""
+        self.position = 0
+        """The number of variables that have been preset so far."""
+        self.last_read_positions: dict[str, int] = {}
         self._on_read = on_read
         self.rank_variables = {"RANK", "LOCAL_RANK"}
         """The rank variables that come from the launcher and that the program does not overwrite."""
@@ -308,6 +331,7 @@ class EnvReadTracker:
             if module not in ENV_LISTING_MODULES and not (module in RANK_READERS and name in self.rank_variables):
                 if name not in self.readers:
                     self._on_read(name)
+                self.last_read_positions[name] = self.position
                 self.readers.setdefault(name, {})[importing_module(reader) or self.current_import] = None
             return original(env, *keys)
 
@@ -331,28 +355,64 @@ def _random_state() -> list[object]:
     return [numpy_state, torch_state]
 
 
-def _check_side_effects(name: str) -> None:
-    """Raise ``CannotStartWarm`` if importing ``name`` left an open accelerator, a thread or a child process behind."""
-    if (driver_use := _describe_driver_use()) is not None:
-        raise CannotStartWarm(f"import {name} {driver_use}", name)
-    if threading.active_count() == 1 and _thread_count() > 1:
+class TaskTracker:
+    """Finds the modules whose own code leaves a thread or a child process behind, which a forked worker would lack.
+
+    Args:
+        on_task: Called with the description of each such module.
+    """
+
+    def __init__(self, on_task: Callable[[str], None]) -> None:
+        self.starters: dict[str, str] = {}
+        """Describes what each of these modules starts."""
+        self._on_task = on_task
+        self._known_ids = {str(os.getpid())}
+        self._unchecked: dict[str, str] = {}
+        """The module that was running when a task appeared, by the task's id."""
+
+    def attribute_to(self, module: str) -> None:
+        """Attribute the tasks that have appeared since the last call to ``module``."""
+        for task_id in {*_thread_ids(), *_child_ids()} - self._known_ids:
+            self._known_ids.add(task_id)
+            self._unchecked[task_id] = module
+
+    def check(self, name: str) -> None:
+        """After the import of ``name``, add the modules whose tasks are still running to ``starters``."""
+        self.attribute_to(name)
+        if not self._unchecked:
+            return
         _run_in_child(lambda: 0)  # fork-safe libraries such as OpenBLAS stop their idle threads before a fork
-    if threading.active_count() > 1 or _thread_count() > 1:
-        raise CannotStartWarm(f"import {name} starts a thread", name)
-    with open(f"/proc/self/task/{os.getpid()}/children") as file:
-        if file.read().strip():
-            raise CannotStartWarm(f"import {name} starts a process", name)
+
+        deadline_s = time.monotonic() + _TASK_EXIT_TIMEOUT_S
+        while (running := self._running_tasks()) and time.monotonic() < deadline_s:
+            time.sleep(0.005)
+        for task_id, kind in running.items():
+            module = self._unchecked[task_id] or name
+            if module not in self.starters:
+                self.starters[module] = f"import {module} starts a {kind}"
+                self._on_task(self.starters[module])
+        self._unchecked.clear()
+
+    def _running_tasks(self) -> dict[str, str]:
+        kinds = dict.fromkeys(_child_ids(), "process")
+        for thread_id in _thread_ids():
+            ignore_exited = contextlib.suppress(FileNotFoundError, ProcessLookupError)
+            with ignore_exited, open(f"/proc/self/task/{thread_id}/comm", "rb") as file:
+                if file.read() != b"jemalloc_bg_thd\n":  # these restart after a fork
+                    kinds[thread_id] = "thread"
+        return {task_id: kinds[task_id] for task_id in self._unchecked if task_id in kinds}
 
 
-def _thread_count() -> int:
-    """Count this process's native threads, except jemalloc's background threads, which restart after a fork."""
-    count = 0
-    for thread in os.listdir("/proc/self/task"):  # noqa: PTH208
-        ignore_exited = contextlib.suppress(FileNotFoundError, ProcessLookupError)
-        with ignore_exited, open(f"/proc/self/task/{thread}/comm") as file:
-            if file.read() != "jemalloc_bg_thd\n":
-                count += 1
-    return count
+def _thread_ids() -> list[str]:
+    return os.listdir("/proc/self/task")  # noqa: PTH208
+
+
+def _child_ids() -> list[str]:
+    fd = os.open(f"/proc/self/task/{os.getpid()}/children", os.O_RDONLY)  # ``open`` is patched, and slower
+    try:
+        return os.read(fd, 65536).decode().split()
+    finally:
+        os.close(fd)
 
 
 def _describe_driver_use() -> str | None:
@@ -377,15 +437,14 @@ class DeviceCountProxy:
 
     def __init__(self) -> None:
         self._originals: dict[tuple[str, str], Callable[[], int]] = {}
-        self._counts: dict[tuple[str | None, ...], int | None] = {}
 
     def install(self) -> None:
-        """Patch the device count functions that torch has defined so far. Safe to call repeatedly."""
+        """Patch the device count functions that are not patched yet, or that a package has replaced since."""
         for module, name in _DEVICE_COUNT_FUNCTIONS:
             original = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-            if original is not None and (module, name) not in self._originals:
+            if original is not None and getattr(original, "counts", None) is not self:
                 self._originals[module, name] = original
-                setattr(sys.modules[module], name, self._wrap(module, name, original))
+                setattr(sys.modules[module], name, self._wrap(original))
 
     def uninstall(self) -> None:
         for (module, name), original in self._originals.items():
@@ -394,18 +453,19 @@ class DeviceCountProxy:
                 setattr(sys.modules[module], name, original)
         self._originals = {}
 
-    def _wrap(self, module: str, name: str, original: Callable[[], int]) -> Callable[[], int]:
+    def _wrap(self, original: Callable[[], int]) -> Callable[[], int]:
         server_pid = os.getpid()
+        counts: dict[tuple[str | None, ...], int | None] = {}
 
         def count() -> int:
             if os.getpid() != server_pid:
                 return original()
             # The import depends on these variables, so read them where ``EnvReadTracker`` records it.
-            key = (module, name, *map(os.environ.get, _VISIBLE_DEVICES_VARIABLES))
-            if key not in self._counts:
-                self._counts[key] = _run_in_child(original)
+            key = tuple(map(os.environ.get, _VISIBLE_DEVICES_VARIABLES))
+            if key not in counts:
+                counts[key] = _run_in_child(original)
             # Do not trust a count of 0 from the child: a wrong "no GPU" would persist in every warm worker.
-            return self._counts[key] or original()
+            return counts[key] or original()
 
         vars(count)["counts"] = self
         return count

@@ -1,13 +1,15 @@
 """Keep this host ready to start workers quickly, and report its fingerprint for comparison with the other hosts.
 
 Workers report the modules that they import. The local fork server preloads these modules, and the agent in slot 0
-publishes the list so that the standbys can preload them too. Standbys also download the compiler caches.
+publishes the list while it grows, so that the standbys can preload them at the same time. It also publishes the modules
+that its fork server had to skip. Standbys also download the compiler caches.
 """
 
 import base64
 import functools
 import logging
 import platform
+import re
 import threading
 from collections.abc import Callable, Collection, Iterator
 from importlib import metadata
@@ -29,6 +31,9 @@ from lmres.store.api import StoreClient
 log = logging.getLogger("lmres")
 FINGERPRINT_REFRESH_MS = 30_000
 """Interval at which a host without a slot rereads its fingerprint, so that a repair is noticed."""
+PARTIAL_LIST_MS_PER_NODE = 50
+"""The interval between partial import lists grows with the run, because every agent reads each of them."""
+_PLAIN_VALUE = re.compile(rb"\d{0,4}|true|false|on|off|yes|no", re.IGNORECASE)
 
 
 class Readiness:
@@ -61,6 +66,8 @@ class Readiness:
         self._launch = launch
         self._is_store_trusted = is_trusted
         self._imports_revision = 0  # Revision of the newest ``ProgramImports`` record that was applied.
+        self._partial_imports: tuple[str, ...] = ()
+        self._next_partial_list_ms = 0
         if context.attaches_to_workers and context.policy.workers.warm:
             self.fork_server = ForkServer(
                 context.guardian, token=token, launch=launch, preload=context.policy.workers.preload
@@ -98,12 +105,17 @@ class Readiness:
         if not self._is_first_slot:
             return self._fingerprint.reports
 
-        names = ""
-        if self.fork_server is not None:
-            names = _encode_imports(self.fork_server.reported_imports, self._is_store_trusted())
-        packages = self._fingerprint.packages
-        record = ProgramImports(node_id=self._context.me.node_id, incarnation="", names=names, packages=packages)
-        if names or packages:
+        complete = self.fork_server.reported_imports if self.fork_server is not None else ()
+        excluded = self.fork_server.excluded_modules if self.fork_server is not None else ()
+        record = ProgramImports(
+            node_id=self._context.me.node_id,
+            incarnation="",
+            names=_encode_imports(complete or self._partial_imports, self._is_store_trusted()),
+            packages=self._fingerprint.packages,
+            is_partial=not complete,
+            excluded=_encode_imports(excluded, False),
+        )
+        if record.names or record.packages:
             return (record, *self._fingerprint.reports)
         return self._fingerprint.reports
 
@@ -135,6 +147,7 @@ class Readiness:
         self._is_first_slot = outcome.slot == 0 and not outcome.group
         if self.fork_server is not None:
             self._warm_standby(self.fork_server, is_parked=is_standby and plan is not None)
+            self._update_partial_list(self.fork_server.partial_imports)
         if plan is None or not self._context.attaches_to_workers:
             return
 
@@ -147,10 +160,18 @@ class Readiness:
         if self._caches is not None and (is_standby or is_replacement):
             self._caches.fetch(plan.generation)
 
+    def _update_partial_list(self, names: tuple[str, ...]) -> None:
+        """Choose the partial import list to publish."""
+        if self._is_first_slot and names != self._partial_imports and now_ms() >= self._next_partial_list_ms:
+            self._partial_imports = names
+            num_nodes = len(self._context.agent.view.live_members())
+            self._next_partial_list_ms = now_ms() + num_nodes * PARTIAL_LIST_MS_PER_NODE
+
     def _warm_standby(self, fork_server: ForkServer, *, is_parked: bool) -> None:
         """Preload the published imports in a standby's fork server, where they cannot slow down any training."""
         needs_refresh = is_parked and not self._is_parked
         self._is_parked = is_parked
+        fork_server.is_node_idle = is_parked
         if not is_parked:
             return
 
@@ -164,9 +185,12 @@ class Readiness:
             if stored.revision <= previous_revision:
                 continue
             names = _shareable_imports(_decode_imports(imports.names), self._is_store_trusted())
-            log.debug("the running program imports %d modules", len(names))
-            if fork_server.add_imports(names):
-                needs_refresh = True
+            fork_server.adopt_exclusions(_decode_imports(imports.excluded))
+            if imports.is_partial:
+                fork_server.follow_imports(names)
+            else:
+                log.debug("the running program imports %d modules", len(names))
+                needs_refresh |= fork_server.add_imports(names)
             self._imports_revision = max(self._imports_revision, stored.revision)
         if needs_refresh:
             fork_server.refresh()
@@ -256,21 +280,23 @@ def read_fingerprint(packages: Collection[str]) -> dict[str, str]:
 def _shareable_imports(names: tuple[str, ...], is_trusted: bool) -> list[str]:
     """Strip unsafe environment variable values from an import list that passes through an untrusted store.
 
-    A variable can point to code, so only library settings that contain no path keep their values.
+    A variable can point to code or hold a secret. Only switches, small numbers, and library settings that contain no
+    path keep their values.
     """
 
     def is_safe_setting(name: str) -> bool:
-        if not env_name_of(name).startswith(LOAD_TIME_ENV_PREFIXES):
-            return False
         _, _, hex_value = name.partition(":")
-        return b"/" not in bytes.fromhex(hex_value)
+        value = bytes.fromhex(hex_value)
+        if env_name_of(name).startswith(LOAD_TIME_ENV_PREFIXES):
+            return b"/" not in value
+        return _PLAIN_VALUE.fullmatch(value) is not None
 
     if is_trusted:
         return list(names)
     return [name if is_safe_setting(name) else without_value(name) for name in names]
 
 
-@functools.lru_cache(maxsize=1)  # The import list rarely changes.
+@functools.lru_cache(maxsize=2)  # The import list and the exclusions rarely change.
 def _encode_imports(names: tuple[str, ...], is_trusted: bool) -> str:
     if not names:
         return ""

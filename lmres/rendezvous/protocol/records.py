@@ -938,10 +938,14 @@ class ProgramImports(AgentRecord):
     Attributes:
         names: The module names, encoded by ``lmres.link.modules``. Empty if warm starts are not used.
         packages: The installed packages that the modules belong to.
+        is_partial: Whether the first worker is still starting, so that more names will follow.
+        excluded: The modules that the node's fork server has found unsafe to preload, encoded like ``names``.
     """
 
     names: str
     packages: tuple[str, ...] = ()
+    is_partial: bool = False
+    excluded: str = ""
 
 
 @store_record("rep/equipment/{node_id}")

@@ -38,6 +38,17 @@ class Exclusions:
     def add(self, modules: Iterable[str], reason: str) -> None:
         self.reasons = dict.fromkeys(modules, reason) | self.reasons
 
+    def adopt(self, modules: Iterable[str]) -> list[str]:
+        """Add the modules that another node has excluded, and return the new ones.
+
+        The names may come from anyone who reaches the store. A wrong name only makes a start slower. Whether torch
+        itself can be preloaded is left to this node, because nothing would be warm without it.
+        """
+        modules = list(modules)
+        new = [] if "torch" in modules else [name for name in modules if name not in self]
+        self.add(new, "the fork server of a training node has found that it cannot be imported in advance")
+        return new
+
     def remember(self, modules: Iterable[str], launch: WorkerLaunch, files: Mapping[str, list[int]]) -> None:
         """Store some of the excluded modules, with the stamps of the files on which that result depends."""
         self._remembered |= {name: self.reasons[name] for name in modules}

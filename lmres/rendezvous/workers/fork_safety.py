@@ -15,12 +15,23 @@ import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
+from itertools import takewhile
 from pathlib import Path
 
 import msgspec
 
 from lmres.link.environment import COMMAND_PORT_VARIABLE
-from lmres.link.modules import ALL_VARIABLES, LOAD_TIME_ENV_PREFIXES, env_name_of, file_stamp, has_value, without_value
+from lmres.link.modules import (
+    ALL_VARIABLES,
+    ENV_ENTRY_PREFIX,
+    LATE_IMPORT_PREFIX,
+    LOAD_TIME_ENV_PREFIXES,
+    USER_MODULE_PREFIX,
+    env_name_of,
+    file_stamp,
+    has_value,
+    without_value,
+)
 from lmres.rendezvous.workers.task_variables import TASK_VARIABLES
 
 LAUNCH_VARIABLES = frozenset(
@@ -122,6 +133,8 @@ class ImportReport(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", 
 
     The key ``ALL_VARIABLES`` means that an import enumerated the environment.
     """
+    starters: dict[str, str]
+    """Describes each module whose import has left a thread or a child process behind."""
     set: frozenset[str]
     """The environment variable assignments made by the imports or requested by the agent, as ``$NAME=CHECKSUM``."""
     set_by_imports: frozenset[str]
@@ -144,10 +157,10 @@ class UnsafeImport(msgspec.Struct, frozen=True, tag_field="kind", tag="unfit"):
     reason: str
 
 
-class UnknownValueRead(msgspec.Struct, frozen=True, tag_field="kind", tag="read"):
-    """The fork server's notice, during its imports, that a module has read a variable that differs between workers."""
+class Obstacle(msgspec.Struct, frozen=True, tag_field="kind", tag="obstacle"):
+    """The fork server's notice, during its imports, that it has imported a module that the next server must skip."""
 
-    variable: str
+    reason: str
 
 
 class Dependents(msgspec.Struct, frozen=True, tag_field="kind", tag="dependents"):
@@ -194,18 +207,66 @@ def launch_difference(server_launch: WorkerLaunch, launch: WorkerLaunch) -> str 
     return None
 
 
-def variables_read_too_early(imports: ImportReport, set_by_program: Iterable[str]) -> list[str]:
-    """Find the environment variables that the fork server's imports read before they had their final values.
+def launch_readers(imports: ImportReport) -> dict[str, str]:
+    """Return the modules that have read a variable that differs between workers, each with such a variable."""
+    variables = sorted(imports.readers.keys() & UNKNOWN_VARIABLES)
+    return {module: variable for variable in variables for module in imports.readers[variable]}
 
-    Such a variable either differs between workers, or is set by the program to a value that the server never had.
+
+def program_readers(requested: Sequence[str], wanted: Sequence[str], imports: ImportReport) -> dict[str, str]:
+    """Return the modules that depend on a variable that the program sets to a value that the fork server never had.
+
+    A module that the program imports before it first sets the variable does not depend on the value. If libraries read
+    the variable unobserved, all other modules may. Each module is returned with such a variable.
 
     Args:
+        requested: The import list that the server has executed.
+        wanted: The program's import list.
         imports: The fork server's report on its imports.
-        set_by_program: The program's assignments, as ``$NAME=...`` entries (see ``lmres.link.modules``).
     """
-    program_variables = {env_name_of(entry) for entry in set_by_program if without_value(entry) not in imports.set}
-    conflicts = sorted(imports.readers.keys() & {*UNKNOWN_VARIABLES, *program_variables})
-    return conflicts + sorted(name for name in program_variables if name.startswith(LOAD_TIME_ENV_PREFIXES))
+    assignments = [entry for entry in requested if entry.startswith(ENV_ENTRY_PREFIX)]
+    modules = [entry for entry in requested if not entry.startswith(ENV_ENTRY_PREFIX)]
+    unknown = {env_name_of(entry) for entry in assignments if without_value(entry) not in imports.set}
+    readers: dict[str, str] = {}
+    for variable in sorted(unknown):
+        earlier = set(_entries_before(variable, wanted))
+        candidates = modules if variable.startswith(LOAD_TIME_ENV_PREFIXES) else imports.readers.get(variable, ())
+        readers |= {module: variable for module in candidates if module not in earlier}
+    return readers
+
+
+def _entries_before(variable: str, entries: Iterable[str]) -> Iterable[str]:
+    return takewhile(lambda entry: not (entry.startswith(ENV_ENTRY_PREFIX) and env_name_of(entry) == variable), entries)
+
+
+def merge_imports(known: Sequence[str], report: Sequence[str]) -> tuple[str, ...]:
+    """Extend an import list by the report of another worker, or of a later start.
+
+    Only the first report orders the variables correctly among the imports. Any other value differs between workers or
+    between starts, so it is dropped. A variable that the first report lacks may be set before any import.
+    """
+    if not known:
+        return tuple(report)
+    known_entries = set(map(without_value, known))
+    variables = {env_name_of(entry) for entry in known if entry.startswith(ENV_ENTRY_PREFIX)}
+    presets = {without_value(entry) for entry in known if has_value(entry)}
+    entries = [without_value(entry) for entry in report]
+    last_preset = max((index for index, entry in enumerate(entries) if entry in presets), default=0)
+
+    first = []
+    last = []
+    for index, entry in enumerate(entries):
+        if entry in known_entries:
+            continue
+        if entry.startswith(ENV_ENTRY_PREFIX) and env_name_of(entry) not in variables:
+            first.append(entry)
+        elif index < last_preset and not entry.startswith((ENV_ENTRY_PREFIX, USER_MODULE_PREFIX, LATE_IMPORT_PREFIX)):
+            # At the end of the list, this module would see a variable that the program only sets after its import.
+            if LATE_IMPORT_PREFIX + entry not in known_entries:
+                last.append(LATE_IMPORT_PREFIX + entry)
+        else:
+            last.append(entry)
+    return (*first, *known, *last)
 
 
 def has_other_environment(requested: Sequence[str], wanted: Sequence[str], imports: ImportReport) -> bool:

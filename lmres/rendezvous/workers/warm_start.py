@@ -7,12 +7,14 @@ milliseconds, and one server serves all local ranks for any number of restarts. 
 1. A worker starts cold (as a new process) unless the server is ready and a fork is certain to behave identically.
    ``fork_safety`` checks this, and the reason for a cold start is logged in each generation.
 2. The server follows the first worker: it imports each package as soon as that worker has. So it lags by about
-   one package. Nothing is forked before a worker has reported its complete list of imports.
+   one package. A standby's server follows the first worker of slot 0. Nothing is forked before a worker has reported
+   its complete list of imports.
 3. A launch waits for a server that is still importing, because new processes would repeat those imports from the
    beginning. It does not wait for a server that will be replaced, except with ``preload``.
-4. If modules read the rank or another unknown value, the server still imports the whole list, to find all of them. The
-   next server skips them and their importers (``exclusions``). After any other side effect, the next server skips that
-   module. The number of retries is limited.
+4. If modules start a thread, or read the rank or another unknown value, the server still imports the whole list, to
+   find all of them. The next server skips them and their importers (``exclusions``). It starts once the list is
+   complete, or at once on a standby. After any other side effect, the next server skips that module. The number of
+   retries is limited.
 5. The server terminates when its channel closes, when the ``ForkServer`` thread exits, or when the guardian kills it.
    Forked workers are children of the agent and do not depend on the server. A server that dies is replaced.
 
@@ -31,6 +33,7 @@ import signal
 import socket
 import struct
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -45,24 +48,26 @@ from lmres.link.modules import (
     ALL_VARIABLES,
     ENV_ENTRY_PREFIX,
     LATE_IMPORT_PREFIX,
+    LOAD_TIME_ENV_PREFIXES,
     MAX_MESSAGE_BYTES,
     USER_MODULE_PREFIX,
     has_value,
-    without_value,
 )
 from lmres.rendezvous.workers.exclusions import Exclusions
 from lmres.rendezvous.workers.fork_safety import (
     UNKNOWN_VARIABLES,
     Dependents,
     ImportReport,
-    UnknownValueRead,
+    Obstacle,
     UnsafeImport,
     WorkerLaunch,
     cold_start_reason,
     has_other_environment,
     is_from_torchrun,
     launch_difference,
-    variables_read_too_early,
+    launch_readers,
+    merge_imports,
+    program_readers,
 )
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import (
@@ -91,6 +96,8 @@ IMPORT_TIMEOUT_S = 120.0
 """A launch waits for the server's imports until they have run for this long. After that the worker starts cold."""
 
 _MAX_EXCLUDED = 10
+_MAX_EARLY_RETRIES = 3
+"""How many of the ``_MAX_EXCLUDED`` retries a standby may use before the import list is complete."""
 _MAX_LISTED_PACKAGES = 6
 _MAX_ATTEMPTS = 4
 _CHECK_INTERVAL_S = 5.0
@@ -102,7 +109,21 @@ _STALL_TIMEOUT_S = 5.0
 _JOIN_TIMEOUT_S = 5.0
 _REPLY_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
-_Reply = ImportReport | UnsafeImport | UnknownValueRead | Dependents
+_Reply = ImportReport | UnsafeImport | Obstacle | Dependents
+
+
+@dataclass(frozen=True, slots=True)
+class _Finding:
+    """Modules that cannot be preloaded, the reason, and its log level. There are no modules if the cause is unknown."""
+
+    modules: Sequence[str]
+    reason: str
+    level: int = logging.INFO
+
+    def describe(self) -> str:
+        top_levels = {name.partition(".")[0] for name in self.modules}
+        packages = join_truncated(sorted(top_levels - sys.stdlib_module_names or top_levels), _MAX_LISTED_PACKAGES)
+        return f"each warm worker imports {pluralize(len(self.modules), 'module')} of {packages}: {self.reason}"
 
 
 class ForkServer:
@@ -127,8 +148,10 @@ class ForkServer:
         self._server: ForkProcess | None = None
         self.reported_imports: tuple[str, ...] = ()
         """The import list reported by workers (see ``lmres.link.modules``). Empty before the first report."""
-        self._partial_imports: tuple[str, ...] = ()
+        self.partial_imports: tuple[str, ...] = ()
         """What a starting worker has imported so far. Used only until there are ``reported_imports``."""
+        self.is_node_idle = False
+        """Whether this node is a standby, so that repeated imports slow down no worker."""
         self._default_imports_only = False
         self._excluded = Exclusions()
         self._retries_left = _MAX_EXCLUDED
@@ -167,20 +190,29 @@ class ForkServer:
             Whether any entry was new.
         """
         with self._changed:
-            known = set(map(without_value, self.reported_imports))
-            # Keep variable values only from the first report, which alone orders them correctly among the imports.
-            # Any other value differs between workers or between starts.
-            if known:
-                names = map(without_value, names)
-            new_names = [name for name in names if name not in known]
-            self.reported_imports += tuple(new_names)
-            return bool(new_names)
+            known = self.reported_imports
+            self.reported_imports = merge_imports(known, tuple(names))
+            return self.reported_imports != known
 
     def follow_imports(self, names: Iterable[str]) -> None:
         """Begin to preload what a starting worker has imported so far, unless a complete list is known."""
         with self._changed:
             if not self.reported_imports:
-                self._partial_imports = tuple(names)
+                self.partial_imports = tuple(names)
+                self.refresh()
+
+    @property
+    def excluded_modules(self) -> tuple[str, ...]:
+        """The modules that have been found unsafe to preload."""
+        return tuple(self._excluded.reasons)
+
+    def adopt_exclusions(self, modules: Iterable[str]) -> None:
+        """Skip the modules that another node has found unsafe to preload, instead of finding them again."""
+        with self._changed:
+            new_modules = set(self._excluded.adopt(modules))
+            server = self._server
+            if server is not None and server.imports is None and not new_modules.isdisjoint(server.requested_imports):
+                server.disconnect()
                 self.refresh()
 
     def expect_command(self, args: tuple[str, ...]) -> bool:
@@ -220,9 +252,8 @@ class ForkServer:
         server = self._server
         if self.ready:
             return ""
-        if server is not None and server.unknown_read:
-            variable = "the whole environment" if server.unknown_read == ALL_VARIABLES else server.unknown_read
-            return f"an installed module reads {variable} at its import, and the fork server looks for others"
+        if server is not None and server.obstacle:
+            return f"{server.obstacle}, and the fork server looks for other modules to skip"
         if server is None:
             return self._obstacle or "the fork server has not started"
         if server.imports is not None:
@@ -335,7 +366,7 @@ class ForkServer:
         progress_s = time.monotonic()
         while self._needs_refresh and time.monotonic() < deadline_s and not is_cancelled():
             if not is_preloading:
-                if server is None or server is not self._server or server.unknown_read or not self.reported_imports:
+                if server is None or server is not self._server or server.obstacle or not self.reported_imports:
                     return
                 process = read_process(server.child.pid)
                 if process is not None and process.cpu_ticks != cpu_ticks:
@@ -446,7 +477,7 @@ class ForkServer:
 
     @property
     def _wanted_imports(self) -> tuple[str, ...]:
-        return self.reported_imports or self._partial_imports
+        return self.reported_imports or self.partial_imports
 
     def _missing_imports(self, server: ForkProcess) -> list[str]:
         """Return the entries that the server has yet to import. The caller holds the lock."""
@@ -500,14 +531,14 @@ class ForkServer:
         assert launch is not None
         may_fork = server.is_verified or self._preload
         if isinstance(reply, UnsafeImport):
-            self._exclude([reply.name] if reply.name else [], reply.reason)
+            self._exclude(_Finding([reply.name] if reply.name else [], reply.reason))
         elif reply.pid != server.child.pid:
             self._give_up("the Python interpreter is started through a wrapper process", permanently=True)
         elif has_other_environment(server.requested_imports, self._wanted_imports, reply):  # a new report has arrived
             self._attempts_left += 1
         elif self._has_conflict(server, reply) and (may_fork or not self._missing_imports(server)):
             with contextlib.suppress(OSError):  # as above
-                self._exclude_readers(server, reply)
+                self._exclude_conflicts(server, reply)
         elif (reason := cold_start_reason(server.launch, reply, launch)) is not None:
             self._give_up(reason, permanently=False)  # a new server would have the same problem
         else:
@@ -529,30 +560,44 @@ class ForkServer:
         return _memory_shortage()
 
     def _has_conflict(self, server: ForkProcess, imports: ImportReport) -> bool:
-        """Return whether a fork would differ from a new process. That is decided for a complete list only."""
-        is_complete = bool(self.reported_imports) or self._preload
-        return is_complete and bool(_variables_read_too_early(server, imports) or self._shadowed_modules(imports))
+        """Return whether a fork would differ from a new process, so that it is time to replace the server.
+
+        While the list is partial, a new server would compete with the workers, and might have to be replaced again.
+        """
+        has_unsafe_modules = bool(imports.starters or launch_readers(imports))
+        if not self.reported_imports and not self._preload:
+            return has_unsafe_modules and self.is_node_idle and self._retries_left > _MAX_EXCLUDED - _MAX_EARLY_RETRIES
+        readers = program_readers(server.requested_imports, self._wanted_imports, imports)
+        return has_unsafe_modules or bool(readers or self._shadowed_modules(imports))
 
     def _shadowed_modules(self, imports: ImportReport) -> list[str]:
         reported = set(self._wanted_imports)
         return sorted(name for name in imports.tops if USER_MODULE_PREFIX + name in reported)
 
-    def _exclude_readers(self, server: ForkProcess, imports: ImportReport) -> None:
-        """Make later servers skip all modules that have read an unknown value, and those that import them."""
-        variables = _variables_read_too_early(server, imports)
-        if not variables:
-            name = self._shadowed_modules(imports)[0]
-            self._exclude([], f"the program has its own module {name}, which shadows the installed one")
-            return
+    def _exclude_conflicts(self, server: ForkProcess, imports: ImportReport) -> None:
+        """Make later servers skip the modules that start a task or read an unknown value, and their importers."""
+        findings = [_Finding(server.dependents([module]), reason) for module, reason in imports.starters.items()]
+        # The first thread may have started others while torch was loading. The next server shows whether it has.
+        findings[1:] = [finding for finding in findings[1:] if "torch" not in finding.modules]
+        if of_program := program_readers(server.requested_imports, self._wanted_imports, imports):
+            observed = [name for name, variable in of_program.items() if name in imports.readers.get(variable, ())]
+            modules = list(dict.fromkeys([*of_program, *server.dependents(observed)]))
+            findings.append(_Finding(modules, _describe_read(imports, modules[0], of_program[modules[0]])))
 
-        readers = {module: variable for variable in variables for module in imports.readers.get(variable, ())}
-        module, variable = next(iter(readers.items()), (None, variables[0]))
-        # Only the program's own variables are worth a log line. The user can change nothing about the launcher's.
-        level = logging.DEBUG if variable in UNKNOWN_VARIABLES else logging.INFO
-        self._exclude(server.dependents(readers), _describe_read(imports, module, variable), level)
-        of_launch = [module for variable in UNKNOWN_VARIABLES for module in imports.readers.get(variable, ())]
-        if of_launch and of_launch[0] in self._excluded.reasons:
-            self._excluded.remember(server.dependents(of_launch), server.launch, imports.files)
+        modules = []
+        if of_launch := launch_readers(imports):
+            modules = server.dependents(of_launch)
+            # This is not worth a log line, because the user can change nothing about the launcher's variables.
+            findings.append(
+                _Finding(modules, _describe_read(imports, modules[0], of_launch[modules[0]]), logging.DEBUG)
+            )
+        if not findings:
+            name = self._shadowed_modules(imports)[0]
+            findings.append(_Finding([], f"the program has its own module {name}, which shadows the installed one"))
+
+        self._exclude(*findings)
+        if modules and all(name in self._excluded.reasons for name in modules):
+            self._excluded.remember(modules, server.launch, imports.files)
 
     def _may_import(self, name: str) -> bool:
         """Return whether an entry of the import list may be sent to the server."""
@@ -563,19 +608,20 @@ class ForkServer:
 
         return name not in self._excluded and (name in DEFAULT_IMPORTS or not self._default_imports_only)
 
-    def _exclude(self, names: Sequence[str], reason: str, level: int = logging.INFO) -> None:
+    def _exclude(self, *findings: _Finding) -> None:
         """Make later servers skip the modules whose import made forking unsafe.
 
         If the modules are unknown or too many servers have failed, fall back to ``DEFAULT_IMPORTS``. If those are
         unsafe too, disable the fork server.
         """
+        reason = findings[0].reason
         self._obstacle = reason
-        if names and self._retries_left:
-            packages = join_truncated(sorted({name.partition(".")[0] for name in names}), _MAX_LISTED_PACKAGES)
-            count = pluralize(len(names), "module")
-            text = f"each warm worker imports {count} of {packages}: {reason}"
-            self._log_if_changed(f"exclude {names[0]}", text, level)
-            self._excluded.add(names, reason)
+        if findings[0].modules and self._retries_left:
+            for finding in findings:
+                if "torch" not in finding.modules:  # otherwise there will be no warm workers, which is logged then
+                    self._log_if_changed(f"exclude {finding.modules[0]}", finding.describe(), finding.level)
+                with self._changed:
+                    self._excluded.add(finding.modules, finding.reason)
             self._retries_left -= 1
             self._attempts_left += 1  # excluding a module is progress, so this attempt does not count as a failure
         elif not self._default_imports_only:
@@ -616,16 +662,13 @@ class ForkServer:
             log.log(level, "%s", text)
 
 
-def _variables_read_too_early(server: ForkProcess, imports: ImportReport) -> list[str]:
-    return variables_read_too_early(
-        imports, (name for name in server.requested_imports if name.startswith(ENV_ENTRY_PREFIX))
-    )
-
-
-def _describe_read(imports: ImportReport, module: str | None, variable: str) -> str:
-    """Say why a module, or for None a compiled library, cannot be imported before ``variable`` has its value."""
-    if module is None:
-        return f"a compiled library reads {variable}, whose value is unknown until the program starts"
+def _describe_read(imports: ImportReport, module: str, variable: str) -> str:
+    """Say why a module cannot be imported before ``variable`` has its value."""
+    if variable.startswith(LOAD_TIME_ENV_PREFIXES):
+        return (
+            f"the program sets {variable} to a value that is not known in advance, and libraries read it when they are"
+            " loaded. Set it before the launch, or after the imports"
+        )
     # A copy of the environment, such as one for a subprocess, reads each variable without naming any.
     if module in imports.readers.get(ALL_VARIABLES, ()):
         return f"the installed module {module} reads the whole environment at its import, which differs between workers"
@@ -660,7 +703,7 @@ class ForkProcess:
         requested_imports: The import list entries sent to the server so far.
         imports: The server's latest report, or None until the requested imports are complete.
         is_verified: Whether the server's imports were checked against a worker's complete list.
-        unknown_read: A variable of the launch that an import has read, so that this server will be replaced.
+        obstacle: What an import has done for which this server will be replaced, or an empty string.
     """
 
     child: subprocess.Popen[bytes]
@@ -669,7 +712,7 @@ class ForkProcess:
     requested_imports: list[str] = field(default_factory=list)
     imports: ImportReport | None = None
     is_verified: bool = False
-    unknown_read: str = ""
+    obstacle: str = ""
 
     @property
     def is_disconnected(self) -> bool:
@@ -691,8 +734,8 @@ class ForkProcess:
         self.requested_imports += names
         self._send({"modules": names, "unknown": sorted(UNKNOWN_VARIABLES)})
         frames = FrameReader(MAX_MESSAGE_BYTES)
-        while isinstance(reply := self._receive(frames), UnknownValueRead):
-            self.unknown_read = self.unknown_read or reply.variable
+        while isinstance(reply := self._receive(frames), Obstacle):
+            self.obstacle = self.obstacle or reply.reason
         assert not isinstance(reply, Dependents)
         return reply
 

@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from lmres.link.environment import WATCH_VARIABLE, bootstrap_env
-from lmres.link.modules import unpack
+from lmres.link.modules import unpack, without_value
 from lmres.rendezvous.workers import warm_start
 from lmres.rendezvous.workers.fork_safety import WorkerLaunch
 from lmres.rendezvous.workers.stop import stop_workers
@@ -678,13 +678,150 @@ def test_no_fork_before_a_worker_has_reported_what_the_program_sets(tmp_path: Pa
 
 
 def test_a_variable_that_libraries_read_when_they_are_loaded(pair: Pair) -> None:
+    """Only a later report names the variable, so the program may set it before any import."""
+    env = _libraries(pair, torch="")
     script = pair.write("main.py", "print(1)")
-    pair.finish(pair.launch(script))
-    pair.server.add_imports(("$OMP_NUM_THREADS",))
+    pair.finish(pair.launch(script, env=env))
+    pair.server.add_imports(("torch", "$OMP_NUM_THREADS=1"))
     pair.server.refresh()
-    until(lambda: "stop" in pair.server._logged, "the reason is logged")
-    assert "OMP_NUM_THREADS" in pair.server._logged["stop"]
-    assert not forked(pair.launch(script))
+    until(lambda: "spawn" in pair.server._logged, "the reason is logged")
+    assert "OMP_NUM_THREADS" in pair.server._logged["spawn"]
+    assert not forked(pair.launch(script, env=env))
+
+
+PRELOADED = "import os, sys; print(*sorted(sys.modules.keys() & {'first', 'second', 'third'}), file=sys.stderr)"
+
+
+@pytest.mark.parametrize("variable", ["PYTORCH_CUDA_ALLOC_CONF", "OMP_NUM_THREADS", "SETTING"])
+def test_a_variable_that_is_set_between_two_attempts_to_import_a_missing_package(pair: Pair, variable: str) -> None:
+    optional = f"{READS}\ntry: import not_installed\nexcept ImportError: pass"
+    env = _libraries(pair, first=READS, second=optional)
+    code = f"""
+        {PRELOADED}
+        import first
+        try: import not_installed
+        except ImportError: pass
+        os.environ[{variable!r}] = "2"
+        import second
+        print(first.SEEN, second.SEEN)
+        {REPORT}
+        """
+    script = pair.write("main.py", code)
+    cold, _ = _learn(pair, script, env=env)
+    warm = pair.finish(pair.launch(script, env=env))
+    assert (warm.out, warm.err) == (cold.out, "first second\n"), pair.server._logged
+
+
+@pytest.mark.parametrize(("variable", "early"), [("OMP_NUM_THREADS", "first"), ("SETTING", "first third")])
+def test_a_value_that_differs_costs_only_the_later_imports(pair: Pair, variable: str, early: str) -> None:
+    env = _libraries(pair, first=READS, second=READS, third="")
+    code = f"""
+        {PRELOADED}
+        import torch, first
+        os.environ[{variable!r}] = str(2 + int(os.environ["RANK"]))
+        import second, third
+        print(first.SEEN[0], second.SEEN[0])
+        {REPORT}
+        """
+    script = pair.write("main.py", code)
+    _learn(pair, script, env=env)
+    cold = pair.finish(pair.launch(script, env=env | {"RANK": "1"}))
+    assert f"imports second with another value of {variable}" in cold.err
+    pair.server.add_imports(unpack(base64.b64decode(pair.watched.report("modules")["packed"])))
+    pair.warm_up()
+    warm = pair.finish(pair.launch(script, env=env | {"RANK": "1"}))
+    assert (warm.out, warm.err) == (cold.out, f"{early}\n"), pair.server._logged
+
+
+def test_a_package_that_only_another_rank_imports_before_the_variable_is_set(pair: Pair) -> None:
+    env = _libraries(pair, first="", second="")
+    code = f"""
+        {PRELOADED}
+        if os.environ["RANK"] == "1": import first
+        os.environ["OMP_NUM_THREADS"] = "2"
+        import second
+        {REPORT}
+        """
+    script = pair.write("main.py", code)
+    _learn(pair, script, env=env)
+    for _ in range(2):
+        assert pair.finish(pair.launch(script, env=env | {"RANK": "1"})).err == "second\n"
+        pair.server.add_imports(unpack(base64.b64decode(pair.watched.report("modules")["packed"])))
+        pair.warm_up()
+
+
+REPLACES_ITSELF = """
+import importlib, sys
+if not hasattr(sys, "is_loading"):
+    sys.is_loading = True
+    os.environ["LD_LIBRARY_PATH"] = os.environ["HOME"] + ":" + os.environ.get("LD_LIBRARY_PATH", "")
+    module = sys.modules.pop(__name__)
+    importlib.import_module(__name__)
+    sys.modules[__name__] = module
+"""
+
+
+@pytest.mark.parametrize("has_values", [True, False])
+def test_a_package_that_extends_the_library_path_as_opencv_does(pair: Pair, has_values: bool) -> None:
+    """Without the values, this is a standby of an open run. Its path differs from that of the training node."""
+    env = _libraries(pair, first=REPLACES_ITSELF, second="") | {"HOME": "/a", "LD_LIBRARY_PATH": "/lib"}
+    script = pair.write("main.py", f"{PRELOADED}; import first, second; print(os.getenv('LD_LIBRARY_PATH')); {REPORT}")
+    pair.server.reported_imports = ()
+    pair.finish(pair.launch(script, env=env))
+    names = unpack(base64.b64decode(pair.watched.report("modules")["packed"]))
+    if not has_values:
+        names = tuple(map(without_value, names))
+        env["HOME"] = "/b"
+        pair.finish(pair.launch(script, env=env))
+    pair.server.add_imports(names)
+    pair.warm_up()
+    warm = pair.finish(pair.launch(script, env=env))
+    assert (warm.out, warm.err) == (f"{env['HOME']}:/lib\n", "first second\n"), pair.server._logged
+
+
+STARTS_THREAD = "import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()"
+
+
+def test_one_round_finds_the_modules_that_start_a_task_and_all_their_importers(pair: Pair) -> None:
+    users = {f"user_{number}": "import first, middle" for number in range(12)}
+    env = _libraries(
+        pair,
+        **users,
+        first="import numpy",  # its BLAS library has threads too, which it stops for a fork
+        middle="import pool, second",
+        pool=STARTS_THREAD,
+        second="import threading; thread = threading.Thread(); thread.start(); thread.join()",
+        daemon="import subprocess; subprocess.Popen(['/bin/sleep', '5'])",
+        ranked="os.environ.get('RANK')",
+        third="",
+    )
+    env["OMP_NUM_THREADS"] = "2"
+    names = [*users, "first", "middle", "pool", "second", "daemon", "ranked", "third"]
+    script = pair.write("main.py", f"import sys; print(*sorted(sys.modules.keys() & {names}))")
+    pair.finish(pair.launch(script, env=env))
+    pair.server.add_imports(names)
+    pair.warm_up()
+    assert len(pair.spawned) == 2, pair.server._logged
+    assert "import pool starts a thread" in pair.server._logged["exclude pool"]
+    assert pair.finish(pair.launch(script, env=env)).out == "first second third\n"
+
+
+@pytest.mark.parametrize(("findings", "servers"), [([], 2), (["pool", "user"], 1), (["torch", "pool", "user"], 2)])
+def test_a_standby_is_ready_when_the_list_is_complete(pair: Pair, findings: list[str], servers: int) -> None:
+    env = _libraries(pair, first="", pool=STARTS_THREAD, user="import pool")
+    script = pair.write("main.py", PRELOADED)
+    pair.finish(pair.launch(script, env=env))
+    pair.server.reported_imports = ()
+    pair.server.is_node_idle = True
+    pair.server.adopt_exclusions(findings)
+    names = ["user", "pool", "first"]
+    pair.server.follow_imports(names)
+    until(lambda: not pair.server._needs_refresh, "the partial list is imported")
+    assert len(pair.spawned) == servers and not pair.server.ready
+    pair.server.add_imports(names)
+    pair.warm_up()
+    assert len(pair.spawned) == servers
+    assert pair.finish(pair.launch(script, env=env)).err == "first\n"
 
 
 def test_preloaded_workers(tmp_path: Path) -> None:

@@ -152,6 +152,50 @@ def test_a_standby_that_takes_over_has_what_the_program_imports(tmp_path: Path) 
         made.close()
 
 
+SLOW_SETUP = """
+import os, sys, time
+print("preloaded:", *sorted(sys.modules.keys() & {"plain", "threaded", "torch"}), flush=True)
+import plain, threaded, torch
+while not os.path.exists(os.path.join(os.path.dirname(os.path.abspath(__file__)), "go")):
+    time.sleep(0.05)
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+while True:
+    model(torch.ones(1, 2)).sum().backward()
+    optimizer.step()
+    time.sleep(0.05)
+"""
+LEAVES_MARK = "import os, threading, time; open(f'{__file__}.{os.getppid()}', 'w').close()\n"
+
+
+def test_a_standby_imports_during_the_setup_and_a_later_one_takes_over_the_findings(tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    (site / "packages-1.dist-info").mkdir(parents=True)
+    (site / "plain.py").write_text(LEAVES_MARK)
+    (site / "threaded.py").write_text(
+        f"{LEAVES_MARK}threading.Thread(target=time.sleep, args=(900,), daemon=True).start()"
+    )
+    program = tmp_path / "prog.py"
+    program.write_text(SLOW_SETUP)
+
+    def has_imported(node: e2e.Node, module: str) -> bool:
+        return (site / f"{module}.py.{node.process.pid}").exists()
+
+    settings = {"nnodes": "1:3", "program": [str(program)], "env": {"PYTHONPATH": str(site)}}
+    with e2e.Cluster(folder=tmp_path / "run", is_forked=False, **settings) as made:
+        first, standby = made.form("a", "s")
+        e2e.wait_until("the standby follows the setup", lambda: has_imported(standby, "threaded"))
+        (tmp_path / "go").touch()
+        e2e.wait_until("warm workers", lambda: made.is_warm(1))
+        standby.kill_node()
+        late = made.start("t")
+        late.wait_event("warm_workers_ready")
+        assert has_imported(late, "plain") and not has_imported(late, "threaded")
+        first.kill_node()
+        late.wait_event("training_resumed")
+        assert "preloaded: plain torch\n" in late.log
+
+
 SETS_VARIABLE = """
 import os, sys, time
 starts = ["warm" if "torch" in sys.modules else "cold"]
