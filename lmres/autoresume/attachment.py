@@ -1,5 +1,6 @@
 """Attach the layer that resumes unchanged programs to the core of a worker."""
 
+import os
 import sys
 
 import torch
@@ -12,6 +13,7 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.loaders.passes import LoaderTracker
 from lmres.autoresume.program.outputs import tensorboard
 from lmres.autoresume.program.outputs.trackers import ExperimentTrackers
+from lmres.autoresume.resume import hiding
 from lmres.autoresume.resume.resumer import Resumer
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.program_source import DataSourceCounting, ProgramSource
@@ -57,6 +59,7 @@ class ProgramAttachment(Attachment):
 
     def resume(self, restored: RestoredSnapshot, settings: ResumeSettings | None = None) -> None:
         """Prepare to restore a snapshot, with the context's settings unless others are given."""
+        self.contents.paths.stop()
         captured = read_snapshot(self.context, restored)
         if captured.is_declared:  # it has no variables and no position in the loop
             self.resumer = DeclaredResumer(self, captured)
@@ -75,6 +78,12 @@ class ProgramAttachment(Attachment):
             fail=self.context.on_failure,
         )
         self.engine.set_resumer(self.resumer)
+
+    def install_adapters(self) -> None:
+        if self.resumer is None:
+            hiding.prepare_start(self.contents.paths, self.context.settings)
+        os.register_at_fork(after_in_child=self.contents.paths.stop)
+        super().install_adapters()
 
     def start_at_step(self) -> None:
         self.engine.allow_capture_at_forward(True)

@@ -84,7 +84,7 @@ class ResumeSettings:
     hides_own_checkpoints: bool = False
     """Whether to hide user checkpoints from the program's setup. See ``USER_CHECKPOINT_MOVED_DATA``."""
     has_set_up_failed: bool = False
-    """Whether the program raised an exception during setup in the previous attempt."""
+    """Whether the program raised an exception, or exited with an error, during setup in the previous attempt."""
     is_rehearsal: bool = False
     """Whether this is a rehearsal, in which the previous worker ran past ``resume_step`` only to allow verification."""
     on_nonfinite: str = "report"

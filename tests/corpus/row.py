@@ -32,6 +32,7 @@ class Row:
     this seed for its timing and noise. ``true_alarms``: parts of the messages that the program really deserves.
     ``hangs_on_device``: why the program never ends on the simulated GPU, even without lmres.
     ``offloads``: on the simulated GPU, it keeps parameters on the host by design.
+    ``refuses_leftovers``: its restarted setup fails once, on what the killed worker has left.
     """
 
     group: str
@@ -56,6 +57,7 @@ class Row:
     true_alarms: Sequence[str] = ()
     hangs_on_device: str = ""
     offloads: bool = False
+    refuses_leftovers: bool = False
 
     @property
     def name(self) -> str:

@@ -148,6 +148,8 @@ def _last_step(life: Life, default: int) -> int:
 def _retried(row: Row, resume: Callable[..., Life]) -> tuple[Life, str]:
     """Resume, and once more if lmres asks for another attempt, as an agent does. Also return a remark about that."""
     life = resume(settings=_settings(row))
+    if row.refuses_leftovers and any(life.codes):
+        return resume(settings={**_settings(row), "has_set_up_failed": True}), ", second setup"
     retried = ("ResumeError", "Unproved") if "KIT_KEEPS_HASHES" in row.again else ("ResumeError",)
     if any(note[2] in retried for note in life.noted("failure")):
         return resume(settings={**_settings(row), "failures": 1}), ", second attempt"
@@ -371,7 +373,7 @@ def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
             words=words,
             clean_words=clean.life.last_words,
             is_newer=bool(own) and all(step in kills for step in own),
-            alarms=_alarms_of_agent(node, len(kills)) if row.device_seed else (),
+            alarms=_alarms_of_agent(node, len(kills) + int(row.refuses_leftovers)) if row.device_seed else (),
             stderr=log[-2 * STDERR_CHARS :],
         )
         starts = [*own, *(each["resume_step"] for each in node.events("generation_started"))]

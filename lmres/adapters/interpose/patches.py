@@ -120,8 +120,10 @@ def remove(patch: Patch) -> None:
 
 def remove_setup_patches() -> None:
     """Remove the patches that are needed only until the first step."""
-    while setup_only_patches:
-        remove(setup_only_patches.pop())
+    for patch, *_ in reversed(_installed[:]):  # newest first, because several of them wrap the same functions
+        if patch in setup_only_patches:
+            remove(patch)
+    setup_only_patches.clear()
 
 
 class TemporaryPatch:

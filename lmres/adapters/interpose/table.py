@@ -26,6 +26,7 @@ OPTIONAL = {
     "deferred_reads": "A restarted program reads its whole DCP checkpoint, although the snapshot replaces it.",
     "fast_connect": "Each restart takes up to a second longer.",
     "group_timeouts": "A long pause can count as a hang, although the program's own timeout allows it.",
+    "leftovers": "A setup that fails on a lock or a working file of a killed worker ends the run.",
     "lightning_loggers": "After a restart, Lightning's loggers start a new version folder, or a new CSV file.",
     "peer_errors": "When a rank dies, the other ranks get an exception, which the program may handle.",
     "pinned_tracebacks": "Tracebacks show the lines on disk, which may differ from those that run.",
@@ -176,6 +177,18 @@ SETUP_READS = Patch(
     when=DURING_SETUP,
     purpose="under `lmres run --checkpoints` without `--id`: record the files that the setup reads",
     reason="an audit hook cannot be removed, and would slow every step",
+)
+_PATH_FUNCTIONS = (
+    "builtins.open io.open os.open .stat .lstat .access .listdir .scandir .mkdir .link .symlink .rename .replace"
+    " _posixshmem.shm_open"
+)
+SETUP_PATHS = Patch(
+    _PATH_FUNCTIONS,
+    name="leftovers",
+    mode=AUTO,
+    when=DURING_SETUP,
+    purpose="record which paths the setup finds missing, so that a failed setup can be retried with the same answers",
+    reason="an audit hook sees neither `stat` nor the result of a call",
 )
 DESTROY_GROUPS = Patch(
     "torch.distributed.destroy_process_group torch.distributed.distributed_c10d.destroy_process_group",
@@ -439,14 +452,14 @@ BREAKPOINTS = Patch(
     purpose="skip `breakpoint()`, whose prompt would be hidden with the rest of that iteration's output",
     reason="`sys.breakpointhook` does not cover `pdb.set_trace`",
 )
-HIDDEN_CHECKPOINTS = Patch(
-    "os.stat os.lstat os.listdir os.scandir os.mkdir",
+HIDDEN_OUTPUTS = Patch(
+    _PATH_FUNCTIONS,
     name=ESSENTIAL,
     mode=AUTO,
     when="in a restarted worker, until its state is restored; in a loader worker, for the first batch of a stream"
     " that is reread",
-    purpose="hide this run's output from a check that would refuse it, and its checkpoints from a failed setup",
-    reason="moving the checkpoints away would risk losing them",
+    purpose="hide what this run has left on the disk from a setup that has failed",
+    reason="moving the files away would risk losing them",
 )
 DEFERRED_READS = Patch(
     "torch.distributed.checkpoint.filesystem.FileSystemReader.read_data",

@@ -211,8 +211,9 @@ class RetryHints:
     The attribute ``previous`` has the hints of earlier processes, with these keys:
 
     - ``in_round``: The attempt ended during its warm-up iterations.
-    - ``hides``: True if user checkpoints were hidden from the setup. False if the setup failed even without them.
-    - ``refused``: Identifies the last folder that the setup looked up shortly before a possible refusal.
+    - ``hides``: What was hidden from the setup: ``leftovers``, ``checkpoints``, or nothing.
+    - ``in_setup``: The attempt ended during the program's setup.
+    - ``refused``: Identifies the last folder of this run that the setup looked up.
     - ``other_structure``: The warm-up iterations produced a different model structure.
     - ``other_data``: A repositioned data loader raised an error or returned a different batch.
     - ``new_host``: This host has replaced another one of the same name.

@@ -21,7 +21,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from pathlib import Path
 from types import FrameType
 
 import torch
@@ -43,9 +42,9 @@ from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.call_path import CallPath, LoopSite
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
-from lmres.autoresume.program.outputs import clearing, places, refusals, repeated_file_ops
+from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume import restore, stateful_files, warmup
+from lmres.autoresume.resume import hiding, restore, stateful_files, warmup
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.host_change import describe_host_change
@@ -195,11 +194,11 @@ class Resumer(ResumeListener):
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
         self._strategy = choose_strategy(settings, hashes.retry_hints, engine.learned)
-        self._hide_outputs()
         if not attempt.is_snapshot_shared:
             stateful_files.back_up_before_setup(
                 captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
             )
+        hiding.prepare_resume(attempt, self._strategy, may_hide_checkpoints=self._move_iterators)
 
         call_path = self._call_path_to_follow(captured.call_path)
         self._seeker: Seeker = Seeker(
@@ -236,31 +235,6 @@ class Resumer(ResumeListener):
         if can_seek and self._settings.is_update:
             raise ResumeError(f"the new code does not reach the training loop {captured.running[-1]}")
         return CallPath((), ())
-
-    def _hide_outputs(self) -> None:
-        """Hide this run's outputs from the setup: from its refusals, and the checkpoints if the strategy says so."""
-        settings = self._settings
-        strategy = self._strategy
-        learned = self._engine.learned
-        hints = self._attempt.hashes.retry_hints
-
-        def is_in_setup() -> bool:
-            return self._sandbox.is_in_setup
-
-        def is_refused(path: Path) -> bool:
-            is_suspect = refusals.folder_digest(path) == strategy.refused_folder
-            return is_suspect or places.is_unfinished_save(self._engine, self._step, path)
-
-        digest, began_s = learned.get(places.RUN_START_KEY, (None, 0.0))
-        if not settings.is_new_job or (digest == places.command_digest() and not settings.is_finished):
-            began_s = began_s or settings.job_began_s
-            refusals.pass_checks(began_s, is_in_setup, lambda folder: hints.record(refused=folder))
-        if strategy.hides_checkpoints and self._move_iterators:
-            clearing.hide_checkpoints(functools.partial(places.is_loop_output, self._engine), is_in_setup, is_refused)
-            if settings.has_set_up_failed and os.environ.get("RANK", "0") == "0":
-                write_log_line(
-                    "lmres: the program's setup failed; retrying it without the checkpoints that the program saved"
-                )
 
     @property
     def _attempt(self) -> ResumeAttempt:
@@ -505,8 +479,12 @@ class Resumer(ResumeListener):
             and self._attempt.user_checkpoints.variables_before_load is not None
         ):
             return  # the earlier job stopped itself, and after loading its checkpoint the program chose not to train
-        # A program that ends in its setup without an optimizer has only printed its usage.
-        if self._engine.objects.optimizers.count or self._engine.phase != "setup":
+        # A program that ends without an optimizer has only printed its usage, unless it has met the run's leftovers.
+        was_training = not has_stopped_itself and not self._attempt.captured.call_path.exit
+        may_have_refused = (
+            was_training and self._strategy.sees_leftovers and places.is_same_command(self._engine.learned)
+        )
+        if may_have_refused or self._engine.objects.optimizers.count or self._engine.phase != "setup":
             self._on_failure(self._early_exit_error("ended"))
 
     # -- transitions ---------------------------------------------------------------------------------------------------
@@ -516,6 +494,7 @@ class Resumer(ResumeListener):
         assert isinstance(self._state, _InSetup)
         engine = self._engine
         attempt = self._attempt
+        attempt.hashes.retry_hints.record(in_setup=False)
         if not (self._seeker.has_call_path and self._move_iterators):  # no warm-up iteration follows
             attempt.captured.await_tensors()
         captured_setup = attempt.captured.metadata.set_up

@@ -41,7 +41,7 @@ from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
 from lmres.adapters.spi.engine import Position
 from lmres.autoresume.interpose import profile_hook
-from lmres.autoresume.program.outputs import places
+from lmres.autoresume.program.outputs import path_calls, places
 from lmres.autoresume.resume import silence, stateful_files
 from lmres.autoresume.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
 from lmres.autoresume.resume.scratch import ScratchFiles
@@ -271,7 +271,8 @@ class Sandbox:
         # An audit hook cannot be removed, and even ``id()`` calls it. Make it a C function without any effect.
         self._audit_hook.__setstate__((operator.is_, (), None, None))
         patches.remove(table.SOCKET_SENDS)
-        patches.remove(table.HIDDEN_CHECKPOINTS)
+        patches.remove(table.SETUP_PATHS)
+        patches.remove(table.HIDDEN_OUTPUTS)
         patches.remove(table.SANDBOX)
         self.end_warmup(wait=False)
 
@@ -337,7 +338,7 @@ class Sandbox:
             return self._original_open(file, mode, *args, **kwargs)
 
         if self._is_preserved(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
-            caller = sys._getframe(1)
+            caller = path_calls.direct_caller(sys._getframe())
             is_memmap = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
             if is_memmap:
                 kwargs["opener"] = _open_untruncated

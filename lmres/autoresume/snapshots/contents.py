@@ -47,6 +47,7 @@ from lmres.autoresume.program.inputs import SetupInputs
 from lmres.autoresume.program.loaders.passes import LoaderTracker
 from lmres.autoresume.program.loaders.sources import SourceTracker
 from lmres.autoresume.program.outputs import places
+from lmres.autoresume.program.outputs.setup_paths import SetupRecorder
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.program.structure import StructureChange, StructureTracker
 from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH, SnapshotMetadata
@@ -95,6 +96,7 @@ class ProgramContents(StateContents):
         self.passes = passes
         self.baseline = Baseline()
         self.inputs = SetupInputs()
+        self.paths = SetupRecorder(engine)
         self.text = ProgramText()
         self.sources = SourceTracker(engine)
         self.first_batch = FirstBatch(engine)
@@ -116,6 +118,7 @@ class ProgramContents(StateContents):
 
     def take_baseline(self, frame: FrameType) -> WalkResult:
         """Record the baseline object graph and ``setup_metadata`` at the end of setup, and return the baseline walk."""
+        self.paths.finish()
         self.inputs.stop()
         end_setup()
         self.structure.end_setup()

@@ -743,7 +743,7 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
     mismatch_step = None
     if plan.cause is not None:
         exception = plan.cause.exception
-        setup_failed = plan.cause.in_set_up and exception is not None
+        setup_failed = plan.cause.in_set_up
         if plan.failure_class == "silent_corruption" and not context.is_quorum_mode:
             mismatch_step = plan.cause.step
 

@@ -298,7 +298,7 @@ def _fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> o
     try:
         return fetch()
     finally:
-        patches.remove(table.HIDDEN_CHECKPOINTS)
+        patches.remove(table.HIDDEN_OUTPUTS)
 
 
 def _dataset_roots(fetcher: Fetcher) -> dict[str, object]:

@@ -26,9 +26,8 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.builtin_wrapper import ScandirResult
-from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.spi.engine import Memory
-from lmres.autoresume.program.outputs import places
+from lmres.autoresume.program.outputs import path_calls, places
 from lmres.system.log_output import write_log_line
 
 MIN_PROTECTED_BYTES = 64
@@ -124,7 +123,7 @@ def hide_checkpoints(
     is_in_setup: Callable[[], bool],
     is_refused: Callable[[Path], bool] = lambda _: False,
 ) -> None:
-    """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_CHECKPOINTS`` is removed.
+    """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_OUTPUTS`` is removed.
 
     Args:
         is_loop_output: Returns whether the training loop wrote a path.
@@ -150,11 +149,8 @@ def hide_checkpoints(
 
     def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
         call_original = functools.partial(original, path, *args, **kwargs)
-        caller = sys._getframe(1)
-        while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
-            caller = caller.f_back
         is_plain_path = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
-        if not is_plain_path or module_of(caller).startswith("lmres.") or not is_in_setup():
+        if not is_plain_path or not path_calls.is_called_by_program(sys._getframe()) or not is_in_setup():
             return call_original()
 
         path = Path(path).absolute()
@@ -173,4 +169,8 @@ def hide_checkpoints(
         return call_original()
 
     for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
-        patch_os(table.HIDDEN_CHECKPOINTS, name, functools.partial(patched, name))
+        patch_os(table.HIDDEN_OUTPUTS, name, functools.partial(patched, name))
+
+
+def stop_hiding() -> None:
+    patches.remove(table.HIDDEN_OUTPUTS)

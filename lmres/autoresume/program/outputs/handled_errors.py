@@ -8,11 +8,11 @@ import ast
 from collections.abc import Iterable
 from types import FrameType
 
-from lmres.autoresume.program.outputs.refusals import is_refusal
 from lmres.autoresume.program.source import function_for_frame
 
 _SPECIFIC_TYPES = frozenset({"FileNotFoundError", "OSError", "IOError", "EnvironmentError"})
 _GENERAL_TYPES = frozenset({"Exception", "BaseException"})
+_EXIT_FUNCTIONS = frozenset({"exit", "_exit", "quit", "error"})
 
 
 def expects_missing_file(caller: FrameType | None) -> bool:
@@ -45,10 +45,17 @@ def _absorbs_error(node: ast.Try | ast.With) -> bool:
     for handler in node.handlers:
         names = _GENERAL_TYPES if handler.type is None else _names_in([handler.type])
         if names & _SPECIFIC_TYPES:
-            return not is_refusal(handler.body[-1], may_exit=True)
+            return not _ends_program(handler.body[-1])
         if names & _GENERAL_TYPES:  # if such a handler raises in any case, it is waiting for another error
-            return not any(is_refusal(child, may_exit=True) for child in ast.walk(handler))
+            return not any(map(_ends_program, ast.walk(handler)))
     return False
+
+
+def _ends_program(node: ast.AST) -> bool:
+    match node:
+        case ast.Expr(value=ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name))):
+            return name in _EXIT_FUNCTIONS
+    return isinstance(node, ast.Raise)
 
 
 def _names_in(expressions: Iterable[ast.AST]) -> set[str]:

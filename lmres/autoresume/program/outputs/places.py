@@ -31,6 +31,7 @@ import uuid
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
@@ -89,6 +90,12 @@ def record_loop_start(engine: Memory) -> None:
 
 def command_digest() -> int:
     return zlib.crc32(repr(sys.orig_argv[1:]).encode())
+
+
+def is_same_command(learned: Mapping[str, Any]) -> bool:
+    """Return whether this process has the command line of the process that took the snapshot."""
+    digest, _ = learned.get(RUN_START_KEY, (None, 0.0))
+    return bool(digest == command_digest())
 
 
 def _looks_like_path(value: str) -> bool:

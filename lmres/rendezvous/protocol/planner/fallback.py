@@ -124,7 +124,10 @@ def next_fallback(
 
     is_outside_loop = cause.after_loop or (cause.in_set_up and newest.recovery_step)
     if is_outside_loop and not _is_resume_error(cause):
-        return FallbackChoice(fallback=fallback, streak=streak)  # another resume strategy would not help
+        # Another resume strategy would not help. The workers retry a setup without the run's leftovers, which is free.
+        follows_failed_setup = newest.cause is not None and newest.cause.in_set_up and not has_stepped
+        is_counted = cause.after_loop or follows_failed_setup
+        return FallbackChoice(fallback=fallback, streak=streak, is_counted=is_counted)
     if is_verification_failure(cause):  # keep counting, even if some steps were repeated correctly
         return _escalate(newest, cause, FailureStreak(), previous.failures + 1, exact=True)
     if _has_raised(cause, STATE_DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):

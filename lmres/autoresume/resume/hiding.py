@@ -1,0 +1,88 @@
+"""Hide from a restarted setup what the attempt's strategy says, and record what that setup finds on the disk."""
+
+import contextlib
+import functools
+import os
+import posix
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+from lmres.adapters.interpose import table
+from lmres.adapters.verification import ranks
+from lmres.autoresume.program.outputs import clearing, path_calls, places, setup_paths
+from lmres.autoresume.program.outputs.leftovers import LeftoverHider
+from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
+from lmres.autoresume.resume.attempt import ResumeAttempt
+from lmres.autoresume.resume.strategy import Strategy, continues_run
+from lmres.link.settings import ResumeSettings
+from lmres.system.log_output import write_log_line
+
+_FIRST_SETUP = "with the files and the shared memory that its first start found"
+
+
+def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
+    """Prepare a setup that restores no snapshot.
+
+    Leftovers are hidden only if the run has no step to lose. Otherwise they may be the user checkpoints that it needs.
+    """
+    journal = setup_paths.journal_path(settings.job_began_s)
+    record = SetupRecord(setup_paths.read_journal(journal))
+    if settings.has_set_up_failed and record.text and not (settings.steps_made or settings.reached_step):
+        LeftoverHider(record, settings.job_began_s - places.START_MARGIN_S, lambda: True).install()
+        recorder.on_stop.append(clearing.stop_hiding)
+        _log_retry(settings, _FIRST_SETUP)
+    recorder.start(record, journal)
+
+
+def prepare_resume(attempt: ResumeAttempt, strategy: Strategy, *, may_hide_checkpoints: bool) -> None:
+    """Prepare a setup that leads to a restore."""
+    engine = attempt.engine
+    settings = attempt.settings
+    is_same_run = continues_run(settings, engine.learned)
+    record = SetupRecord(engine.learned.get(setup_paths.RECORD_KEY, "") if is_same_run else "")
+    _, began_s = engine.learned.get(places.RUN_START_KEY, (None, settings.job_began_s))
+
+    def is_in_setup() -> bool:
+        return attempt.sandbox.is_in_setup
+
+    def is_refused(path: Path) -> bool:
+        is_suspect = record.key(str(path)) == strategy.refused_folder
+        return is_suspect or places.is_unfinished_save(engine, attempt.captured.step, path)
+
+    if strategy.hides_leftovers:
+        LeftoverHider(record, began_s, is_in_setup).install()
+        _log_retry(settings, _FIRST_SETUP)
+    elif strategy.hides_checkpoints and may_hide_checkpoints:
+        clearing.hide_checkpoints(functools.partial(places.is_loop_output, engine), is_in_setup, is_refused)
+        _log_retry(settings, "without the checkpoints that the program saved")
+    if is_same_run and not strategy.hides_checkpoints and (settings.has_set_up_failed or not record.text):
+        hints = attempt.hashes.retry_hints
+        suspects = _SuspectFolders(began_s, lambda path: hints.record(refused=record.key(path)))
+        path_calls.intercept(table.HIDDEN_OUTPUTS, suspects)
+    attempt.contents.paths.start(record)
+
+
+class _SuspectFolders(path_calls.PathListener):
+    """Reports each folder that the setup finds, and that has changed during the run.
+
+    If the setup then fails, it may have refused the last one. This covers a lookup that the record does not have.
+    """
+
+    def __init__(self, run_began_s: float, report: Callable[[str], None]) -> None:
+        self._run_began_s = run_began_s
+        self._report = report
+
+    def answer(self, call: path_calls.PathCall) -> object:
+        with contextlib.suppress(OSError, ValueError):  # the path is missing
+            status = posix.stat(call.path)
+            is_changed_folder = stat.S_ISDIR(status.st_mode) and status.st_mtime >= self._run_began_s
+            is_above_program = f"{os.getcwd()}/".startswith(f"{call.path.rstrip('/')}/")  # noqa: PTH109
+            if is_changed_folder and not is_above_program and path_calls.is_program_call():
+                self._report(call.path)
+        return path_calls.PROCEED
+
+
+def _log_retry(settings: ResumeSettings, how: str) -> None:
+    if settings.has_set_up_failed and ranks.env_rank() == 0:
+        write_log_line(f"lmres: the program's setup failed; retrying it {how}")

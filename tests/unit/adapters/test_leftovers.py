@@ -1,0 +1,165 @@
+"""A retried setup gets the answers that the first setup got, and damages nothing that it finds."""
+
+import os
+import runpy
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from lmres.autoresume.program.outputs import clearing, setup_paths
+from lmres.autoresume.program.outputs.leftovers import LeftoverHider
+from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
+from lmres.system.linux import mtime_barrier
+
+
+class Setup:
+    """A program's setup, which runs first with a recorder and then with the leftovers hidden."""
+
+    def __init__(self, folder):
+        self._program = folder.parent / "train.py"
+        self.record = None
+        self.began_s = 0
+
+    def first(self, source, journal=None):
+        self._program.write_text(f"import _posixshmem, glob, os, pathlib, shutil, subprocess, sys\n{source}\n")
+        engine = SimpleNamespace(learned={})
+        recorder = SetupRecorder(engine)
+        recorder.start(SetupRecord(), journal)
+        try:
+            return runpy.run_path(str(self._program), run_name="train")
+        finally:
+            recorder.finish()
+            self.record = SetupRecord(engine.learned[setup_paths.RECORD_KEY])
+
+    def plain(self):
+        return runpy.run_path(str(self._program), run_name="train")
+
+    def again(self):
+        LeftoverHider(self.record, self.began_s, lambda: True).install()
+        try:
+            return self.plain()
+        finally:
+            clearing.stop_hiding()
+
+
+@pytest.fixture
+def setup(tmp_path, monkeypatch):
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    return Setup(tmp_path / "work")
+
+
+def save_checkpoint():
+    Path("out/step10").mkdir(parents=True, exist_ok=True)
+    Path("out/step10/model.pt").write_text("weights")
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "is_taken = os.path.exists('out')\nassert not is_taken",
+        "assert not pathlib.Path('out').is_dir()",
+        "assert not os.access('out', os.F_OK)",
+        "os.makedirs('out')",
+        "os.makedirs('out', exist_ok=True)\nfor name in os.listdir('out'): sys.exit(1)",
+        "os.makedirs('out', exist_ok=True)\nassert not glob.glob('out/*/*.pt')",
+        "os.makedirs('out', exist_ok=True)\nassert not any(pathlib.Path('out').iterdir())",
+        "try:\n    open('out/step10/model.pt').close()\nexcept FileNotFoundError:\n    pass\nelse:\n    sys.exit(1)",
+        "open('lock', mode='x').close()",
+        "os.close(os.open('lock', os.O_CREAT | os.O_EXCL))",
+        "pathlib.Path('lock').touch(exist_ok=False)",
+        "os.symlink('out', 'latest')",
+        "assert not os.path.isdir('out')\nos.mkdir('new')\nos.rename('new', 'out')",
+    ],
+)
+def test_a_setup_that_fails_on_leftovers_passes_again(setup, source):
+    setup.first(source)
+    save_checkpoint()
+    with pytest.raises((AssertionError, FileExistsError, SystemExit)):
+        setup.plain()
+    setup.again()
+    assert Path("out/step10/model.pt").read_text() == "weights"
+
+
+def test_the_setup_sees_what_it_has_made_again(setup):
+    source = """
+assert not os.path.exists('out')
+os.mkdir('out')
+assert not os.listdir('out')
+pathlib.Path('out/settings.txt').write_text('lr')
+assert not os.path.exists('tool.txt')
+subprocess.run(['sh', '-c', '[ -e tool.txt ] || echo made > tool.txt'], check=True)
+found = os.listdir('out'), os.path.isdir('out'), pathlib.Path('tool.txt').read_text()
+"""
+    setup.first(source)
+    save_checkpoint()
+    assert setup.again()["found"] == (["settings.txt"], True, "made\n")
+
+
+def test_shared_memory_is_created_again_with_zeros(setup):
+    name = f"lmres-test-{uuid.uuid4().hex}"
+    source = f"""
+descriptor = _posixshmem.shm_open('/{name}', os.O_CREAT | os.O_EXCL | os.O_RDWR, mode=0o600)
+os.ftruncate(descriptor, 4)
+found = os.pread(descriptor, 4, 0)
+os.pwrite(descriptor, b'used', 0)
+os.close(descriptor)
+"""
+    try:
+        setup.first(source)
+        assert setup.again()["found"] == bytes(4)
+    finally:
+        Path("/dev/shm", name).unlink()
+
+
+def test_a_file_that_another_process_writes_stays_visible(setup):
+    setup.first("open('lock', 'x').close()")
+    holder = "import sys; file = open('lock', 'w'); file.write('mine'); file.flush(); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", holder], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            process.stdout.readline()
+            with pytest.raises(FileExistsError):
+                setup.again()
+        finally:
+            process.communicate(b"\n", timeout=60)
+    assert Path("lock").read_text() == "mine"
+
+
+def test_a_folder_from_before_the_run_stays_visible_on_another_host(setup):
+    setup.first("found = os.path.exists('out')")
+    save_checkpoint()
+    setup.began_s = mtime_barrier()
+    assert setup.again()["found"]
+
+
+def test_data_that_the_first_setup_saw_stays_visible_although_it_was_copied_later(setup):
+    Path("data").mkdir()
+    Path("data/a.bin").touch()
+    setup.first("found = os.listdir('data'), os.path.isfile('data/a.bin')")
+    Path("data/a.bin").write_text("copied")
+    assert setup.again()["found"] == (["a.bin"], True)
+
+
+def test_the_files_of_a_dataset_do_not_fill_the_record_and_no_name_is_in_it(setup):
+    setup.first("[os.path.exists(f'labels/{n}.txt') for n in range(20000)]\nassert not os.path.exists('out')")
+    save_checkpoint()
+    setup.again()
+    assert len(setup.record.text) < 4096 and "out" not in setup.record.text.split()
+
+
+def test_the_journal_has_the_record_of_a_setup_that_was_killed(setup, tmp_path):
+    journal = tmp_path / "journal"
+    setup.first("os.mkdir('out')", journal)
+    setup.record = SetupRecord(setup_paths.read_journal(journal) + "found 12")
+    setup.again()
+    assert len(setup.record.created) == 1
+
+
+def test_an_error_of_a_recorded_call_shows_no_frame_of_lmres(setup):
+    with pytest.raises(FileNotFoundError) as raised:
+        setup.first("os.stat('missing')")
+    assert raised.traceback[-1].path.name == "train.py" and os.stat.__class__ is len.__class__
