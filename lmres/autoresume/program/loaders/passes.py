@@ -30,6 +30,7 @@ from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
 from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.kinds import registry
+from lmres.autoresume.program.loaders.reference import LoaderReference
 from lmres.autoresume.program.loaders.sampler_draws import SamplerDraws
 from lmres.autoresume.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
 from lmres.autoresume.variables import shared_values, views
@@ -106,9 +107,8 @@ class LoaderPass:
         self.kind = registry.find_loader_kind(loader)
         """None unless the loader tracks its own position."""
         self.loader: Callable[[], DataLoader]
-        # Avoid a reference cycle with a loader that holds its iterator, which would keep both alive.
         if loader.persistent_workers or (self.kind is not None and self.kind.holds_iterator):
-            self.loader = weakref.ref(loader)
+            self.loader = LoaderReference(loader)
         else:
             self.loader = lambda: loader
         self.num_workers: int = loader.num_workers
@@ -222,7 +222,7 @@ class LoaderPass:
 
     def make_task(self, iterator: LoaderIterator, indices: object) -> Task:
         """Wrap a batch's indices in a ``Task``. Each worker's first task also carries the state to restore."""
-        is_stateful = self.kind is not None and self.loader() is not None
+        is_stateful = self.kind is not None
         task = Task(indices, is_stateful, is_stateful and is_stream(iterator))
         if self.requested > self.num_workers:
             return task
@@ -277,7 +277,7 @@ def _settled_totals(reference: weakref.ref[LoaderIterator], worker: int) -> shar
         return None
     notes = loader_pass.worker_states
     if loader_pass.is_over:  # see ``LoaderRestorer.move``
-        is_persistent = getattr(loader_pass.loader(), "persistent_workers", False)
+        is_persistent = loader_pass.loader().persistent_workers
         if not is_persistent or loader_pass.kind is not None or len(notes) < loader_pass.num_workers:
             return None
     return (notes[worker].totals if worker in notes else None) or {}
@@ -324,9 +324,6 @@ def _iterator_node(iterator: LoaderIterator) -> GraphNode:
             return GraphNode(Kind.OBJECT, label, ["_dataset_fetcher"], [fetcher])
         return GraphNode(Kind.HIDDEN, label)
     loader = loader_pass.loader()
-    if loader is None:
-        return GraphNode(Kind.HIDDEN, label)
-
     parts = {"loader": loader}
     if loader_pass.start_state is None and loader_pass.delivered and not loader_pass.is_over:
         loader_pass.start_state = streams.get_start_state(loader.dataset)
