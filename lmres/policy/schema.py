@@ -61,6 +61,7 @@ Intervention: TypeAlias = Literal[
     "deferred_reads",
     "fast_connect",
     "group_timeouts",
+    "leftovers",
     "lightning_loggers",
     "peer_errors",
     "pinned_tracebacks",

@@ -3,7 +3,7 @@
 Only Python's own functions are covered. C code and subprocesses reach the file system directly.
 """
 
-import _posixshmem
+import _posixshmem  # type: ignore[import-not-found]
 import builtins
 import enum
 import io
@@ -75,7 +75,7 @@ class PathCall:
         """Run a call that opens a file, with a changed mode or changed flags."""
         if len(self.args) > 1:
             return self.original(self.args[0], change(self.args[1]), *self.args[2:], **self.kwargs)
-        name = "mode" if self.function == "io.open" else "flags"
+        name = _mode_parameter(self.function)
         return self.original(*self.args, **self.kwargs | {name: change(self.kwargs[name])})
 
 
@@ -136,7 +136,7 @@ def _describe(
     if function in _OS_FUNCTIONS:
         access, position = _OS_FUNCTIONS[function]
     else:
-        mode = args[1] if len(args) > 1 else kwargs.get("mode" if function == "io.open" else "flags", "r")
+        mode = args[1] if len(args) > 1 else kwargs.get(_mode_parameter(function), "r")
         access = _access_of(mode)
         position = 0
 
@@ -153,6 +153,10 @@ def _describe(
         return PathCall(function, access, os.path.abspath(text), original, args, kwargs)  # noqa: PTH100
     except (OSError, TypeError):  # the working directory is gone, or the original will reject the argument
         return None
+
+
+def _mode_parameter(function: str) -> str:
+    return "mode" if function == "io.open" else "flags"
 
 
 def _access_of(mode: object) -> Access:
