@@ -33,6 +33,7 @@ class Row:
     ``hangs_on_device``: why the program never ends on the simulated GPU, even without lmres.
     ``offloads``: on the simulated GPU, it keeps parameters on the host by design.
     ``refuses_leftovers``: its restarted setup fails once, on what the killed worker has left.
+    ``unforeseeable``: why no warning can precede its level ``state``.
     """
 
     group: str
@@ -58,6 +59,7 @@ class Row:
     hangs_on_device: str = ""
     offloads: bool = False
     refuses_leftovers: bool = False
+    unforeseeable: str = ""
 
     @property
     def name(self) -> str:
@@ -72,6 +74,7 @@ class Attempt:
     ``where``: its step and its folder, for the reader. ``level``: the reported one, or ``failed``, ``refused`` or
     ``unprotected``. ``is_newer``: the program continued from its own checkpoint, which is newer than the state.
     ``effects``: one sentence for each file, table or server that got something wrong or twice.
+    ``warning``: why lmres has said, before the failure, that a resume would not be exact. None if that is not known.
     On the simulated GPU, ``alarms`` has the false alarms, and ``tolerance`` the median relative tolerance of a tensor.
     """
 
@@ -86,6 +89,7 @@ class Attempt:
     effects: Sequence[str] = ()
     alarms: Sequence[str] = ()
     tolerance: float = 0
+    warning: str | None = None
     stderr: str = ""
 
     @property
@@ -108,12 +112,19 @@ class Attempt:
             return is_clean and expected in (self.level, "bitwise")
         return expected == "continues" or self.is_bitwise or self.level == "state"
 
+    @property
+    def is_surprise(self) -> bool:
+        """Whether the level is ``state`` although lmres has not warned of it."""
+        return self.level == "state" and self.warning == ""
+
     def details(self) -> str:
         lines = [f"{self.where}: {self.level} {self.reason}".rstrip()]
         if self.words != self.clean_words:
             lines += [f"  found    {list(self.words)}", f"  expected {list(self.clean_words)}"]
         if self.steps != self.clean_steps:
             lines.append(f"  {self.steps} steps instead of {self.clean_steps}")
+        if self.is_surprise:
+            lines.append("  no warning came before the failure")
         lines += [f"  false alarm: {alarm}" for alarm in self.alarms]
         return "\n".join([*lines, *(f"  {effect}" for effect in self.effects)])
 
@@ -132,7 +143,10 @@ class Result:
 
     @property
     def wrong(self) -> list[Attempt]:
-        return [attempt for attempt in self.attempts if not attempt.is_right(self.row.expected)]
+        must_warn = self.row.expected == "state" and not self.row.unforeseeable
+        return [
+            each for each in self.attempts if not each.is_right(self.row.expected) or (must_warn and each.is_surprise)
+        ]
 
     @property
     def is_bitwise(self) -> bool:

@@ -47,6 +47,7 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
     return each(group, program, variants, **usual | columns)
 
 
+OTHER_SETUP = {"expected": "state", "unforeseeable": "the next process is set up differently"}
 PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_environment odd_file odd_library
     odd_pending odd_rows odd_setting"""
 
@@ -65,7 +66,7 @@ SMALL = [
     *small("faulty.py", "--steps 16, --steps 24 --own own.pt"),
     *small("stumbles.py", ranks=2),
     *small("spikes.py", "16", ranks=2),
-    *small("other_way.py", expected="state"),
+    *small("other_way.py", **OTHER_SETUP),
     *small("zero_grad.py", "before, after, end, zeros, never"),
     *small("no_sync.py", ranks=2),
     *small("no_sync.py", ranks=3),
@@ -98,7 +99,8 @@ SMALL = [
     *small("checkpoints.py", "epochs 0, epochs 1, steps 0, steps 1, ahead 0, place 0", varies=["*/last.pt"]),
     *small("first_rank.py", ranks=2),
     *small("keeps.py", "averages, cached, deep, features, inference, rows"),
-    *small("keeps.py", "made, table", expected="state"),
+    *small("keeps.py", "made", **OTHER_SETUP),
+    *small("keeps.py", "table", expected="state"),
     *small("redirected.py", ranks=2),
     *small("folds.py"),
     *small("shadows.py"),
@@ -110,11 +112,11 @@ SMALL = [
         --saves half, --saves weights"""),
     *small("pretrained.py"),
     *small("stops.py", "one_read_more, one_read_less"),
-    *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, memory", expected="state"),
-    *small("stops.py", "loss_scale", steps=range(5, 11), expected="state"),  # it differs in step 5
-    *small("stops.py", "rank", ranks=2, expected="state"),
+    *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, memory", **OTHER_SETUP),
+    *small("stops.py", "loss_scale", steps=range(5, 11), **OTHER_SETUP),  # it differs in step 5
+    *small("stops.py", "rank", ranks=2, **OTHER_SETUP),
     *small("stops.py", "later", steps=(8,), expected="continues"),
-    *small("stops.py", "bad_batch", steps=(8,), expected="state", settings={"on_nonfinite": "report"}),
+    *small("stops.py", "bad_batch", steps=(8,), **OTHER_SETUP, settings={"on_nonfinite": "report"}),
     *small("stops.py", "shape, shorter, hidden_now, hidden_later", steps=(8,), expected="refused"),
     *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),
@@ -125,6 +127,8 @@ SMALL = [
     *small("persistent.py", "generated, listed, table", first=(5,)),
     *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
     *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
+    *small("unrestorable.py", "extra_state, thread, archive, map", expected="state"),
+    *small("unrestorable.py", "stream, generator", expected="state", again={"KIT_KEEPS_HASHES": "1"}),
     *small("forkserver_loader.py", "map, stream persistent", steps=(100, 180), first=(180,)),
     *streams("""map 2 999, map 1 16, map 2 30 persistent, stream 0 999, stream 0 11, stream 0 60,
         stream 2 35, stream 2 30 persistent, stream 0 999 named, padded 1 999, sticky 0 130,
@@ -133,7 +137,7 @@ SMALL = [
     *hops("workers.py", ", --persistent"),
     *hops("stream.py", ", --workers"),
     *hops("odd_rank.py", ranks=2),
-    *hops("odd_edited.py", old="state"),  # other code, and no later step to compare it by
+    *hops("odd_edited.py", old="state", unforeseeable="other code, and no later step to compare it by"),
     *hops("odd_once.py", true_alarms=["suggests a change in the data"]),
     *hops("odd_hole.py"),
     *hops("odd_shown.py"),
@@ -184,7 +188,8 @@ EFFECTS = [
     *own("effects", "bucket.py", "file, buffer", server="s3"),
 ]
 
-BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills": (), "again": {"KIT_KEEPS_HASHES": "1"}}
+BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills": (), "again": {"KIT_KEEPS_HASHES": "1"},
+    "unforeseeable": "its seed comes from the clock"}
 """Their data differ after a restart, so lmres may need a second attempt to learn that no resume repeats them."""
 BUILT = [
     *own("built", "once.py", """hooks, hooks epochs, prunes, parametrizes epochs, recomputes, casts, clips epochs,

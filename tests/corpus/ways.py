@@ -131,6 +131,10 @@ def _with_alarms(row: Row, attempt: Attempt, *lives: Life) -> Attempt:
     return replace(attempt, alarms=alarms)
 
 
+def _with_warning(attempt: Attempt, first: Life) -> Attempt:
+    return replace(attempt, warning=next((note[1] for note in first.noted("unsought") if note[1]), ""))
+
+
 def _settings(row: Row) -> dict[str, Any]:
     return {"interval_steps": row.interval, **({"replay_every": 0} if row.interval > 1 else {}), **row.settings}
 
@@ -229,7 +233,7 @@ def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Atte
                 left = reference.denoised_effects(_files(life))
                 effects = differences(wanted, left, lost=lost, is_whole=files is not None, varies=row.varies)
                 attempt = replace(attempt, steps=_last_step(life, last), effects=effects)
-            attempt = _with_alarms(row, attempt, recorded, life)
+            attempt = _with_warning(_with_alarms(row, attempt, recorded, life), recorded)
             yield reference.denoised(replace(attempt, clean_steps=_last_step(recorded, last)))
 
 
@@ -323,7 +327,7 @@ def _killed(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
             later = max(_captured(first).intersection(range(step, kill + 1)))
             life, remark = _retried(row, partial(resume, trial, here, step=step, later=later, env=place.env))
             attempt = _attempt(life, step, f"step {step}, killed after {kill}, {words}{remark}", clean.life)
-            attempt = _with_alarms(row, attempt, first, life)
+            attempt = _with_warning(_with_alarms(row, attempt, first, life), first)
             start, steps = _made(_steps(row, life.out[-1]), _continued_at(life, step))
             yield clean.compare(attempt, place, range(start + 1, kill + 1), steps, is_whole=is_whole)
 

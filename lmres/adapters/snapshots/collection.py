@@ -118,7 +118,8 @@ class StateCollection(StepListener):
                 error.args = (self._source.explain(str(error), frame),)
                 raise
 
-        inexact_reason = self._source.inexact_reason()
+        extra_state_errors = (error for *_, error in snapshot.meta["extra_states"] if error)
+        inexact_reason = self._source.inexact_reason() or next(extra_state_errors, "")
         if inexact_reason != self._inexact_reason:
             self._inexact_reason = inexact_reason
             self._reporter.report_cannot_seek(inexact_reason)

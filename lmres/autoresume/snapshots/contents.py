@@ -51,9 +51,9 @@ from lmres.autoresume.program.outputs.setup_paths import SetupRecorder
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.program.structure import StructureChange, StructureTracker
 from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH, SnapshotMetadata
+from lmres.autoresume.snapshots.forecast import Forecast
 from lmres.autoresume.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.autoresume.snapshots.handovers import Handovers
-from lmres.autoresume.variables import nodes, opaque
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, reachable_nodes
 from lmres.autoresume.variables.scopes import scopes
@@ -78,7 +78,6 @@ PER_PROCESS_ENV_VARS = (
     "LM_RESILIENCY_GENERATION",
 )
 MAX_INPLACE_TENSOR_BYTES = 1 << 20
-_MAX_OPAQUE_NAMES = 3
 
 
 class ProgramContents(StateContents):
@@ -105,15 +104,13 @@ class ProgramContents(StateContents):
         self.handovers = Handovers()
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
-        self.opaque_summary = ""
-        """Names a few opaque objects in the last snapshot, which change during training but cannot be restored."""
+        self.forecast = Forecast(self.sources)
         self._encoded_baseline = b""
         self._epoch_start_step = 0
         self._baselines_by_depth: dict[int, Baseline] = {}
         """Other baselines, by number of setup calls. If a setup loop repeats, setup ends where that loop begins."""
         self._setup_settings: dict[str, object] = {}
         self._expected_folders: list[str] = []
-        self._opaque_labels: list[str] = []
         self._previous_candidates: Mapping[int, torch.Tensor] = {}
 
     def take_baseline(self, frame: FrameType) -> WalkResult:
@@ -280,7 +277,7 @@ class ProgramContents(StateContents):
         encoded_graph = self.baseline.strings.encode(walked.graph)
         if arguments is not None:
             call_path = CallPath((), call_path.ended)
-        self._record_opaque_objects(walked.graph, [count.node for count in source_counts])
+        self.forecast.update(walked, self.baseline.graph, [count.node for count in source_counts])
         self.unfinished_futures = self._unfinished_futures(walked)
         places.record_created_dirs(engine, self._expected_folders)
 
@@ -337,30 +334,6 @@ class ProgramContents(StateContents):
             self.baseline = self._baselines_by_depth.pop(depth)
             self._encoded_baseline = self.baseline.encode()
 
-    def _record_opaque_objects(self, graph: nodes.Graph, counted_sources: Sequence[int]) -> None:
-        """Update ``opaque_summary`` from ``graph``, ignoring the counted data sources that a resume reads again."""
-        baseline_graph = self.baseline.graph
-        reread_ids = {
-            id(graph[inner_index])
-            for index in counted_sources
-            for inner_index, _ in opaque.iter_upstream(graph, [index])
-        }
-
-        def is_opaque(node: nodes.GraphNode) -> bool:
-            is_hashed = node.kind in (Kind.UNKNOWN, Kind.LONG)
-            has_changed = is_hashed and node.first is not None and node.data != baseline_graph[node.first].data
-            return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in reread_ids
-
-        labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_opaque(node)})
-        if labels != self._opaque_labels:
-            self._opaque_labels = labels
-            descriptions = (
-                f"{path} (a {_class_name(node)})"
-                for path, node in nodes.reachable_nodes(graph, [0])
-                if is_opaque(node) and SYNTHETIC_PREFIX not in path[:1]
-            )
-            self.opaque_summary = ", ".join(itertools.islice(descriptions, _MAX_OPAQUE_NAMES))
-
     def track_inplace_tensors(
         self, walked: WalkResult, chosen: Mapping[int, int] | None = None
     ) -> list[tuple[int, int]]:
@@ -404,12 +377,6 @@ class ProgramContents(StateContents):
         self._inplace_tensors = updated
         self._previous_candidates = weakref.WeakValueDictionary({id(tensor): tensor for tensor in candidates.values()})
         return [(key, chosen[key]) for key in updated]
-
-
-def _class_name(node: nodes.GraphNode) -> str:
-    """Return the class in a node's ``module:class`` label."""
-    _, _, name = node.label.rpartition(":")
-    return name
 
 
 def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:

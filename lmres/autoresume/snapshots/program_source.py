@@ -96,10 +96,7 @@ class ProgramSource(SnapshotSource):
         return f"the position in the training loop cannot be restored: {problem}" if problem else ""
 
     def inexact_reason(self) -> str:
-        reason = self._seek_problem()
-        if not reason and (opaque := self._contents.opaque_summary):
-            return f"{opaque} changes during training, but lmres cannot read its internal state"
-        return reason
+        return self._seek_problem() or self._contents.forecast.reason
 
     def defer_reason(self, frame: FrameType) -> str:
         return self._handlers.defer_reason(frame) or self.background.defer_reason()

@@ -8,10 +8,30 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from lmres.adapters.capture import rng
 from lmres.adapters.interpose import training_thread
 
 UNKNOWN_START = -1
 """The value of ``CountedSource.since`` if the count does not give the source's position."""
+
+
+class RngUse:
+    """Finds out whether fetching an item draws from the global random generators. Only the first fetches are tested."""
+
+    __slots__ = ("is_found", "tests_left")
+
+    def __init__(self) -> None:
+        self.is_found = False
+        self.tests_left = 2
+
+    def fetch(self, next_item: Callable[[Any], object], source: object) -> object:
+        if not self.tests_left:
+            return next_item(source)
+        self.tests_left -= 1
+        before = rng.pack(rng.get_rng())
+        item = next_item(source)
+        self.is_found |= before != rng.pack(rng.get_rng())
+        return item
 
 
 class CountedSource:
@@ -35,6 +55,7 @@ class CountedSource:
         "first_batch",
         "first_sketch",
         "on_end",
+        "rng_use",
         "since",
         "source",
         "taken",
@@ -45,6 +66,7 @@ class CountedSource:
         self.on_end = on_end
         self.since = since
         """The number of completed steps at the forward pass where counting started, or ``UNKNOWN_START``."""
+        self.rng_use = RngUse()
         self.taken = 0
         self.at_forward = 0
         self.first_batch = 0
@@ -58,7 +80,7 @@ class CountedSource:
 
     def __next__(self) -> object:
         counts = [feed.taken for feed in self.feeds]
-        item = next(self.source)
+        item = self.rng_use.fetch(next, self.source)
         bypassed = [feed for feed, count in zip(self.feeds, counts, strict=True) if feed.taken == count]
         return self._count(item, bypassed)
 

@@ -34,6 +34,7 @@ from lmres.autoresume.program.loaders.reference import LoaderReference
 from lmres.autoresume.program.loaders.sampler_draws import SamplerDraws
 from lmres.autoresume.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
 from lmres.autoresume.variables import shared_values, views
+from lmres.autoresume.variables.counted import RngUse
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.serialization import restore_objects, root_classes, serialize_objects
@@ -124,6 +125,7 @@ class LoaderPass:
         self.is_in_thread = False
         self.indices: object = None
         self.draws = SamplerDraws()
+        self.rng_use = RngUse()
         self.first_batch_hash = 0
         """The hash of an iterable dataset's first batch. A reread pass must start with the same batch."""
         self.worker_states: dict[int, WorkerNote] = {}
@@ -490,10 +492,12 @@ class LoaderTracker:
             load, loader_pass.pending.load = loader_pass.pending.load, None
             try:
                 with engine.ours:
-                    if load is None:
-                        batch = original(iterator)
-                    else:
+                    if load is not None:
                         batch = streams.load_and_fetch(iterator._dataset, load, functools.partial(original, iterator))
+                    elif loader_pass.rng_use.tests_left and not loader_pass.num_workers:
+                        batch = loader_pass.rng_use.fetch(original, iterator)
+                    else:
+                        batch = original(iterator)
             except StopIteration:
                 finished_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]
                 if finished_pass.start_state is None:

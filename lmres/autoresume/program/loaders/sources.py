@@ -171,6 +171,15 @@ class SourceTracker:
     def is_counted(self, source: object) -> bool:
         return id(source) in self.counted
 
+    def new_nodes(self, walk: WalkResult) -> list[int]:
+        """Return the nodes of the sources that are too new to have an average of items per step."""
+        new_ids = {key for key, counted in self.counted.items() if counted.since >= self._engine.steps - 1}
+        return [index for index, value in enumerate(walk.objects) if id(value) in new_ids] if new_ids else []
+
+    def uses_global_rng(self, source: object) -> bool:
+        counted = self.counted.get(id(source))
+        return counted is not None and counted.rng_use.is_found
+
     def first_batch_differs(self, source: object, saved: SourceCount) -> bool:
         """Return whether a source started with a different batch than the captured one, as with a time-based seed."""
         counted = self.counted.get(id(source))
