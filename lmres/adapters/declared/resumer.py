@@ -322,10 +322,7 @@ class DeclaredResumer(ResumeListener):
         if self._resharding is None:
             attachment.checkpointer.reserve_for(restored)
 
-        numbers = {id(optimizer): number for number, _, optimizer in engine.objects.optimizers.entries()}
-        stepped = [
-            numbers.get(id(targets["optimizers"][index]), 0) for index in captured.metadata.stepped if index >= 0
-        ]
+        stepped = restoring.stepped_optimizer_numbers(captured.metadata.stepped, targets, engine.objects)
         self.stop()
         engine.start_training(self._step, stepped)
         del self._captured, self._resharding  # release the snapshot's memory

@@ -252,3 +252,12 @@ def load_framework_state(captured: StateReader, targets: RestoreTargets) -> None
             continue
         for (framework, part), state in zip(managed_modules(root), states, strict=False):
             framework.restore_internals(part, state)
+
+
+def stepped_optimizer_numbers(stepped: Sequence[int], targets: RestoreTargets, objects: ProgramObjects) -> list[int]:
+    """Return the live numbers of the optimizers that took part in the restored step, given their captured indices."""
+    numbers = {id(optimizer): number for number, _, optimizer in objects.optimizers.entries()}
+    live = [numbers.get(id(targets["optimizers"][index]), 0) for index in stepped if index >= 0]
+    if stepped and not live:  # the program has since dropped them; no optimizer has the number 0
+        return [0]
+    return live

@@ -14,7 +14,7 @@ from typing import Any
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.runtime import device_waits
-from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
+from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state, stepped_optimizer_numbers
 from lmres.adapters.spi.registry import incompatibilities
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
@@ -164,16 +164,7 @@ class RestorePoint:
             restore_rng()
         self._record_findings(skipped_seek=arguments is not None and move_iterators)
 
-        optimizer_numbers = {id(optimizer): number for number, _, optimizer in engine.objects.optimizers.entries()}
-        stepped = [
-            optimizer_numbers.get(id(targets["optimizers"][index]), 0)
-            for index in writer.stepped_optimizers
-            if index >= 0
-        ]
-        if writer.stepped_optimizers and not stepped:
-            # The program has since dropped these optimizers. 0 stands for them, as no optimizer has that number.
-            return [0]
-        return stepped
+        return stepped_optimizer_numbers(writer.stepped_optimizers, targets, engine.objects)
 
     def _write_variables(
         self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool
