@@ -1,4 +1,4 @@
-"""The connections of one communicator, over loopback. A dead peer is not reported: its messages never come.
+"""The connections of one communicator, over TCP. A dead peer is not reported: its messages never come.
 
 That is how NVLink and InfiniBand behave. ``cut`` plants a failure of the network, which NCCL may or may not notice.
 """
@@ -16,7 +16,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-_HOST = "127.0.0.1"
 REMOTE_ERROR = "remote process exited or there was a network error"
 """``ncclGetErrorString(ncclRemoteError)``, in NCCL's ``src/init.cc``."""
 _COMPLETION_ERROR = "NET/IB: Got completion from peer 10.0.0.2<41000> with status=12 opcode=0 len=0 vendor err 129"
@@ -64,12 +63,12 @@ class Links:
             new = sorted({*peers} - {self.rank, *self._outgoing})
             for peer in new:
                 self._key = self._key or self._listen()
-                port = int(self._store.get(f"{self._key}/{peer}"))
+                host, port = self._store.get(f"{self._key}/{peer}").decode().split()
                 try:
-                    link = socket.create_connection((_HOST, port))
+                    link = socket.create_connection((host, int(port)))
                 except OSError as error:
                     # ``socketStartConnect`` in NCCL's ``src/misc/socket.cc``
-                    message = f"socketStartConnect: Connect to {_HOST}<{port}> failed : {error.strerror}"
+                    message = f"socketStartConnect: Connect to {host}<{port}> failed : {error.strerror}"
                     raise Unreachable(message) from error
                 link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._sockets.append(link)
@@ -79,12 +78,13 @@ class Links:
                 self.take(peer, "hello")
 
     def _listen(self) -> str:
-        """Publish this rank's port. Return the folder of the keys, which is new for each group of the same name."""
-        server = socket.create_server((_HOST, 0))
+        """Publish this rank's address. Return the folder of the keys, which is new for each group of the same name."""
+        host = os.environ.get("FAKECUDA_ADDRESS", "127.0.0.1")
+        server = socket.create_server((host, 0))
         self._sockets.append(server)
         threading.Thread(target=self._accept, args=(server,), name="fakecuda-nccl", daemon=True).start()
         key = f"nccl/{self._store.add(f'nccl/communicators/{self.rank}', 1)}"
-        self._store.set(f"{key}/{self.rank}", str(server.getsockname()[1]))
+        self._store.set(f"{key}/{self.rank}", f"{host} {server.getsockname()[1]}")
         return key
 
     def _accept(self, server: socket.socket) -> None:
