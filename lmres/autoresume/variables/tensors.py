@@ -10,9 +10,17 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
-from lmres.adapters.capture.tensors import DTYPE_NAMES, as_bytes, is_freed, shard_spec_of, to_local
+from lmres.adapters.capture.tensors import (
+    DTYPE_NAMES,
+    as_bytes,
+    dtensor_class,
+    has_same_sharding,
+    is_freed,
+    shard_spec_of,
+    to_local,
+)
 from lmres.adapters.capture.transfer import stack_into, to_host
-from lmres.autoresume.variables.baseline import Baseline, digest_of_array
+from lmres.autoresume.variables.baseline import Baseline, digest_of_array, version_of
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.errors import CaptureError
@@ -94,6 +102,8 @@ class TensorCollector:
         self._scratch = {_storage_id(tensor) for tensor in scratch}
         self._by_storage: dict[int, list[torch.Tensor]] | None = None
         self._stored: list[tuple[GraphNode, torch.Tensor]] = []
+        self._owners: list[tuple[GraphNode, torch.Tensor]] = []
+        """The tensors for which ``_may_own_aliases`` is true."""
 
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Fill in the node of a tensor. The node of a view gets the base tensor as its item."""
@@ -152,6 +162,9 @@ class TensorCollector:
             is_sharded,
         ]
 
+        if _may_own_aliases(node, tensor):
+            self._owners.append((node, tensor))
+
         is_plain_constant = source == ValueSource.CONSTANT and type(tensor) is torch.Tensor
         if self._is_baseline and is_plain_constant and tensor.nbytes <= self._tensor_budget_bytes:
             self._tensor_budget_bytes -= tensor.nbytes
@@ -181,32 +194,47 @@ class TensorCollector:
         return None
 
     def link_views(self, parts: Mapping[int, list[int]]) -> None:
-        """Preserve aliasing among the tensors that the training loop created, by turning aliases into view nodes.
+        """Turn the tensors that the training loop created into view nodes if they alias another tensor of the graph.
+
+        This finds the aliases that torch does not record as views, such as the values of a ``state_dict``.
 
         Args:
             parts: The node reference of each walked object, by object id.
         """
-        candidates = []
-        for node, tensor in self._stored:
-            is_new = node.first is None and node.kind is Kind.TENSOR and type(tensor) is torch.Tensor
-            if is_new and tensor.layout is torch.strided and not tensor.requires_grad and id(tensor) in parts:
-                storage = _storage_id(tensor), tensor.untyped_storage().nbytes()
-                candidates.append((node, tensor, storage))
-        if len({storage for _, _, storage in candidates}) == len(candidates):
+        candidates = [
+            (node, tensor)
+            for node, tensor in self._stored
+            if node.kind is Kind.TENSOR and node.first is None and id(tensor) in parts and _may_be_alias(tensor)
+        ]
+        if not candidates:
             return
 
-        bases: dict[tuple[int, int], torch.Tensor] = {}
-        for _, tensor, storage in candidates:
-            _, storage_bytes = storage
-            if tensor.is_contiguous() and not tensor.is_conj() and tensor.nbytes == storage_bytes > 0:
-                bases.setdefault(storage, tensor)
+        bases: dict[Hashable, torch.Tensor] = {}
+        sharded_first = sorted(candidates, key=lambda entry: type(entry[1]) is torch.Tensor)
+        for node, tensor in (*self._owners, *sharded_first):
+            local = _local_of(tensor)
+            if local is not tensor:
+                bases.setdefault(_region_of(local), tensor)
+            elif _fills_storage(tensor) and (node.first is not None or tensor.is_contiguous()):
+                bases.setdefault(_storage_of(tensor), tensor)
 
-        for node, tensor, storage in candidates:
-            base = bases.get(storage, tensor)
-            if base is not tensor and base.dtype == tensor.dtype and tensor.numel() and not tensor.is_conj():
+        written_ids = set()
+        for node, tensor in candidates:
+            local = _local_of(tensor)
+            base = bases.get(_region_of(local), tensor)
+            if base is tensor and local is tensor and tensor.numel():
+                base = bases.get(_storage_of(tensor), tensor)
+            if base is not tensor and (local is tensor or has_same_sharding(tensor, base)):
                 node.data[SOURCE_FIELD] = int(ValueSource.VIEW)
-                node.data[WHERE_FIELD] = [list(tensor.stride()), tensor.storage_offset()]
+                node.data[WHERE_FIELD] = [list(local.stride()), local.storage_offset()]
                 node.items = [parts[id(base)]]
+                if version_of(tensor) not in (0, version_of(base)):  # an alias from ``.data`` counts its own writes
+                    written_ids.add(id(base))
+
+        for node, tensor in self._owners:
+            if id(tensor) in written_ids and node.data[SOURCE_FIELD] == ValueSource.CONSTANT:
+                node.data[SOURCE_FIELD] = int(ValueSource.STORED)
+                self._stored.append((node, tensor))
         self._stored = [
             (node, tensor) for node, tensor in self._stored if node.data[SOURCE_FIELD] == ValueSource.STORED
         ]
@@ -329,11 +357,49 @@ def _has_values(tensor: torch.Tensor) -> bool:
     return True
 
 
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+
+
 def _storage_id(tensor: torch.Tensor) -> int:
-    is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    if is_dense:
+    if _is_dense(tensor):
         return int(tensor.untyped_storage().data_ptr())
     return -id(tensor)
+
+
+def _local_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the local shard of a DTensor, and any other tensor itself."""
+    return tensor._local_tensor if type(tensor) is dtensor_class() else tensor
+
+
+def _may_own_aliases(node: GraphNode, tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a parameter or from the setup, and has aliases that ``_base_of`` would not find."""
+    source = node.data[SOURCE_FIELD]
+    local = _local_of(tensor)
+    if source == ValueSource.KEPT:
+        is_owner = local is not tensor and node.data[WHERE_FIELD] is None
+    else:
+        is_owner = source != ValueSource.VIEW and (node.first is not None or isinstance(tensor, torch.nn.Parameter))
+    return is_owner and _is_dense(local)
+
+
+def _may_be_alias(tensor: torch.Tensor) -> bool:
+    is_trainable = tensor.requires_grad or isinstance(tensor, torch.nn.Parameter)
+    return not is_trainable and _is_dense(_local_of(tensor))
+
+
+def _fills_storage(tensor: torch.Tensor) -> bool:
+    return bool(tensor.nbytes == tensor.untyped_storage().nbytes() > 0)
+
+
+def _storage_of(tensor: torch.Tensor) -> Hashable:
+    """Return a key that is equal for the tensors that read the same storage in the same way."""
+    return _storage_id(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, tensor.is_conj()
+
+
+def _region_of(tensor: torch.Tensor) -> Hashable:
+    """Return a key that is equal for aliases with the same elements. An empty shard has a storage, but no address."""
+    return tensor.untyped_storage()._cdata, tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
 
 
 def _is_mapped(value: object) -> bool:

@@ -28,6 +28,7 @@ from lmres.autoresume.variables.nodes import (
     Kind,
     Part,
     encode,
+    is_node,
 )
 from lmres.autoresume.variables.tensors import TensorCollector
 from lmres.autoresume.variables.values import Records
@@ -47,6 +48,7 @@ MAX_NODES = 1 << 19
 _MIN_OBJECT_ID = 1 << 20
 _UNSHARED_REFCOUNT = 3
 """The reference count of an item that only its list holds: the list, a slice of it, and the ``getrefcount`` call."""
+_FLAT = (str, bytes, tuple)
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
 
 
@@ -145,10 +147,10 @@ def walk(
                 node.values = to_parts(node.values)
             if node.items:
                 node.items = to_parts(node.items)
-                if node.keys:
-                    node.keys = to_parts(node.keys)
+                node.keys = node.keys and to_parts(node.keys)
             graph.append(node)
 
+        _store_long_keys(graph, objects)
         _replace_object_ids(graph, objects, parts)
         tensors.link_views(parts)
         stored, rows = tensors.assign_names()
@@ -199,6 +201,38 @@ def _make_node(
     except Exception as error:  # reading an object of an unknown class can raise any exception
         reraise_if_from_signal(error)
         return GraphNode(Kind.HIDDEN, label_of(type(value)))
+
+
+def _store_long_keys(graph: Graph, objects: list[Any]) -> None:
+    """Store the long strings, bytes and tuples of numbers in the keys of mappings and in the members of sets.
+
+    Elsewhere, a summary suffices for such a value, because a restore finds it at its location. A key has no location.
+    """
+    if not any(node.kind is Kind.LONG and type(obj) in _FLAT for node, obj in zip(graph, objects, strict=True)):
+        return
+
+    def stored(part: Part) -> Part:
+        if not is_node(part):
+            return part
+        (index,) = part
+        if graph[index].kind is Kind.LONG and _is_flat(objects[index]):
+            graph.append(views.to_node(objects[index]))
+            objects.append(objects[index])
+            return [len(graph) - 1]
+        if issubclass(type(objects[index]), (tuple, frozenset)):
+            graph[index].items = list(map(stored, graph[index].items))
+        return part
+
+    for node in graph[:]:
+        if node.keys and list in map(type, node.keys):
+            node.keys = list(map(stored, node.keys))
+        elif node.label == "builtins:set" and list in map(type, node.items):
+            node.items = list(map(stored, node.items))
+
+
+def _is_flat(value: Any) -> bool:
+    """Return whether a long container is immutable, and refers to no other object of the graph."""
+    return type(value) in (str, bytes) or (type(value) is tuple and set(map(type, value)) <= NUMBERS)
 
 
 def _replace_object_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:

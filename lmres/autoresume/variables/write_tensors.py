@@ -84,6 +84,8 @@ class TensorWriter:
         if not isinstance(base, torch.Tensor):
             return MISSING
         info = TensorNodeData(*node.data)
+        if shard_spec_of(base) is not None:  # only aliases of the whole shard are views of a DTensor
+            return base.detach() if info.is_sharded else base._local_tensor.detach()
         strides, offset = info.where
         source = base.detach() if base.requires_grad else base
         view = source.as_strided(info.shape, strides, offset)

@@ -309,6 +309,36 @@ def test_aliases_and_cycles_are_kept_and_equal_objects_stay_apart() -> None:
     assert not differences
 
 
+@pytest.mark.parametrize("alias_of", [torch.Tensor.detach, lambda tensor: tensor.data], ids=["detach", "data"])
+@pytest.mark.parametrize("change", [0, 1])
+def test_an_alias_of_a_tensor_of_the_setup_stays_one(alias_of: Any, change: int) -> None:
+    def loop(held: dict[str, torch.Tensor]) -> None:
+        held["alias"] = alias_of(held["bank"])[1000:]
+        if change:
+            held["alias"][1] += change
+
+    then, now, differences = carry(lambda: {"bank": torch.zeros(5000)}, loop)
+    for held in (then, now):
+        held["alias"][2] = 5
+    assert torch.equal(now["bank"], then["bank"]) and not differences
+
+
+@pytest.mark.parametrize("key_of", [lambda n: b"%99d" % n, lambda n: (1, f"{n:2000}"), lambda n: (n,) * 99])
+def test_long_keys_from_before_the_first_forward_pass_are_restored(key_of: Any) -> None:
+    """The baseline has them, but the next setup does not."""
+
+    def loop(held: dict[str, Any]) -> None:
+        held["counts"][key_of(1)] += 1
+        held["counts"][key_of(3)] = 1
+        held["seen"].add(key_of(3))
+
+    def first_iteration() -> dict[str, Any]:
+        return {"counts": {key_of(1): 1, key_of(2): 1}, "seen": {key_of(1)}}
+
+    then, now, differences = carry(first_iteration, loop, lambda: {"counts": {}, "seen": set()})
+    assert now == then and not differences
+
+
 def test_objects_that_the_loop_has_swapped_are_swapped() -> None:
     first, second = Meter(), Meter()
 
