@@ -797,8 +797,10 @@ def _compare_setups(
 
 def _is_preserved_in_warmup(node: GraphNode) -> bool:
     """Return whether an object keeps its current state when the variables are set for a warm-up iteration."""
-    if node.kind in _KINDS_PRESERVED_IN_WARMUP or node.data == views.NAMED:
+    if node.kind in _KINDS_PRESERVED_IN_WARMUP:
         return True
+    if node.data == views.NAMED:  # a closure or a class may hold the counter that decides what the iteration does
+        return not node.names
     if "training" in node.names or "param_groups" in node.names:  # a module or an optimizer
         return True
     return node.kind is Kind.PASS and not LoaderPosition(*node.data).length

@@ -47,6 +47,8 @@ class Stream(torch.Stream):
     """``launched`` and ``completed`` count its operations. ``lag_s`` may be changed at any time. While ``capture`` is
     set, launches go there and nothing is queued."""
 
+    __module__ = "torch.cuda.streams"  # a snapshot must treat it as torch's own, and not as an unknown library's
+
     def __new__(cls, *_: Any, stream_id: int | None = None, **__: Any) -> Stream:
         if stream_id is not None:
             return by_id[stream_id]

@@ -1,5 +1,6 @@
 """TorchTitan is protected on the simulated device with its default CUDA graphs."""
 
+import os
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +12,9 @@ from tests import environments
 from tests.device import kit
 from tests.e2e.kit import frameworks
 from tests.e2e.kit.cluster import wait_until
-from tests.e2e.kit.running import PROGRAMS, Run
+from tests.e2e.kit.host_story import STORE_HOST, HostStory
+from tests.e2e.kit.running import PROGRAMS, Run, clean_end, ends
+from tests.e2e.kit.separate_hosts import SHARED, separate_hosts
 
 pytestmark = pytest.mark.timeout(2 * environments.INSTALL_S)
 
@@ -67,6 +70,38 @@ def test_0_3_has_its_nan_undone(tmp_path: Path) -> None:
 @pytest.mark.parametrize("options", [(), ("--optimizer-graph",)], ids=["one_graph", "two_graphs"])
 def test_0_4_resumes_exactly(tmp_path: Path, options: tuple[str, ...]) -> None:
     assert_resumes_exactly(tmp_path, python_0_4(), *options)
+
+
+def test_0_4_resumes_from_the_step_that_records_and_on_another_host(tmp_path: Path) -> None:
+    """Step 3 records the graph. A worker is killed in step 4, and the host of rank 0 is lost in step 8."""
+    python = python_0_4()
+    program = (str(PROGRAM), "outputs", "--steps=12")
+    torchrun = f"torchrun --nnodes=3 --rdzv-backend=c10d --rdzv-endpoint={STORE_HOST}:29400"
+    line = f"lmres run --policy policy.yaml --standbys 1 -- {torchrun} {' '.join(program)}"
+    policy = f"schema_version: 1\nheartbeat.timeout_s: 8\ncheckpoint.interval_steps: 1\n{frameworks.COLD}"
+    env = {"PATH": f"{python.parent}:{os.environ['PATH']}", "FINAL_DIR": SHARED, "HOLD_AT": "4", "HOLD_AGAIN_AT": "8"}
+    with separate_hosts(tmp_path, files={"policy.yaml": policy}, is_shared=True) as site:
+        story = HostStory(site)
+        hosts = [story.add(f"host{number}") for number in range(3)]
+        jobs = {host.name: host.run(line, FAKECUDA_ADDRESS=host.address(), **kit.ON_DEVICE, **env) for host in hosts}
+        first, second = story.active()
+
+        def wait_held(step: int) -> None:
+            jobs[second].wait_for(f"^rank 1 step {step}$", environments.INSTALL_S)
+            story.wait_protected(standbys=1, step=step - 1)
+
+        wait_held(4)
+        (started,) = story.host(second).events("generation_started")
+        story.host(second).sh(f"kill -KILL {started['pids'][0]}")
+        story.recovers("process_crash", [first, second])
+        assert story.plan()["recovery_step"] == 3
+
+        wait_held(8)
+        jobs.pop(first).host.power_off()
+        story.replaces(story.host(first), STORE_HOST)
+        assert [job.wait_exit() for job in jobs.values()] == [0, 0]
+        assert not site.events("resume_degraded")
+    assert ends(site.shared) == clean_end((str(PROGRAM), "FOLDER/outputs", "--steps=12"), 2, str(python))
 
 
 def test_0_4_has_its_assertion_on_the_device_taken_for_a_nan(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ def test_resumes_exactly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words:
         assert node.events("protection_armed", generation=generation, parts=["replay: 3 of 3 modules"]), node.log
 
 
-@pytest.mark.parametrize("form", ["late", "epochs", "layers"])
+@pytest.mark.parametrize("form", ["late", "closure", "epochs", "layers"])
 def test_two_ranks_resume_twice(tmp_path: Path, form: str) -> None:
     env = {"HOLD_AT": "17", "HOLD_AGAIN_AT": "29", "FAKECUDA_LAG_S": "0.001"}
     with kit.running(tmp_path, FORMS, form, nnodes="2:2", env=env, policy=REPLAY_OFTEN) as run:

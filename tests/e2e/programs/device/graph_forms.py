@@ -1,6 +1,7 @@
 """Training with CUDA graphs in several forms, with dropout, a schedule and averaged gradients. The first argument:
 
 * ``late``: the forward, the backward and the reduction are recorded in step 7, which a counter decides.
+* ``closure``: the same, but the counter and the graph are in a closure.
 * ``epochs``: the whole step is recorded again in each epoch, because the learning rate is a constant of the graph.
 * ``layers``: ``make_graphed_callables`` records two layers in the setup. The rest is eager.
 
@@ -70,7 +71,23 @@ class Graphed:
         return self.output
 
 
+def graphed_after(eager_calls, function):
+    graphed = None
+
+    def call(x):
+        nonlocal eager_calls, graphed
+        if eager_calls:
+            eager_calls -= 1
+            optimizer.zero_grad()
+            return function(x.requires_grad_())
+        graphed = graphed or Graphed(function, x)
+        return graphed(x)
+
+    return call
+
+
 def main():
+    counting_step = graphed_after(6, forward_and_backward)
     step, graphed, total = 0, None, torch.zeros(()).cuda()
     for epoch in range(EPOCHS):
         for index, row in enumerate(data):
@@ -85,7 +102,10 @@ def main():
                 graphed = Graphed(forward_and_backward, x)
             if FORM == "epochs" and index == (0 if epoch else 2):
                 graphed = Graphed(whole_step, x)
-            if graphed is None:
+            if FORM == "closure":
+                loss = counting_step(x)
+                optimizer.step()
+            elif graphed is None:
                 optimizer.zero_grad()
                 loss = whole_step(x.requires_grad_())
             else:
