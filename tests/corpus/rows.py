@@ -219,6 +219,8 @@ FORMS = [
     *own("forms", "library_data.py", "objects, poisson, poisson_workers", edge=25, needs_files=True),
     *own("forms", "library_data.py", "times", edge=25, needs_files=True, python="libraries", kills=()),
     *own("forms", "followed_sweep.py", ranks=2, needs_files=True),
+    *own("forms", "caches.py", "average, late_average, constants", kills=()),
+    *own("forms", "caches.py", "sharded_average, local_average", ranks=2, kills=()),
 ]
 # Only an agent stops rank 0 before optuna records the error of its peer.
 OPTUNA = own("forms", "followed_sweep.py", "optuna", ranks=2, python="libraries", varies=["study.db"], way="agents")
@@ -324,6 +326,7 @@ def trainer(program: str, variants: str, *imports: str, **columns: Any) -> list[
 (OPEN_CLIP,) = trainer("open_clip_main.py", "csv", "open_clip_train.data", varies=["*/out.log", "*/params.txt"])
 TRAINERS = [
     *trainer("mosaic_loop.py", "0, 2", "streaming"),
+    *trainer("mosaic_passes.py", "0 dropped, 2 dropped, 0 kept, 2 kept, 0 ahead, 2 ahead", "streaming", kills=()),
     *trainer("composer_trainer.py", "", "streaming", "composer", save=16),
     *trainer("torchtune_lora.py", "", "torchtune.training", "torchtune.datasets", varies=["cache/*", "out/logs/*"]),
     *trainer("litgpt_pretrain.py", "", "litgpt.pretrain", "litdata", save=16, varies=["*/index.json", "*.csv"]),

@@ -29,6 +29,7 @@ from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFindin
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.engine import SETUP_DEPTH_KEY
+from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.mover import READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.autoresume.program.loaders.passes import LoaderPosition
 from lmres.autoresume.program.loaders.sources import SourceCount, are_threads_idle
@@ -526,6 +527,8 @@ class ProgramWriter(VariableWriter):
         if self._is_for_restore_point and self._donor_rules is None:
             self._refill_archives(walk, matches)
             self._refill_queues(walk, matches)
+        if self._is_for_restore_point and move_iterators:
+            self._restore_pass_counts(walk, matches)
 
         # Inert objects such as threads are not restored. Their variables must still exist, because the program may join
         # such a thread later. A placeholder for a CUDA graph would silently skip the steps.
@@ -577,6 +580,12 @@ class ProgramWriter(VariableWriter):
                 next(generator, None)
         bars.accept_old_tasks(walk.objects)
         return matches
+
+    def _restore_pass_counts(self, walk: WalkResult, matches: dict[int, int]) -> None:
+        """Make the next pass over each dataset the captured one. Call this after the running passes were restored."""
+        for index, count in self._captured.metadata.pass_counts:
+            if index in matches:
+                streams.set_pass_count(walk.objects[matches[index]], count)
 
     def _captured_replies(self) -> dict[int, nodes.Part]:
         """Return the list of each queue's captured items, by the queue's node index."""

@@ -45,6 +45,8 @@ class SnapshotMetadata(StateMetadata):
     """The node index of each CUDA graph, with the number of steps before its recording. Empty before format 13."""
     static: Sequence[int] = ()
     """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
+    pass_counts: Sequence[Sequence[int]] = ()
+    """The node index of each dataset that counts its passes, with that count. Empty before format 14."""
 
     @classmethod
     def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:

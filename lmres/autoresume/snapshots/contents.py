@@ -296,6 +296,7 @@ class ProgramContents(StateContents):
             unsought=seek_problem,
             graphs=graphs,
             static=self.graph_memory.find_static(walked),
+            pass_counts=self.passes.pass_counts(walked.objects),
             **self.common_metadata(process_id),
         )
         blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline}

@@ -36,11 +36,12 @@ def on_step(optimizer, *_):
 register_optimizer_step_post_hook(on_step)
 
 
-def finish():
+def finish(*more):
     """Print the line that is compared: the trained parameters, the steps, and the moments."""
     optimizer = stepped["optimizer"]
     trained = [each for group in optimizer.param_groups for each in group["params"] if each in optimizer.state]
-    result(nn.ParameterList(trained), steps_of(optimizer), digest(optimizer.state[each]["exp_avg"] for each in trained))
+    moments = digest(optimizer.state[each]["exp_avg"] for each in trained)
+    result(nn.ParameterList(trained), steps_of(optimizer), moments, *more)
 
 
 def run_module(name, arguments):
@@ -75,15 +76,15 @@ def small_loop(loader):
     finish()
 
 
-def mosaic_stream():
+def mosaic_stream(folder="data"):
     from streaming import MDSWriter, StreamingDataset
 
     tempfile.tempdir = os.path.dirname(os.getcwd())  # it never removes its lock files
-    if not os.path.exists("data"):
-        with MDSWriter(out="data", columns={"npy": "ndarray:int64"}, size_limit=2000) as writer:
+    if not os.path.exists(folder):
+        with MDSWriter(out=folder, columns={"npy": "ndarray:int64"}, size_limit=2000) as writer:
             for tokens in TOKENS:
                 writer.write({"npy": tokens})
-    return StreamingDataset(local="data", batch_size=4, shuffle=True, shuffle_block_size=32, num_canonical_nodes=1)
+    return StreamingDataset(local=folder, batch_size=4, shuffle=True, shuffle_block_size=32, num_canonical_nodes=1)
 
 
 def tar_shards(fields_of):

@@ -189,8 +189,11 @@ class LoaderRestorer:
         if kind is None:
             raise TypeError(f"the snapshot is of a seekable dataset, but the loader now has a {type(dataset).__name__}")
         can_skip = self._trusts_states and bool(position.batch_size) and kind.can_skip(dataset)
+        counts_passes = kind.count_passes(dataset) is not None
 
         with rng.preserve_rng():
+            if counts_passes and _require_pass(iterator).is_starting:
+                self._fetch(iterator, 1, [])  # workers agree on the count at a barrier, and must not be stopped there
             if loader.num_workers:
                 iterator._shutdown_workers()
             count = self._scaled_batch_count(position, loader)
@@ -201,12 +204,16 @@ class LoaderRestorer:
             if position.is_over:
                 kind.seek_to_end(dataset, start_state)
             elif can_skip:
-                kind.seek(dataset, start_state, count * loader.batch_size)
+                if counts_passes and count:
+                    skipped -= 1  # only a fetch begins the pass, and the program may never fetch from it again
+                kind.seek(dataset, start_state, skipped * loader.batch_size)
             else:
                 kind.seek(dataset, start_state, 0)
                 skipped = 0
             self._restart_pass(iterator, loader, position, None, {}, skipped, start_state)
             self._fetch(iterator, count - skipped, [])
+            if counts_passes and count > skipped:
+                kind.finish_seek(dataset, start_state)
         return can_skip or _has_worker_positions(iterator, position)
 
     def _restore_from_state(

@@ -11,7 +11,7 @@ import time
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import get_ident
 from typing import Any, NamedTuple
@@ -132,9 +132,15 @@ class LoaderPass:
         self.load_error = ""
         self.start_state: dict[str, Any] | None = None
         """The state of a seekable dataset at the start of the pass; see ``streams.get_start_state``."""
+        self.passes_before = streams.count_passes(loader.dataset)
         self.pending = PendingLoaderRestore()
         self.batches: deque[object] = deque(maxlen=HELD_BATCHES)
         """The most recent batches that were delivered during a resume."""
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether workers have been asked for the first batch, so that the pass may begin at any moment."""
+        return bool(self.num_workers) and not (self.delivered or self.is_over)
 
     def position(self, iterator: LoaderIterator) -> LoaderPosition:
         """Return the current position, for a snapshot."""
@@ -329,6 +335,8 @@ def _iterator_node(iterator: LoaderIterator) -> GraphNode:
     parts = {"loader": loader}
     if loader_pass.start_state is None and loader_pass.delivered and not loader_pass.is_over:
         loader_pass.start_state = streams.get_start_state(loader.dataset)
+    if loader_pass.start_state is None and loader_pass.is_starting:
+        loader_pass.start_state = streams.get_pending_state(loader.dataset, loader_pass.passes_before)
     if loader_pass.start_state is not None:
         parts["origin"] = loader_pass.start_state
 
@@ -372,6 +380,22 @@ class LoaderTracker:
 
     def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))
+
+    def pass_counts(self, objects: Sequence[object]) -> list[tuple[int, int]]:
+        """Return the index and the pass count of each dataset among ``objects`` that counts its passes.
+
+        The count outlives the iterators. It is omitted while a pass is starting, whose restore sets it.
+        """
+        classes = {cls for cls in set(map(type, objects)) if issubclass(cls, torch.utils.data.IterableDataset)}
+        if not classes:
+            return []
+        starting = [each.loader().dataset for each in filter(None, map(get_loader_pass, self)) if each.is_starting]
+        counts = (
+            (index, streams.count_passes(obj))
+            for index, obj in enumerate(objects)
+            if type(obj) in classes and not any(obj is dataset for dataset in starting)
+        )
+        return [(index, count) for index, count in counts if count is not None]
 
     def retain_batches(self, count: int) -> None:
         """Set how many recent batches each new pass retains during a resume."""

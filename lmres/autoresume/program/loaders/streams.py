@@ -61,6 +61,28 @@ def get_start_state(dataset: IterableDataset) -> dict[str, Any] | None:
     return kind.get_start_state(dataset)
 
 
+def get_pending_state(dataset: IterableDataset, passes_before: int | None) -> dict[str, Any] | None:
+    """Like ``get_start_state``, for a pass without a batch yet. ``passes_before``: ``count_passes`` at its creation."""
+    kind = registry.find_seekable_kind(dataset)
+    if kind is None or passes_before is None:
+        return None
+    return kind.get_pending_state(dataset, passes_before)
+
+
+def count_passes(dataset: object) -> int | None:
+    """Return how many passes over a dataset have begun, or None unless it has a kind that counts them."""
+    kind = registry.find_seekable_kind(dataset)
+    if kind is None:
+        return None
+    return kind.count_passes(dataset)
+
+
+def set_pass_count(dataset: object, count: int) -> None:
+    kind = registry.find_seekable_kind(dataset)
+    if kind is not None:
+        kind.set_pass_count(dataset, count)
+
+
 def set_state(fetcher: Fetcher, state: Any) -> None:
     """Load a result of ``get_state`` into a fetcher's dataset and iterator."""
     kind = registry.find_stream_kind(fetcher.dataset)

@@ -72,6 +72,24 @@ class SeekableStreamKind(LoaderKind, ABC):
         """Return whether the dataset yields exactly one item per sample. Otherwise the pass is reread."""
         return True
 
+    def finish_seek(self, dataset: Any, start_state: dict[str, Any]) -> None:
+        """Hook that runs after a ``seek`` if the dataset counts its passes, once the pass has delivered a batch."""
+
+    def count_passes(self, dataset: Any) -> int | None:
+        """Return how many passes have begun, if the dataset counts them to choose the order of its next pass.
+
+        A pass begins when its first sample is requested. A kind that returns a number implements the next two methods.
+        """
+        return None
+
+    def set_pass_count(self, dataset: Any, count: int) -> None:
+        """Restore a result of ``count_passes``."""
+        raise NotImplementedError
+
+    def get_pending_state(self, dataset: Any, count: int) -> dict[str, Any]:
+        """Like ``get_start_state``, for a pass that follows ``count`` passes, and that may not have begun yet."""
+        raise NotImplementedError
+
 
 class DataLoaderKind(LoaderKind, ABC):
     """A ``DataLoader`` subclass that tracks its own position, including that of its workers' datasets."""

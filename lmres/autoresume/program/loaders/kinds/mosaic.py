@@ -36,3 +36,21 @@ class MosaicKind(SeekableStreamKind):
         # A subclass that overrides only ``__iter__`` may pack or filter samples.
         iterating_class = next(cls for cls in type(dataset).__mro__ if "__iter__" in vars(cls))
         return "state_dict" in vars(iterating_class)
+
+    def finish_seek(self, dataset: Any, start_state: dict[str, Any]) -> None:
+        # The program's own ``state_dict`` adds the loaded position to the samples that it has counted since the start.
+        dataset.load_state_dict(start_state)
+
+    def count_passes(self, dataset: Any) -> int | None:
+        if "_next_epoch" not in vars(dataset):  # it is still being constructed
+            return None
+        return int(dataset.next_epoch)
+
+    def set_pass_count(self, dataset: Any, count: int) -> None:
+        dataset.next_epoch = count
+
+    def get_pending_state(self, dataset: Any, count: int) -> dict[str, Any]:
+        state = self.get_start_state(dataset)
+        if state["epoch"] >= count:  # the pass has begun, or the program has loaded a state for it
+            return state
+        return state | {"epoch": count, "sample_in_epoch": 0}
