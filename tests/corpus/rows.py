@@ -219,6 +219,7 @@ FORMS = [
     *own("forms", "library_data.py", "objects, poisson, poisson_workers", edge=25, needs_files=True),
     *own("forms", "library_data.py", "times", edge=25, needs_files=True, python="libraries", kills=()),
     *own("forms", "followed_sweep.py", ranks=2, needs_files=True),
+    *own("forms", "endless_sampler.py", "0, 2", kills=()),
     *own("forms", "caches.py", "average, late_average, constants", kills=()),
     *own("forms", "caches.py", "sharded_average, local_average", ranks=2, kills=()),
 ]

@@ -310,6 +310,7 @@ class LoaderRestorer:
 
         loader_pass = _require_pass(iterator)
         loader_pass.pending.draws.clear()
+        loader_pass.pending.changes.clear()
         can_compare = not self.from_other_rank and state is None and not position.is_over
         if loader_pass.load_error:
             self.differences.append(
@@ -384,6 +385,7 @@ class LoaderRestorer:
             rng.set_rng(rng.unpack(pass_position.rng_at_creation))
             if state is None and not is_stream(iterator):
                 move.draws = {int(position): packed for position, packed in (pass_position.draws or {}).items()}
+                move.changes = {int(position): each for position, each in (pass_position.changes or {}).items()}
         first_batch_hash = pass_position.indices if is_stream(iterator) else 0
         self._passes.restore_next_pass(move, first_batch_hash)
 

@@ -31,6 +31,7 @@ from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.kinds import registry
 from lmres.autoresume.program.loaders.reference import LoaderReference
+from lmres.autoresume.program.loaders.sampler_changes import Numbers, SamplerChanges
 from lmres.autoresume.program.loaders.sampler_draws import SamplerDraws
 from lmres.autoresume.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
 from lmres.autoresume.variables import shared_values, views
@@ -75,6 +76,8 @@ class LoaderPosition(NamedTuple):
     """The Unix time at which the pass started. 0 before snapshot format 12."""
     draws: dict[int, bytes] | None = None
     """The RNG states for the sampler's recent draws; see ``SamplerDraws``. None before snapshot format 12."""
+    changes: dict[int, Numbers] | None = None
+    """The program's recent changes to the sampler; see ``SamplerChanges``. None before snapshot format 14."""
 
 
 @dataclass(slots=True)
@@ -96,6 +99,8 @@ class PendingLoaderRestore:
     """Fetch errors up to this batch count are attributed to the loaded state. 0 if no state was loaded."""
     draws: dict[int, bytes] = field(default_factory=dict)
     """The RNG states with which the sampler repeats its draws until the pass reaches its position."""
+    changes: dict[int, Numbers] = field(default_factory=dict)
+    """The changes to the sampler that are repeated on the way there."""
 
 
 class LoaderPass:
@@ -126,6 +131,7 @@ class LoaderPass:
         self.indices: object = None
         self.draws = SamplerDraws()
         self.rng_use = RngUse()
+        self.changes = SamplerChanges(loader)
         self.first_batch_hash = 0
         """The hash of an iterable dataset's first batch. A reread pass must start with the same batch."""
         self.worker_states: dict[int, WorkerNote] = {}
@@ -164,6 +170,7 @@ class LoaderPass:
             is_in_thread=self.is_in_thread,
             start_time_s=self.pending.start_time_s or self.start_time_s,
             draws=self.draws.states_from(skippable - 1),
+            changes=self.changes.recent.copy(),
         )
 
     def adopt_position(self, position: LoaderPosition) -> None:
@@ -188,10 +195,20 @@ class LoaderPass:
         self.rng_at_first_index = rng.pack(rng.get_rng())
         if not count:
             return
-        if last := deque(itertools.islice(indices, count - 1), maxlen=1):
-            self.indices = last[0]
+        changed_at = sorted(position for position in self.pending.changes if position < count - 1)
+        for start, stop in itertools.pairwise([0, *changed_at, count - 1]):
+            self.changes.before_draw(start, self.pending.changes)
+            if last := deque(itertools.islice(indices, stop - start), maxlen=1):
+                self.indices = last[0]
+            self.changes.after_draw()
         self.draws.position = count - 1
-        self.indices = self.draws.draw(lambda: next(indices, self.indices), self.pending.draws)
+        self.draw(lambda: next(indices, self.indices))
+
+    def draw(self, next_indices: Callable[[], object]) -> None:
+        """Set ``indices`` to the sampler's next item. During a restore, repeat the conditions of the original draw."""
+        self.changes.before_draw(self.draws.position, self.pending.changes)
+        self.indices = self.draws.draw(next_indices, self.pending.draws)
+        self.changes.after_draw()
 
     def restore_sampler(self, position: LoaderPosition, loader: DataLoader) -> None:
         """Reset the sampler to the start of the captured pass, unless its class or the batch size has changed.
@@ -496,8 +513,8 @@ class LoaderTracker:
                 return original(iterator)
             if not loader_pass.rng_at_first_index or loader_pass.pending.before_first_index is not None:
                 loader_pass.before_index()
-            indices = loader_pass.draws.draw(functools.partial(original, iterator), loader_pass.pending.draws)
-            loader_pass.indices = indices
+            loader_pass.draw(functools.partial(original, iterator))
+            indices = loader_pass.indices
             loader_pass.requested += 1
             if loader_pass.num_workers:
                 return loader_pass.make_task(iterator, indices)
