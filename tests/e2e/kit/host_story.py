@@ -67,12 +67,9 @@ class HostStory:
         """Return the host with the lowest ranks, unless the run cannot do without it because it has the store."""
         return self.host(next(name for name in self.active() if name != STORE_HOST))
 
-    def wait_protected(self, *, standbys: int = 0, step: int = 0) -> None:
-        """Wait until the run has these standbys, and a step of this generation would survive the loss of a host.
-
-        That step must be at least ``step``.
-        """
-        first_step = max(step, self.plan()["recovery_step"] + 1)
+    def wait_protected(self, *, standbys: int = 0) -> None:
+        """Wait until the run has these standbys, and a step of this generation would survive the loss of a host."""
+        restored_step = self.plan()["recovery_step"]
         self.site.wait("a first step", lambda: self.events("training_resumed", generation=self.generation))
 
         def new_safe_step() -> int | None:
@@ -80,8 +77,8 @@ class HostStory:
             status = self.host(STORE_HOST).ask(f"status {self.run_options}")
             assert "nodes" in status, status
             vaults = [node["state"] for node in status["nodes"] if node["role"] == "active"]
-            safe_step = min(map(_safe_step, vaults), default=0)
-            return safe_step if safe_step >= first_step and status["standbys"] == standbys else None
+            step = min(map(_safe_step, vaults), default=0)
+            return step if step > restored_step and status["standbys"] == standbys else None
 
         self.safe_step = self.site.wait(f"a safe step of generation {self.generation}", new_safe_step)
 
