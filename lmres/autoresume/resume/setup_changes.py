@@ -18,6 +18,7 @@ with the same inputs.
 """
 
 import contextlib
+import functools
 import math
 import os
 import re
@@ -26,6 +27,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import torch
+
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.snapshots.metadata import SetupMetadata
 from lmres.autoresume.program import process
@@ -33,6 +36,7 @@ from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.resume.edit import Edit, setting_name
 from lmres.autoresume.variables.compare import Description, VariableDifference
+from lmres.autoresume.variables.nodes import Kind, reachable_nodes
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.withheld import is_withheld
 
@@ -161,8 +165,12 @@ class SetupChanges:
     def find_measured(self, differences: Iterable[VariableDifference], walk: WalkResult) -> None:
         """Add the floats and scalar tensors that the program computes from a clock to ``varying``."""
         analyzer = None
+        timestamps = functools.cache(lambda: _timestamp_tensors(walk))
         for diff in self.select(differences, "setting"):
             is_scalar = isinstance(diff.live, Description) and diff.live.startswith(("a tensor [] ", "a tensor [1] "))
+            if is_scalar and diff.path in timestamps():
+                self.varying.add(diff.path)
+                continue
             name = _LAST_NAME.search(re.sub(r"\[\d+\]", "", diff.path))
             if name and (is_scalar or type(diff.live) is float) and not self._is_written(diff.live):
                 analyzer = analyzer or ClockAnalyzer(sys._getframe(), walk)
@@ -312,6 +320,16 @@ class SetupChanges:
         if type(new) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
         return not self.expects_new_settings or old in _INITIAL_VALUES
+
+
+def _timestamp_tensors(walk: WalkResult) -> set[str]:
+    """Return the paths of the tensors that hold one clock reading, such as a start time that the ranks agree on."""
+    node_ids = set()
+    for node, obj in zip(walk.graph, walk.objects, strict=True):
+        is_scalar = node.kind is Kind.TENSOR and type(obj) is torch.Tensor and obj.numel() == 1
+        if is_scalar and obj.dtype in (torch.float64, torch.int64) and process.is_clock_reading(obj.item()):
+            node_ids.add(id(node))
+    return {path for path, node in reachable_nodes(walk.graph, [0]) if id(node) in node_ids}
 
 
 def is_data(diff: VariableDifference) -> bool:

@@ -5,6 +5,7 @@ import time
 from typing import Any
 
 import pytest
+import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.snapshots.metadata import SetupMetadata
@@ -13,7 +14,9 @@ from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.resume.loaded_step import infer_step_from_counters
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import numeric_cli_options
+from lmres.autoresume.variables import compare
 from lmres.autoresume.variables.compare import Description, VariableDifference
+from tests.unit.adapters.variables_kit import Program
 
 THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES_RESUME_STEP": "0"}
 NOW = {"MASTER_PORT": "4002", "host": "node-b", "LMRES_GENERATION": "1", "LMRES_RESUME_STEP": "40"}
@@ -142,3 +145,17 @@ def test_a_loaded_checkpoint_is_no_data() -> None:
     ]
     changes = SetupChanges(old_setup={}, new_setup={}, before_load=set(), is_new_job=True)
     assert [each.path for each in changes.data_changes(found, 0.0, ["0.weight"])] == ["rows['train']"]
+
+
+def test_a_tensor_with_the_start_time_is_no_data() -> None:
+    """Otherwise a rank on another host would seem to have other data there."""
+
+    def set_up(began: float, mean: float) -> Program:
+        return Program({"began": torch.tensor([began], dtype=torch.double), "mean": torch.tensor([mean]).double()})
+
+    graph, baseline, _ = set_up(time.time() - 1e6, -1.5).capture()
+    walk = set_up(time.time(), -2.5).set_up
+    differences = list(compare.differences(graph, baseline, walk.graph))
+    found = changes(is_new_job=False)
+    found.find_measured(differences, walk)
+    assert [diff.path for diff in found.select(differences, "setting")] == ["held['mean']"]
