@@ -2,7 +2,7 @@
 
 import argparse
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import msgspec
@@ -189,11 +189,11 @@ def _format_replay_coverage(status: RunStatus, coverage: float) -> str:
 
     certified_steps = [vault.certified_step for vault in _active_vaults(status) if vault.certified_step]
     if certified_steps:
-        text += f"; step {max(certified_steps)} is verified and kept"
+        text += f"; step {max(certified_steps)} has passed replay and is kept"
         if status.verified_age_s is not None:
             text += f" ({format_duration(status.verified_age_s)} old)"
-    elif coverage:
-        text += "; no step is verified yet"
+    elif coverage:  # the column VERIFIED may have a step, because comparing the replicas needs no replay
+        text += "; no step has passed replay yet"
     return text
 
 
@@ -429,16 +429,23 @@ def _memory_lines(vaults: Sequence[tuple[str, VaultSummary]], width: int) -> lis
     return lines
 
 
-def _describe_overhead(total: float, parts: Mapping[str, float]) -> str:
-    listed = ", ".join(f"{name} {parts.get(source, 0.0):.1%}" for source, name in COST_PARTS.items())
-    return f"protection costs {total:.1%} of the time: {listed}"
+def _describe_overhead(status: RunStatus) -> list[str]:
+    if status.cost_share is None:
+        return [
+            f"protection has cost {status.startup_cost_s:.2f} s in the first steps; its steady cost is not known yet"
+        ]
+    listed = ", ".join(f"{name} {status.cost_parts.get(source, 0.0):.1%}" for source, name in COST_PARTS.items())
+    notes = [f"protection costs {status.cost_share:.1%} of the time: {listed}"]
+    if status.startup_cost_s is not None:
+        notes.append(f"it also cost {status.startup_cost_s:.2f} s once, in the workers' first steps")
+    return notes
 
 
 def _cost_lines(status: RunStatus, width: int) -> list[str]:
     """Format the snapshot interval and its reason, the expected cost of a failure, and the measured overhead."""
     vaults = _active_vaults(status)
     choices = [vault.interval_choice for vault in vaults if vault.interval_choice is not None]
-    if status.cost_share is None or not choices:
+    if (status.cost_share is None and status.startup_cost_s is None) or not choices:
         return []
 
     interval = max(choices, key=lambda choice: choice.steps)
@@ -456,7 +463,7 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
     notes = [
         f"why: a snapshot {verb} {1000 * interval.cost_s:.1f} ms, and {reason}",
         f"a failure costs a restart and {format_duration(lost_work_s)} of work on average",
-        _describe_overhead(status.cost_share, status.cost_parts),
+        *_describe_overhead(status),
     ]
 
     has_comparisons = status.replayed_share or any(vault.verified_step for vault in vaults)

@@ -124,10 +124,16 @@ def _metric_lines(view: LiveView, width: int) -> list[str]:
         "restorable": view.restorable_step,
         "lag": None if status.lag is None else status_format.format_lag(status.lag),
         "verified": view.verified_step,
-        "cost": None if status.cost_share is None else f"{status.cost_share:.1%}",
+        "cost": _format_cost(status),
         "standbys": status.standbys,
     }
     return _wrap_fields((f"{name} {format_optional(value)}" for name, value in metrics.items()), width)
+
+
+def _format_cost(status: RunStatus) -> str | None:
+    if status.cost_share is not None:
+        return f"{status.cost_share:.1%}"
+    return None if status.startup_cost_s is None else f"{status.startup_cost_s:.2f} s at the start"
 
 
 def _wrap_fields(texts: Iterable[str], width: int) -> list[str]:

@@ -547,13 +547,16 @@ function runSummary(view) {
     formatLostSteps(resume.steps_lost),
   ];
 
+  const startupCost = isSet(run.startup_cost_s) && `${formatSeconds(run.startup_cost_s)} once at the start`;
+  const costNotes = [isSet(run.cost_share) ? "of the training time" : "not known yet", startupCost];
+
   const rows = [
     ["Step", formatNumber(run.step), h("small", null, speed)],
     run.losses && ["Loss", formatFloat(lossOf(run.losses.points.at(-1))),
       h("small", null, isSet(run.losses.update) && `update ${formatFloat(run.losses.update)}`)],
     ["Restorable step", formatNumber(view.restorable_step), h("small", null, behind(view.restorable_step))],
     ["Verified step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
-    ["Cost", formatPercent(run.cost_share), h("small", null, "of the training time")],
+    ["Cost", formatPercent(run.cost_share), h("small", null, costNotes.filter(Boolean).join("; "))],
     ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
     run.code?.is_pinned && ["Code", `version ${run.code.version}`, h("small", null, codeNote(run.code))],
     ["Standbys", run.standbys],

@@ -122,9 +122,10 @@ METRICS = (
     ),
     Metric(
         "lmres_protection_cost_ratio",
-        "Overhead of lmres as a fraction of one rank's time.",
+        "Steady overhead of lmres as a fraction of one rank's time. Absent until it is known.",
         {"source": OVERHEAD_SOURCES},
     ),
+    Metric("lmres_protection_startup_seconds", "One-time overhead of lmres in the first steps of the current workers."),
     # Quorum mode
     Metric("lmres_quorum_replicas", "Number of replicas in the quorum."),
     Metric("lmres_quorum_changes_total", "Changes of the quorum's membership."),
@@ -387,6 +388,7 @@ def _snapshot_gauges(vault: VaultSummary, step: int | None) -> MetricValues:
         "lmres_lag_steps": lag_steps,
         **_unlabeled(
             lmres_checkpoint_failing=vault.is_write_failing,
+            lmres_protection_startup_seconds=vault.startup_cost_s,
             lmres_worst_lag_seconds=vault.lag_s,
             lmres_worst_lag_steps=vault.lag_steps,
             lmres_safe_after_seconds=vault.safe_after_s,

@@ -178,8 +178,11 @@ class RunStatus:
         health: ``ok`` only if the run has succeeded, or is training without warnings.
         warnings: The problems that need attention, most severe first.
         cost_share: The fraction of the time that protection costs in total, on the rank where it costs most.
+            None until the steady cost of the current workers is known.
         cost_parts: That fraction by source: ``steps``, ``captures``, ``copies``, ``replays`` and ``beside``.
         waiting_share: The fraction of the time that captures and replays block a rank (maximum over all nodes).
+        startup_cost_s: The seconds that protection has cost only once, in the first steps of the current workers
+            (maximum over all ranks). It is not part of ``cost_share``, and may grow until that is known.
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
         single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
         code: The code versions, or None before the first plan.
@@ -227,6 +230,7 @@ class RunStatus:
     code: CodeStatus | None = None
     clocks: RunClocks = field(default_factory=RunClocks)
     clock_note: str = ""
+    startup_cost_s: float | None = None
 
 
 def build_status(
@@ -289,6 +293,7 @@ def build_status(
     replayed_shares = (vault.replayed_share for vault in vaults if vault.replayed_share is not None)
     verified_ages_s = (vault.certified_age_s for vault in vaults if vault.certified_age_s is not None)
     cost_parts = max((vault.overhead for vault in vaults), key=total_fraction, default={})
+    startup_costs_s = (vault.startup_cost_s for vault in vaults if vault.startup_cost_s is not None)
     store_host = find_single_point_of_failure(view, snapshot.store_host)
     measured = {node.node_id: node.clock_ahead_s for node in nodes if node.clock_ahead_s is not None}
     clocks = compare_clocks(view, measured)
@@ -328,6 +333,7 @@ def build_status(
         verified_age_s=min(verified_ages_s, default=None),
         cost_share=total_fraction(cost_parts) if cost_parts else None,
         cost_parts=cost_parts,
+        startup_cost_s=max(startup_costs_s, default=None),
         waiting_share=max((blocking_fraction(vault.overhead) for vault in vaults if vault.overhead), default=None),
         history=step_history(snapshot, step, clocks),
         restorable_step=restorable_step,

@@ -34,8 +34,8 @@ class ReplayRunner(StepListener):
         self._vault = vault
         self._reporter = reporter
         self._replayed_step = -1
-        self.on_cost: Callable[[float], None] = lambda _: None
-        """Called with the seconds that each replay has cost."""
+        self.on_cost: Callable[[float, bool], None] = lambda _seconds, _is_calibration: None
+        """Called with the seconds that each replay has cost, and whether it was part of the calibration."""
         self.player: Replayer | None = None
         if settings.replay_every:
             # Under an overhead budget, a restarted worker first makes up for the lost steps.
@@ -71,7 +71,7 @@ class ReplayRunner(StepListener):
         start_s = time.perf_counter()
         with profiled("lmres::replay"):
             self._run_guarded(lambda: player.on_step_boundary(step, list(self._engine.objects.roots), arguments))
-        self.on_cost(time.perf_counter() - start_s + player.take_device_s())
+        self.on_cost(time.perf_counter() - start_s + player.take_device_s(), player.is_calibrating(step))
 
     def next_due_step(self, step: int) -> float:
         """Return the first step from ``step`` on after which ``on_forward`` has work to do."""

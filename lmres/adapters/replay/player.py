@@ -163,6 +163,10 @@ class Replayer:
             next_replay = min(next_replay, self._calibration_steps.start)
         return next_replay - 1
 
+    def is_calibrating(self, step: int) -> bool:
+        """Return whether the calibration has been scheduled, and is not over at this step."""
+        return step < self._calibration_steps.stop
+
     def stop_recording_inputs(self) -> None:
         """Remove the hooks after the step whose inputs they recorded."""
         self._hooks.clear()

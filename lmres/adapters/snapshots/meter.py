@@ -45,6 +45,7 @@ class OverheadMeter:
     Attributes:
         capture_s: How long captures have blocked the program in this span.
         replay_s: The time spent on replays in this span.
+        calibration_s: The part of ``replay_s`` that was spent on replay's calibration.
         copy_s: The CPU time of the copy thread in this span.
         copy_steps: The number of steps for which the last capture was still pending.
         hook_totals_ns: The total time of the hooks at the end of each recent step.
@@ -55,6 +56,7 @@ class OverheadMeter:
         self._local_world_size = max(1, local_world_size)
         self.capture_s = 0.0
         self.replay_s = 0.0
+        self.calibration_s = 0.0
         self.copy_s = 0.0
         self.copy_steps = 0
         self.hook_totals_ns: deque[int] = deque(maxlen=RECENT_STEPS)
@@ -66,8 +68,11 @@ class OverheadMeter:
         """The seconds since the current span began."""
         return time.perf_counter() - self._span_start.wall_s
 
-    def add_replay(self, seconds: float) -> None:
+    def add_replay(self, seconds: float, is_calibration: bool) -> None:
         self.replay_s += seconds
+        if is_calibration:
+            self.calibration_s += seconds
+            self.hook_totals_ns.clear()  # a replay in every step would be taken for the usual time of the hooks
 
     def end_step(self, tuner: IntervalTuner, captured_step: int) -> bool:
         """Pass the duration of the step that has just ended to the tuner. Return whether it has chosen anew."""
@@ -96,6 +101,7 @@ class OverheadMeter:
             patches_s=min(steps * hooks_s + collectives_s, wall_s),
             capture_s=self.capture_s,
             replay_s=self.replay_s,
+            calibration_s=self.calibration_s,
             background_s=busy_fraction * (self.copy_s + vault_s / self._local_world_size) / worker_cores,
             agent_s=busy_fraction * agent_s / self._local_world_size / worker_cores,
             transfer_s=self._vault.safe.transfer_s,
@@ -106,6 +112,7 @@ class OverheadMeter:
         self._step_start_s += self.capture_s + self.replay_s
         self.capture_s = 0.0
         self.replay_s = 0.0
+        self.calibration_s = 0.0
         self.copy_s = 0.0
         self.copy_steps = 0
         self._span_start = current

@@ -180,6 +180,8 @@ class SnapshotSchedule:
         span = self.meter.end_span(steps=max(1, self._steps_since_capture))
         if self._is_measuring:
             self.tuner.add_sample(span)
+            if not self.tuner.is_steady:  # the hooks also verify the first steps after a resume
+                self.meter.hook_totals_ns.clear()
             if self.tuner.choice.steps > self.tuner.interval:
                 # A slower rank could receive the longer interval before it reaches this step, and would skip the step.
                 self._request_step(step)
@@ -249,8 +251,10 @@ class SnapshotSchedule:
         self.tuner.set_replay_load(self._replay_load())
         meter = self.meter
         self._last_report_s = self.meter.elapsed_s
-        overhead = self.tuner.overhead(self._last_report_s, meter.capture_s, meter.replay_s)
-        self._vault.report_intervals(choice=self.tuner.choice, overhead=overhead)
+        overhead = self.tuner.overhead(self._last_report_s, meter.capture_s, meter.replay_s - meter.calibration_s)
+        self._vault.report_intervals(
+            choice=self.tuner.choice, overhead=overhead, startup_cost_s=self.tuner.startup_cost_s
+        )
 
     def last_missed_step(self, step: int, start_step: int) -> int:
         """Return the last scheduled snapshot step if this rank's vault lacks that snapshot, and 0 otherwise.

@@ -316,7 +316,10 @@ class ManagerSnapshots:
         return True
 
     def _send_interval(self) -> None:
-        self._vault.report_intervals(choice=self._interval_tuner.choice, overhead=self._interval_tuner.overhead())
+        tuner = self._interval_tuner
+        self._vault.report_intervals(
+            choice=tuner.choice, overhead=tuner.overhead(), startup_cost_s=tuner.startup_cost_s
+        )
 
 
 def leave_state_to_manager(session: WorkerSession) -> None:

@@ -313,9 +313,11 @@ class WorkerVault:
         """Report the result of replaying one module. The keyword arguments are the fields of ``ReplayResult``."""
         self.report(messages.ReplayReport(ReplayResult(**fields)))
 
-    def report_intervals(self, *, choice: IntervalChoice, overhead: dict[str, float]) -> None:
-        """Report the snapshot and replay intervals that this rank requests, and the overhead of protection."""
-        self._requests.intervals = messages.IntervalRequest(choice, overhead)
+    def report_intervals(
+        self, *, choice: IntervalChoice, overhead: dict[str, float], startup_cost_s: float | None = None
+    ) -> None:
+        """Report the snapshot and replay intervals that this rank requests, and the costs of protection."""
+        self._requests.intervals = messages.IntervalRequest(choice, overhead, startup_cost_s)
         self.report(self._requests.intervals)
 
     def await_restore(

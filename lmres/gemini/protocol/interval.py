@@ -29,6 +29,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeAlias
 
+from lmres.gemini.protocol.overhead import OverheadAccount
 from lmres.gemini.protocol.replay_pace import RESERVED_SHARE, TARGET_PASS_S, ReplayLoad, choose_replay_interval
 from lmres.gemini.protocol.retention import is_permanent_step
 from lmres.gemini.protocol.slowdown import Slowdown, SlowdownEstimate
@@ -54,8 +55,6 @@ LINK_HYSTERESIS = 0.8
 SAMPLE_WINDOW = 5
 HYSTERESIS = 1.2
 """The interval is kept for a change in the measurements of less than this factor."""
-OVERHEAD_DECAY_S = 30.0
-"""The time constant of the exponential moving average of the reported overhead."""
 
 IntervalReason: TypeAlias = Literal[
     "unmeasured", "failures", "corruption", "files", "budget", "device", "transfer", "bound", "fixed"
@@ -119,6 +118,7 @@ class CostSample:
         patches_s: The time spent in lmres's patches during these steps.
         capture_s: The time for which the capture blocked the program.
         replay_s: The time for which replay blocked the program.
+        calibration_s: The part of ``replay_s`` that belongs to replay's calibration, which each worker runs only once.
         background_s: The CPU time that the copy thread and the vault took away from the program.
         agent_s: The CPU time that the agent took away, which does not depend on captures.
         transfer_s: The time that the newest safe snapshot took to become safe, or 0 if none is safe yet.
@@ -131,6 +131,7 @@ class CostSample:
     patches_s: float = 0.0
     capture_s: float = 0.0
     replay_s: float = 0.0
+    calibration_s: float = 0.0
     background_s: float = 0.0
     agent_s: float = 0.0
     transfer_s: float = 0.0
@@ -249,8 +250,7 @@ class IntervalTuner:
         self._longest_trial_steps = 0
         self._compared_at_s = 0.0
         self._uptime_s = 0.0
-        self._wall_s = 0.0
-        self._spent_s: dict[str, float] = {}
+        self._account = OverheadAccount()
         self._late_after_s = rules.max_interval_s or math.inf
         if self.is_adaptive:
             self._late_after_s = min(INITIAL_INTERVAL_S, self._late_after_s)
@@ -308,12 +308,14 @@ class IntervalTuner:
             self._compared_at_s = self._uptime_s
         self._slowdown.begin()
         self.needs_step = True
+        is_settled = len(self._samples) >= MIN_SAMPLES and self.choice.reason != "unmeasured"
+        settled_interval = max(self.interval, self.choice.steps) if is_settled else 0
         self._samples.append(sample)
         if sample.wall_s > sample.transfer_s:  # otherwise the period had no idle steps
             self._trial_samples += 1
         self._uptime_s += sample.wall_s
         self._choose()
-        self._accumulate(sample)
+        self._accumulate(sample, settled_interval)
 
     def add_step(self, step_s: float, *, is_safe: bool) -> bool:
         """Record a step after a capture (see ``Slowdown.add_step``). Return whether ``choice`` was recomputed."""
@@ -423,17 +425,17 @@ class IntervalTuner:
             return trial_steps, "unmeasured"
         return steps, reason
 
-    def _accumulate(self, sample: CostSample) -> None:
-        weight = math.exp(-sample.wall_s / OVERHEAD_DECAY_S)
+    def _accumulate(self, sample: CostSample, settled_interval: int) -> None:
         spent = {
             "steps": sample.patches_s,
             "captures": sample.capture_s,
             "copies": self._slowdown_s(),
-            "replays": sample.replay_s,
+            "replays": sample.replay_s - sample.calibration_s,
             "beside": sample.agent_s,
         }
-        self._spent_s = {source: weight * self._spent_s.get(source, 0.0) + took_s for source, took_s in spent.items()}
-        self._wall_s = weight * self._wall_s + sample.wall_s
+        self._account.startup_s += sample.calibration_s
+        wall_s = max(1e-6, sample.wall_s - sample.calibration_s)
+        self._account.add_period(spent, wall_s=wall_s, steps=sample.steps, settled_interval=settled_interval)
 
     def _optimal_interval(self, price: _Price, step_s: float) -> tuple[int, IntervalReason]:
         """Return the best snapshot interval in steps, and the constraint that determined it."""
@@ -490,26 +492,34 @@ class IntervalTuner:
         """Return whether this many steps and seconds without a capture far exceed the planned interval."""
         return work_s > self._late_after_s + 1 and steps > self.interval
 
+    @property
+    def is_steady(self) -> bool:
+        """Whether the costs no longer count as those of the first steps."""
+        return self._account.is_steady
+
+    @property
+    def startup_cost_s(self) -> float | None:
+        """The seconds that protection has cost only once in this worker, or None before the first sample."""
+        return round(self._account.startup_s, 3) if self._uptime_s else None
+
     def overhead(self, since_s: float = 0.0, capture_s: float = 0.0, replay_s: float = 0.0) -> dict[str, float]:
-        """Return the recent cost of protection by source, as fractions of the run time.
+        """Return the recent steady cost of protection by source, as fractions of the run time.
 
         The unfinished period since the last capture is included once it is longer than all recent periods together.
 
         Args:
             since_s: The duration of the unfinished period.
             capture_s: The time for which captures blocked the program in that period.
-            replay_s: The time for which replays blocked the program in that period.
+            replay_s: The time for which replays blocked the program in that period, without the calibration.
 
         Returns:
             The fractions ``captures``, ``copies`` (the slowdown after a capture), ``replays``, ``steps`` (the hooks in
-            every step) and ``beside`` (the CPU time that the agent took). Empty before the first sample.
+            every step) and ``beside`` (the CPU time that the agent took). Empty until the steady cost is known.
         """
-        shares = {source: spent_s / self._wall_s for source, spent_s in self._spent_s.items()}
-        if shares and self._samples and since_s > self._wall_s:
-            shares["captures"] = (self._spent_s["captures"] + capture_s) / (self._wall_s + since_s)
-            shares["copies"] = (self._spent_s["copies"] + self._slowdown_s()) / (self._wall_s + since_s)
-            shares["replays"] = (self._spent_s["replays"] + replay_s) / (self._wall_s + since_s)
-        return shares
+        unfinished_s = {}
+        if self._samples:
+            unfinished_s = {"captures": capture_s, "copies": self._slowdown_s(), "replays": replay_s}
+        return self._account.shares(unfinished_s, since_s)
 
 
 def young_interval_s(cost_s: float, mtbf_s: float) -> float:

@@ -277,10 +277,11 @@ class ReplayReport(VaultMessage):
 
 
 class IntervalRequest(VaultMessage, tag="Pace"):
-    """Reports the intervals that the worker requests, and its ``IntervalTuner.overhead``."""
+    """Reports the intervals that the worker requests, and its ``IntervalTuner.overhead`` and ``startup_cost_s``."""
 
     choice: IntervalChoice = IntervalChoice()
     overhead: dict[str, float] = {}
+    startup_cost_s: float | None = None
 
 
 class AwaitSnapshot(VaultMessage, tag="Await"):

@@ -384,6 +384,7 @@ def build_status(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
                 "interval": verdict.steps.interval,
                 "choice": asdict(rank.intervals.choice),
                 "overhead": rank.intervals.overhead,
+                "startup_cost_s": rank.intervals.startup_cost_s,
             }
             for number, rank in sorted(core.ranks.items())
         },

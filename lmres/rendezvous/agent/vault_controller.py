@@ -624,6 +624,7 @@ class VaultController:
         budget = status.get("budget") or {}
         peer_problems = (peer["problem"] for peer in copies["peers"].values() if peer["problem"])
         choices = (IntervalChoice(**rank["choice"]) for rank in local_ranks)
+        startup_costs_s = (rank["startup_cost_s"] for rank in local_ranks if rank["startup_cost_s"] is not None)
 
         safe_step = _step_of_key(status["safe"])
         lag = status.get("lag") or {}
@@ -645,6 +646,7 @@ class VaultController:
             interval_steps=max((rank["interval"] for rank in local_ranks), default=0),
             interval_choice=max(choices, key=lambda choice: choice.steps, default=None),
             overhead=max((rank["overhead"] for rank in local_ranks), key=total_fraction, default={}),
+            startup_cost_s=max(startup_costs_s, default=None),
             bytes_per_s=status["bytes_per_s"],
             least_copy_s=status["least_copy_s"],
             link=LinkSummary(**status["link"]) if status.get("link") else None,

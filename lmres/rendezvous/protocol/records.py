@@ -626,6 +626,7 @@ class VaultSummary:
         interval_steps: The snapshot interval, or 0 if unknown.
         interval_choice: The choice of the rank that requests the longest snapshot interval.
         overhead: ``IntervalTuner.overhead`` of the rank with the highest total.
+        startup_cost_s: The highest ``IntervalTuner.startup_cost_s`` of the node's ranks.
         bytes_per_s: The measured transfer rate of an incoming peer copy, or 0 if unknown.
         least_copy_s: The minimum time to replicate a snapshot under the rate limit for peer copies.
         link: The link over which the vault fetches snapshots from another host, or None if none has been measured.
@@ -656,6 +657,7 @@ class VaultSummary:
     interval_steps: int = 0
     interval_choice: IntervalChoice | None = None
     overhead: dict[str, float] = field(default_factory=dict)
+    startup_cost_s: float | None = None
     bytes_per_s: int = 0
     least_copy_s: float = 0.0
     link: LinkSummary | None = None

@@ -119,19 +119,54 @@ def test_a_bound_adds_to_the_steps_of_a_fixed_interval():
 
 
 def test_the_overhead_is_reported_by_source():
-    pace = IntervalTuner(IntervalConfig())
-    assert pace.overhead() == {}
-    pace.add_sample(
-        CostSample(steps=10, wall_s=1, patches_s=0.01, capture_s=0.02, replay_s=0.03, background_s=0.03, agent_s=0.01)
-    )
+    pace = IntervalTuner(IntervalConfig(interval_steps=10))
+    assert (pace.overhead(), pace.startup_cost_s) == ({}, None)
+    costs = {"patches_s": 0.01, "capture_s": 0.02, "replay_s": 0.03, "background_s": 0.03, "agent_s": 0.01}
+    for _ in range(10):
+        pace.add_sample(CostSample(steps=10, wall_s=1, **costs))
     assert pace.overhead() == pytest.approx(
         {"steps": 0.01, "captures": 0.02, "copies": 0.03, "replays": 0.03, "beside": 0.01}
     )
 
 
-def test_the_short_intervals_of_the_start_are_forgotten_within_a_long_one():
+@pytest.mark.parametrize("slowdown", [None, SlowdownEstimate(0.0, 0.001)], ids=["first start", "restart"])
+def test_the_cost_of_the_first_steps_is_given_in_seconds_and_never_as_a_fraction(slowdown):
+    pace = IntervalTuner(IntervalConfig(slowdown=slowdown))
+    fractions = []
+    startup_s = 0.0
+    step = 1
+    for capture_s in (2.0, 2.0, *[0.1] * 30):
+        steps = pace.next_due_step(step + 1) - step
+        step += steps
+        pace.add_sample(CostSample(steps=steps, wall_s=0.5 * steps + capture_s, capture_s=capture_s))
+        pace.set_group_interval(pace.choice.steps)
+        if pace.overhead():
+            fractions.append(blocking_fraction(pace.overhead()))
+        else:
+            startup_s += capture_s
+    assert len(fractions) > 15 and max(fractions) < 0.015
+    assert 4.0 < pace.startup_cost_s <= startup_s + 1e-9
+
+
+def test_a_late_calibration_of_replay_is_a_one_time_cost():
+    pace = IntervalTuner(IntervalConfig(interval_steps=1))
+    for calibration_s in (*[0.0] * 10, 2.0):
+        replay_s = 0.01 + calibration_s
+        pace.add_sample(CostSample(steps=1, wall_s=0.99 + replay_s, replay_s=replay_s, calibration_s=calibration_s))
+    assert (pace.overhead()["replays"], pace.startup_cost_s) == pytest.approx((0.01, 2.03))
+
+
+def test_the_cost_of_a_trial_that_does_not_end_counts_as_steady():
     pace = IntervalTuner(IntervalConfig())
-    pace.add_sample(CostSample(steps=1, wall_s=3, capture_s=0.12))
+    for _ in range(100):
+        pace.add_sample(CostSample(steps=10, wall_s=10, capture_s=1, transfer_s=20))
+    assert (pace.choice.reason, blocking_fraction(pace.overhead())) == ("unmeasured", pytest.approx(0.1))
+
+
+def test_short_intervals_are_forgotten_within_a_long_one():
+    pace = IntervalTuner(IntervalConfig(interval_steps=1))
+    for _ in range(4):
+        pace.add_sample(CostSample(steps=1, wall_s=3, capture_s=0.12))
     assert [blocking_fraction(pace.overhead(since_s, 0.12)) for since_s in (1, 45)] == pytest.approx([0.04, 0.005])
 
 

@@ -170,6 +170,24 @@ def test_status_shows_the_interval_with_its_reason_and_what_a_failure_costs(reas
     assert mentions(text, "costs 2.7%", "monitoring 0.1%, snapshots 2.0%, their copies 0.1%, replay 0.3%, the agent")
 
 
+def test_status_shows_the_cost_of_the_first_steps_in_seconds_and_the_steady_cost_once_it_is_known() -> None:
+    run = Run("a", "b")
+    starting = replace(KEPT, safe_step=1, interval_choice=IntervalChoice(steps=4), startup_cost_s=1.5)
+    run.renews("a", keeping=starting).renews("b", keeping=replace(starting, startup_cost_s=2.25))
+    text = " ".join(run.text().split())
+    assert mentions(text, "every 4 steps", "2.25 s in the first steps", "not known yet") and "of the time" not in text
+    run.renews("a", keeping=replace(starting, overhead={"captures": 0.004}))
+    text = " ".join(run.text().split())
+    assert mentions(text, "costs 0.4% of the time", "2.25 s once") and "not known yet" not in text
+
+
+def test_status_does_not_deny_a_verified_step_while_replay_is_behind() -> None:
+    run = Run("a", "b")
+    run.renews("a", step=30, keeping=replace(KEPT, safe_step=28, verified_step=28, replayed_share=0.5))
+    text = " ".join(run.text().split())
+    assert "no step has passed replay yet" in text and "no step is verified" not in text
+
+
 def test_status_shows_the_worst_lag_of_the_nodes() -> None:
     run = Run("a", "b")
     assert "is safe" not in run.text()
