@@ -329,6 +329,7 @@ TRAINERS = [
     *trainer("mosaic_loop.py", "0, 2", "streaming"),
     *trainer("mosaic_passes.py", "0 dropped, 2 dropped, 0 kept, 2 kept, 0 ahead, 2 ahead", "streaming", kills=()),
     *trainer("composer_trainer.py", "", "streaming", "composer", save=16),
+    *trainer("composer_trainer.py", "evaluates", "streaming", "composer", kills=()),
     *trainer("torchtune_lora.py", "", "torchtune.training", "torchtune.datasets", varies=["cache/*", "out/logs/*"]),
     *trainer("litgpt_pretrain.py", "", "litgpt.pretrain", "litdata", save=16, varies=["*/index.json", "*.csv"]),
     *trainer("webdataset_loop.py", "0, 2", "webdataset"),
