@@ -48,7 +48,7 @@ def choose_strategy(settings: ResumeSettings, hints: RetryHints, learned: dict[s
     known = Strategy(**fields) if digest == command_digest() and not settings.is_update else Strategy()
 
     hidden = _choose_hidden(settings, hints, learned, known)
-    refused_folder = known.refused_folder or hints.previous.get("refused", "")
+    refused_folder = hints.previous.get("refused") or known.refused_folder
 
     is_cautious = known.is_cautious
     writes_objects_early = known.writes_objects_early
