@@ -25,13 +25,6 @@ _ZIP64_SIZES = struct.Struct("<2H2Q")
 _ZIP64_MARK = 0xFFFFFFFF
 
 
-def can_refill(archive: Any) -> bool:
-    """Return whether ``refill`` can read the members of an unfinished archive. Bzip2 and xz hold back whole blocks."""
-    file = getattr(archive, "fileobj", None)
-    is_streamed = getattr(file, "comptype", "") in ("bz2", "xz")
-    return not is_streamed and type(file).__module__ not in ("bz2", "lzma")
-
-
 def refill(archive: Any, count: int) -> str:
     """Add earlier members until the archive has ``count``. Return a description of the loss, or an empty string."""
     members = archive_members(archive)

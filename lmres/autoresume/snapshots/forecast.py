@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator
 from lmres.autoresume.program.loaders.mover import READ_BY_OTHER_THREAD
 from lmres.autoresume.program.loaders.passes import get_loader_pass
 from lmres.autoresume.program.loaders.sources import SourceTracker
-from lmres.autoresume.resume.archives import can_refill
 from lmres.autoresume.variables import opaque
 from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, GraphNode, Kind, reachable_nodes
 from lmres.autoresume.variables.walk import WalkResult
@@ -63,7 +62,7 @@ def _problem_of(graph: Graph, node: GraphNode, obj: object, baseline: Graph, *, 
     if node.kind in (Kind.UNKNOWN, Kind.LONG):
         return _OPAQUE if node.first is not None and node.data != baseline[node.first].data else ""
     if node.kind is Kind.INERT:
-        return _ARCHIVE if node.data and not can_refill(obj) else ""
+        return _ARCHIVE if node.data and _holds_back_blocks(obj) else ""
 
     loader_pass = get_loader_pass(obj)
     if loader_pass is None or loader_pass.is_over:
@@ -77,6 +76,12 @@ def _problem_of(graph: Graph, node: GraphNode, obj: object, baseline: Graph, *, 
         if loader_pass.rng_use.is_found and has_no_state and opaque.may_have_opaque_source(graph, parts["stream"])
         else ""
     )
+
+
+def _holds_back_blocks(archive: object) -> bool:
+    """Return whether an archive uses bzip2 or xz, whose last block cannot be read before the file is closed."""
+    file = vars(archive).get("fileobj")
+    return getattr(file, "comptype", "") in ("bz2", "xz") or type(file).__module__ in ("bz2", "lzma")
 
 
 def _describe(graph: Graph, problems: dict[int, tuple[str, str]]) -> Iterator[str]:
