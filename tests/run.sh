@@ -7,6 +7,7 @@
 #   bash tests/run.sh --feature NAME...        all tests of these features; with --full, only those of that check
 #   bash tests/run.sh --full                   the release gate, at most 75 minutes: every guarantee, every test file,
 #                                              each framework with a kill, and the wheel
+#   bash tests/run.sh --each [PART...]         about three hours: one case of each test function that --full leaves out
 #   bash tests/run.sh --all [PART...]          many hours: every test, or every test of these parts
 #   bash tests/run.sh --failed                 the tests that have failed and not passed since, also after an edit
 #   bash tests/run.sh tests/unit -k policy     pytest with these arguments
@@ -14,7 +15,7 @@
 #   --features    lists the features, with their minutes
 #   --parts       lists the parts, which group the tests by what they need
 #   --shards      lists the arguments that divide --all into shards of less than an hour
-#   --shard I/N   with --full or --all: runs shard I of N. The shards 1/N to N/N together run each test once
+#   --shard I/N   with --full, --each or --all: runs shard I of N. The shards together run each test once
 #   --continue    leaves out what has passed since the same check began last, also after an edit
 #   --renew       writes the seconds of the tests that have passed to tests/seconds.txt. With arguments of pytest,
 #                 three copies of each test run at once, which is the load of a check

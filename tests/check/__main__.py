@@ -39,7 +39,8 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     what = parser.add_mutually_exclusive_group()
     for flag in ("--quick", "--full", "--failed", "--parts", "--features", "--shards"):
         what.add_argument(flag, action="store_true")
-    what.add_argument("--all", nargs="*", choices=parts.PARTS)
+    for flag in ("--all", "--each"):
+        what.add_argument(flag, nargs="*", choices=parts.PARTS)
     parser.add_argument("--feature", nargs="+", choices=features.FEATURES, default=[])
     parser.add_argument("--shard", type=shards.parse)
     parser.add_argument("--continue", dest="goes_on", action="store_true")
@@ -47,19 +48,23 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--coverage", action="store_true")
     given, rest = parser.parse_known_args(words)
     is_listing = given.parts or given.features or given.shards
-    is_check = given.quick or given.full or given.feature or given.goes_on or given.all is not None
+    can_be_divided = given.full or given.all is not None or given.each is not None
+    is_check = given.quick or given.feature or given.goes_on or can_be_divided
     if rest and (is_check or is_listing or given.failed):
         parser.error(f'found "{" ".join(rest)}" beside the name of a check; expected a check or arguments of pytest')
-    if given.shard and not given.full and given.all is None:
-        parser.error("found --shard without a check to divide; expected --full or --all with it")
+    if given.shard and not can_be_divided:
+        parser.error("found --shard without a check to divide; expected --full, --each or --all with it")
     given.pytest = rest
     if given.full:
         given.check = "full"
+    elif given.each is not None:
+        given.check = seconds.EACH
     elif given.all is not None or given.failed or rest or (given.feature and not given.quick):
         given.check = "all"
     else:
         given.check = "default"
-    given.chosen_parts = ["source", "quick", "seeds"] if given.quick else given.all or list(parts.PARTS)
+    given.named_parts = given.all or given.each or []
+    given.chosen_parts = ["source", "quick", "seeds"] if given.quick else given.named_parts or list(parts.PARTS)
     return given
 
 
@@ -119,7 +124,8 @@ def run_check(given: argparse.Namespace, passed: Collection[str], scratch: Path)
     options = [f"--check={given.check}", f"--without={scratch}/without"]
     if given.shard:
         options.append(f"--shard={given.shard}")
-        # tests/seconds.txt does not have the id of every case, so only pytest knows what the shard contains.
+    if given.shard or given.check == seconds.EACH:
+        # tests/seconds.txt does not have the id of every case, so only pytest knows which ones will run.
         install_for(collect(*files, "-m", markers, *options))
     elif given.check != "default":
         install_for([line.test for line in own])
@@ -150,7 +156,7 @@ def run_failed(scratch: Path) -> bool:
 
 def beginning(given: argparse.Namespace) -> float:
     """Return when this check began: now, or with ``--continue`` when the same check began last."""
-    mark = STATE / "-".join(["began", given.check, *["quick"] * given.quick, *(given.all or ()), *given.feature])
+    mark = STATE / "-".join(["began", given.check, *["quick"] * given.quick, *given.named_parts, *given.feature])
     if given.shard:
         mark = mark.with_name(f"{mark.name}-{given.shard.number}-of-{given.shard.count}")
     if given.pytest or given.failed:

@@ -13,7 +13,9 @@ from tests.check import journal, seconds, shards
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--journal", type=Path, required=True)
-    parser.addoption("--check", choices=seconds.CHECKS, default="all", help="only the tests of this check")
+    parser.addoption(
+        "--check", choices=(*seconds.CHECKS, seconds.EACH), default="all", help="only the tests of this check"
+    )
     parser.addoption("--shard", type=shards.parse, help="only the tests of this shard: I/N")
     parser.addoption("--only", type=Path, help="a file with the ids of the only tests or files to run, one in a line")
     parser.addoption("--without", type=Path, help="the same, of those to leave out")
@@ -31,13 +33,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         None if file is None else set(file.read_text().splitlines())
         for file in (config.option.only, config.option.without)
     )
+    chosen = {line.test for line in seconds.select(config.option.check, lines.values())}
+    # A new measurement can change which case stands for a function, so its shard and its result go by the function.
+    name_of = seconds.function_of if config.option.check == seconds.EACH else str
+    left_out = set(map(name_of, without or ()))
     items[:] = [
         item
         for item in items
-        if seconds.includes(config.option.check, lines[item.nodeid])
-        and (config.option.shard is None or item.nodeid in config.option.shard)
+        if item.nodeid in chosen
+        and (config.option.shard is None or name_of(item.nodeid) in config.option.shard)
         and (only is None or item.nodeid in only or seconds.file_of(item.nodeid) in only)
-        and (without is None or item.nodeid not in without)
+        and name_of(item.nodeid) not in left_out
     ]
     # Files with long tests go first, so that no process is still in such a test when the others have finished.
     longest_s: dict[str, float] = defaultdict(float)

@@ -24,6 +24,8 @@ from tests.check import parts
 FILE = parts.TESTS / "seconds.txt"
 CHECKS = ("default", "full", "all")
 """Each runs the tests of those before it too."""
+EACH = "each"
+"""The check that completes the full one, so that every test function has run."""
 BUDGET_MINUTES = {"default": 6, "full": 75}
 """The duration of each check on two idle cores, without the installation. Tests adapt to it, not the reverse."""
 COLLECT_S_PER_FILE = 0.2
@@ -150,7 +152,19 @@ def _joined(cases: list[Line]) -> Iterator[Line]:
 
 def select(check: str, lines: Iterable[Line]) -> list[Line]:
     """Return the lines that a check runs."""
+    if check == EACH:
+        return _one_of_each(list(lines))
     return [line for line in lines if includes(check, line)]
+
+
+def _one_of_each(lines: list[Line]) -> list[Line]:
+    """Return the quickest case of each function that has no case in the full check."""
+    covered = {function_of(line.test) for line in select("full", lines)}
+    quickest: dict[str, Line] = {}
+    for line in sorted(lines, key=lambda line: line.seconds / line.cases):
+        if function_of(line.test) not in covered:
+            quickest.setdefault(function_of(line.test), replace(line, seconds=line.seconds / line.cases, cases=1))
+    return list(quickest.values())
 
 
 def elapsed_s(line: Line) -> float:

@@ -93,6 +93,18 @@ def test_shards_run_each_test_once_and_install_only_their_own_layers(check, tmp_
     assert check("--shard", "1/2")[0] == 64
 
 
+def test_each_runs_the_quickest_case_of_the_functions_that_the_gate_leaves_out(check, tmp_path):
+    cases = "import pytest\n@pytest.mark.parametrize('n', [1, 2])\ndef test_{}(n):\n    assert n == 2\n"
+    (tmp_path / "tests/test_b.py").write_text(cases.format("rare") + cases.format("covered"))
+    (tmp_path / "tests/seconds.txt").write_text(
+        "tests/test_b.py\n  all 9 1 test_rare[1]\n  all 5 1 test_rare[2]\n"
+        "  all 1 1 test_covered[1]\n  full 9 1 test_covered[2]\n"
+    )
+    assert check("--each")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
+    code, last, printed = check("--each", "--continue")
+    assert (code, last) == (0, "total: 1 passed, 0 failed, 0 skipped") and "test_b.py ." not in printed
+
+
 def test_a_feature_runs_its_own_tests_of_every_check(check, tmp_path):
     (tmp_path / "tests/e2e/hangs").mkdir()
     (tmp_path / "tests/e2e/hangs/test_b.py").write_text("def test_new():\n    pass\ndef test_rare():\n    pass\n")
