@@ -98,9 +98,13 @@ nav:
       - reference/numerical-faults.md
       - reference/shutdown.md
       - reference/quorum-rules.md
+      - reference/export.md
+      - reference/schedulers.md
+      - reference/security-rules.md
       - reference/drills.md
       - reference/simulation.md
   - Limits:
       - limits.md
       - numbers.md
+      - reference/measurements.md
       - guarantees.md
