@@ -39,13 +39,6 @@ def readme_command(word, workers=1):
     return line.replace("--nproc-per-node=8", f"--nproc-per-node={workers}")
 
 
-def srun_options():
-    """Return the options that the README leaves out of its ``srun``. It links to these lines of the guide."""
-    (script,) = (text for _, text in blocks(ROOT / "docs/guides/slurm.md") if text.startswith("#SBATCH"))
-    (options,) = re.findall(r"^srun (.*) \\$", script, re.MULTILINE)
-    return f"--nodes={len(HOSTS)} --ntasks-per-node=1 {options}"
-
-
 @pytest.mark.parametrize("scratch", ["shared", "local"])
 def test_accelerate_launch(tmp_path, scratch):
     """The command has no standby, so a new host takes the place of the lost one. The state is sharded."""
@@ -84,7 +77,7 @@ def test_srun(tmp_path, store, workers):
     """The command has no checkpoint directory. It uses etcd where that is installed."""
     if store == "etcd" and shutil.which("etcd") is None:
         pytest.skip("no etcd here: apt-get install etcd-server")
-    line = readme_command("srun", workers).replace("...", srun_options())
+    line = readme_command("srun", workers)
     with separate_hosts(tmp_path) as site:
         story = HostStory(site)
         login = start_slurm(site, [story.add(name) for name in HOSTS])

@@ -62,6 +62,12 @@ def test_each_figure_of_the_readme_is_a_measured_one():
         assert unsupported(claim, section("docs/numbers.md", anchor)) == [], claim
 
 
+def test_the_headline_repeats_figures_of_the_readme():
+    head = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## ")[0]
+    figures = re.findall(r"\d+\.\d+", head)
+    assert figures and set(figures) <= set(re.findall(NUMBER, section("README.md", "numbers")))
+
+
 @pytest.mark.parametrize("claim", ["0.23 to 0.44", "0.28 to 0.32", "takes 7 s", "| a kill | 1.5 s | 0.44 |"])
 def test_an_outdated_figure_is_noticed(claim):
     source = (

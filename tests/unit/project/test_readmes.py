@@ -1,7 +1,9 @@
 """Pages name files, functions and tests. Each must exist, and a path through the code stays short enough to follow."""
 
+import ast
 import pkgutil
 import re
+import textwrap
 from functools import cache, reduce
 from pathlib import Path
 
@@ -50,6 +52,7 @@ NOT_OURS = {
     "http/protobuf",
     "memory.oom.group",
     "net.ipv4.ip_local_port_range",
+    "node.kubernetes.io/out-of-service",
     "inprocess.Wrapper",
     "mlflow.start_run",
     "wandb.init",
@@ -125,6 +128,18 @@ def test_files_and_names_in_backticks_exist(page: Path) -> None:
     names = {text for text in quoted(page) - files if DOTTED.fullmatch(text)} - PATCHED
     missing = [text for text in files if not is_file(text, page)] + [text for text in names if not is_name(text)]
     assert sorted(missing) == []
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.name == "README.md"], ids=page_name)
+def test_the_code_of_a_readme_can_be_imported(page: Path) -> None:
+    """Imports and classes are run. Other statements are fragments, whose variables the page does not define."""
+    found = re.findall(r"^( *```python\n.*?)^ *```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+    for block in found:
+        _, _, code = textwrap.dedent(block).partition("\n")
+        if re.search(r"^(from|import) ", code, re.MULTILINE):
+            tree = ast.parse(code)
+            tree.body = [node for node in tree.body if isinstance(node, (ast.Import, ast.ImportFrom, ast.ClassDef))]
+            exec(compile(tree, str(page), "exec"), {"__name__": "example"})
 
 
 def test_files_and_names_that_do_not_exist_are_noticed() -> None:
