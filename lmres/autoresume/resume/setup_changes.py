@@ -208,7 +208,9 @@ class SetupChanges:
     def other_names(self, differences: Iterable[VariableDifference]) -> list[VariableDifference]:
         """Return the paths and generated names in the user's code that differ and are not known to vary."""
         names = (diff for diff in self.select(differences, "name") if diff.is_user_code)
-        return [diff for diff in names if not is_withheld(diff.saved) and not self._varies(diff)]
+        # Without the old value, only an edit of the inputs tells a new name from a generated one.
+        known = (diff for diff in names if not is_withheld(diff.saved) or self.new_inputs is not None)
+        return [diff for diff in known if not self._varies(diff)]
 
     def overwritten_values(self, differences: Iterable[VariableDifference]) -> list[VariableDifference]:
         """Return the floats that are taken for state of a user checkpoint, although an edit may explain them."""
