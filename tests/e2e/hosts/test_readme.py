@@ -111,3 +111,30 @@ def test_torchrun(tmp_path, scratch):
         story.replaces(lost, story.standby())
         site.finish([job for job in jobs if job.host is not lost])
         story.assert_no_other_recovery()
+
+
+def labels(text):
+    """Return the words of each line up to its first figure. They change only if the layout of the output does."""
+    return {re.split(r"[\d(]", " ".join(line.split()))[0] for line in text.splitlines()}
+
+
+def test_the_page_on_watching_shows_real_output(tmp_path):
+    """To renew the page, copy from the file ``outputs.txt`` that this test writes to its folder."""
+    shown = {text.partition("\n")[0]: text.partition("\n")[2] for _, text in blocks(ROOT / "docs/watching.md")}
+    torchrun = "torchrun --nnodes=3 --rdzv-endpoint=host0:29400 --rdzv-backend=c10d train.py"
+    with separate_hosts(tmp_path, is_shared=True, shared_at="/scratch") as site:
+        story = HostStory(site)
+        hosts = [story.add(name) for name in HOSTS]
+        line = f"lmres run --id my-run --standbys 1 --checkpoints /scratch/ck -- {torchrun}"
+        jobs = {host.name: host.run(line) for host in hosts}
+        story.wait_protected(standbys=1)
+        jobs[story.active()[1]].kill_worker()
+        story.recovers("process_crash", story.active())
+        story.wait_protected(standbys=1)
+        site.wait("the steady cost", lambda: hosts[0].ask("status")["cost_share"])
+
+        outputs = {command: hosts[0].sh(command) for command in ("lmres status", "lmres incidents last")}
+
+    (tmp_path / "outputs.txt").write_text("".join(f"$ {command}\n{text}" for command, text in outputs.items()))
+    for command, text in outputs.items():
+        assert labels(shown[f"$ {command}"]) - {"..."} <= labels(text), text
