@@ -18,6 +18,8 @@ from lmres.autoresume.resume.strategy import Strategy, continues_run
 from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import write_log_line
 
+MAX_UNTRAINED_S = 600
+"""A run that has lasted longer may have trained, although lmres has seen no step of it."""
 _FIRST_SETUP = "with the files and the shared memory that its first start found"
 
 
@@ -28,7 +30,8 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     """
     journal = setup_paths.journal_path(settings.job_began_s)
     record = SetupRecord(setup_paths.read_journal(journal))
-    if settings.has_set_up_failed and record.text and not (settings.steps_made or settings.reached_step):
+    has_trained = settings.steps_made or settings.reached_step or settings.run_s > MAX_UNTRAINED_S
+    if settings.has_set_up_failed and record.text and not has_trained:
         LeftoverHider(record, settings.job_began_s - places.START_MARGIN_S, lambda: True).install()
         recorder.on_stop.append(clearing.stop_hiding)
         _log_retry(settings, _FIRST_SETUP)
