@@ -70,12 +70,9 @@ def _problem_of(graph: Graph, node: GraphNode, obj: object, baseline: Graph, *, 
     if loader_pass.is_in_thread and not has_reread_source:
         return READ_BY_OTHER_THREAD
     parts = node.parts()
-    has_no_state = "stream" in parts and parts.get("state") is None
-    return (
-        _REREAD
-        if loader_pass.rng_use.is_found and has_no_state and opaque.may_have_opaque_source(graph, parts["stream"])
-        else ""
-    )
+    if not loader_pass.rng_use.is_found or "stream" not in parts or parts.get("state") is not None:
+        return ""
+    return _REREAD if opaque.may_have_opaque_source(graph, parts["stream"]) else ""
 
 
 def _holds_back_blocks(archive: object) -> bool:
