@@ -445,7 +445,11 @@ function incidentCosts(interruptions, removed, now) {
   return h("ul.costs", null, omitted > 0 && h("li.quiet", null, omittedText), items);
 }
 
-const formatFloat = (value) => (isSet(value) ? String(Number(value.toPrecision(4))) : "not finite");
+function formatFloat(value) {
+  if (!isSet(value)) return "not finite";
+  const rounded = Number(value.toPrecision(4));
+  return rounded !== 0 && Math.abs(rounded) < 1e-4 ? rounded.toExponential() : String(rounded); // so that it fits a tile
+}
 const lossOf = ([, , loss]) => loss;
 const hasFiniteLoss = (point) => isSet(lossOf(point));
 const describePoint = ([, step, loss]) => `${formatFloat(loss)} at step ${formatNumber(step)}`;
