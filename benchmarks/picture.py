@@ -46,6 +46,7 @@ def photograph(page: Any, url: str) -> bytes:
     page.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
     page.get(url)
     wait_until("the speed on the page", lambda: "a second" in page.find_element("tag name", "main").text)
+    time.sleep(TRAIN_S)  # the first speed is from only two readings
     bottom = page.execute_script("return document.querySelector('.chart').getBoundingClientRect().bottom")
     clip = {"x": 0, "y": 0, "width": WIDTH, "height": bottom + 16, "scale": 1}
     return base64.b64decode(page.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip})["data"])
