@@ -218,9 +218,9 @@ def test_an_open_archive_keeps_its_members_or_reports_their_loss(nursery, tmp_pa
     ],
     ids=["raise", "assert", "exit", "listing", "mkdir"],
 )
-def test_a_setup_passes_its_check_for_an_existing_output_folder(nursery, tmp_path, check):
+def test_a_retried_setup_passes_its_check_for_an_existing_output_folder(nursery, tmp_path, check):
     setup = f"import pathlib\n{check}\npathlib.Path('out/settings').write_text('lr')"
-    resumed_exactly(trial_of(nursery, tmp_path, setup), 6)
+    resumed_exactly(trial_of(nursery, tmp_path, setup), 6, settings={"has_set_up_failed": True})
 
 
 def test_a_search_for_a_free_folder_still_sees_the_old_one(nursery, tmp_path):
