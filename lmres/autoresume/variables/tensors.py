@@ -31,6 +31,8 @@ MIN_BUNDLE_TENSORS = 16
 """Minimum number of small, equally shaped tensors that are stacked into one *bundle*, to cut per-tensor overhead."""
 MAX_BUNDLED_BYTES = 1 << 16
 """Maximum size of a tensor that can be part of a bundle."""
+MAX_ALIGNMENT_BYTES = 256
+"""The largest alignment of an address by which a kernel is selected."""
 
 
 class ValueSource(enum.IntEnum):
@@ -62,12 +64,15 @@ class TensorNodeData(NamedTuple):
     """The bytes of a small constant, in case the first iteration and not the setup created it. Only in baselines."""
     subclass: str = ""
     """The label of the tensor's subclass, if the subclass only adds ``__torch_function__`` and attributes."""
+    layout: tuple[list[int], int] | None = None
+    """The strides of a stored slice, and its offset from an aligned address. Absent before snapshot format 14."""
 
 
 # Positions in a node's ``data``, for code that must change it in place or is too hot to construct the named tuple.
 SOURCE_FIELD = 0
 WHERE_FIELD = 1
 SHAPE_FIELD = 2
+_RAW_AND_SUBCLASS_FIELDS = slice(8, 10)
 
 # The stored values of ``grad``.
 NO_GRAD = 0
@@ -114,7 +119,7 @@ class TensorCollector:
                 plain = torch.Tensor.as_subclass(tensor, torch.Tensor).detach()
             self.describe(node, plain)
             if node.kind is Kind.TENSOR:
-                node.data += [None, label_of(type(tensor))]  # ``raw`` and ``subclass``
+                node.data[_RAW_AND_SUBCLASS_FIELDS] = [None, label_of(type(tensor))]
                 node.names = list(vars(tensor))
                 node.values = list(vars(tensor).values())
             return
@@ -161,6 +166,9 @@ class TensorCollector:
             is_parameter,
             is_sharded,
         ]
+
+        if source == ValueSource.STORED and (layout := _layout_of_slice(tensor)) is not None:
+            node.data += [None, "", layout]
 
         if _may_own_aliases(node, tensor):
             self._owners.append((node, tensor))
@@ -339,6 +347,16 @@ def _grad_state(tensor: torch.Tensor) -> int:
     except RuntimeError:  # an output of ``split`` whose base was modified later; FSDP keeps such views
         return HAS_GRAD_FN
     return REQUIRES_GRAD if tensor.requires_grad else NO_GRAD
+
+
+def _layout_of_slice(tensor: torch.Tensor) -> list[object] | None:
+    """Return ``TensorNodeData.layout`` if a kernel may round a packed and aligned copy of the tensor differently."""
+    if not _is_dense(tensor) or not (tensor.is_floating_point() or tensor.is_complex()):
+        return None
+    offset = tensor.storage_offset() % (MAX_ALIGNMENT_BYTES // tensor.itemsize)
+    if offset == 0 and tensor.is_contiguous():
+        return None
+    return [list(tensor.stride()), offset]
 
 
 def _is_thin_subclass(tensor: torch.Tensor) -> bool:

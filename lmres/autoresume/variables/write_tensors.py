@@ -18,6 +18,9 @@ from lmres.autoresume.variables.baseline import version_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.tensors import HAS_GRAD_FN, TensorNodeData, ValueSource
 
+MAX_SPAN_FACTOR = 4
+"""A restored slice keeps its gaps if it then needs at most this many times the memory of its elements."""
+
 
 class TensorWriter:
     """Restores the tensors and arrays of one object graph.
@@ -146,12 +149,9 @@ class TensorWriter:
         return self._stored[name][row]
 
     def _copy_to_device(self, info: TensorNodeData, source: torch.Tensor, live: object) -> torch.Tensor:
-        tensor = torch.empty(source.shape, dtype=source.dtype, device=_device(info, live))
         name, _ = info.where
-        strides = self._strides.get(name)
-        if strides is not None:  # preserve the memory layout, which affects kernel selection
-            order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
-            tensor = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=tensor.device)
+        strides, offset = info.layout or (self._strides.get(name), 0)
+        tensor = _allocate_like(source, strides, offset, _device(info, live))
         copy_all([tensor], [source])
         if list(tensor.shape) == info.shape:
             return tensor
@@ -208,6 +208,30 @@ class TensorWriter:
             live[overlap] = values[overlap]
             return live
         return values.copy()
+
+
+def _allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int, device: torch.device) -> torch.Tensor:
+    """Allocate a tensor with the original memory layout, which affects the choice of kernels and thus the rounding.
+
+    If the original overlapped itself or had wide gaps, only the order of its dimensions and its offset are kept.
+    """
+    shape = source.shape
+    if strides is None or source.numel() == 0:
+        return torch.empty(shape, dtype=source.dtype, device=device)
+
+    order = sorted(range(source.dim()), key=lambda dim: strides[dim])
+    packed = [0] * source.dim()
+    span = packed_span = 1
+    overlaps = False
+    for dim in order:
+        overlaps |= shape[dim] > 1 and strides[dim] < span
+        span += (shape[dim] - 1) * strides[dim]
+        packed[dim] = packed_span
+        packed_span *= shape[dim]
+    if overlaps or span > MAX_SPAN_FACTOR * packed_span:
+        strides, span = packed, packed_span
+    memory = torch.empty(offset + span, dtype=source.dtype, device=device)
+    return memory.as_strided(shape, strides, offset).detach()
 
 
 def _overlap(shape: Sequence[int], other_shape: Sequence[int]) -> tuple[slice, ...]:

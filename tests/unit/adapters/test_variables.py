@@ -704,3 +704,21 @@ def test_a_stale_view_of_a_flat_parameter_can_be_walked():
 
     then, now, _ = carry(lambda: {"flat": torch.zeros(4, requires_grad=True)}, step)
     assert now["flat"].tolist() == then["flat"].tolist() == [1.0] * 4
+
+
+@pytest.mark.parametrize("count", [1, 20], ids=["alone", "bundled"])
+@pytest.mark.parametrize(
+    ("select", "strides", "offset"),
+    [
+        (lambda x: x[:, 1:], (9, 1), 1),
+        (lambda x: x[1], (1,), 9),
+        (lambda x: x.T, (1, 9), 0),
+        (lambda x: x[:, 2], (1,), 2),
+        (lambda x: x[0].unfold(0, 3, 1), (1, 7), 0),
+    ],
+    ids=["gaps", "row", "transposed", "wide gaps", "overlapping"],
+)
+def test_a_slice_keeps_the_layout_by_which_kernels_are_chosen(select, strides, offset, count):
+    then, now, differences = carry_new(lambda: [select(torch.randn(6, 9)) for _ in range(count)])
+    assert not differences and all(map(torch.equal, then, now))
+    assert {(each.stride(), each.storage_offset()) for each in now} == {(strides, offset)}
