@@ -8,9 +8,10 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
-from lmres.adapters.interpose import table
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.verification import ranks
-from lmres.autoresume.program.outputs import clearing, path_calls, places, setup_paths
+from lmres.autoresume.program.outputs import path_calls, places, setup_paths
+from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
 from lmres.autoresume.program.outputs.leftovers import LeftoverHider
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.autoresume.resume.attempt import ResumeAttempt
@@ -33,7 +34,7 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     has_trained = settings.steps_made or settings.reached_step or settings.run_s > MAX_UNTRAINED_S
     if settings.has_set_up_failed and record.text and not has_trained:
         LeftoverHider(record, settings.job_began_s - places.START_MARGIN_S, lambda: True).install()
-        recorder.on_stop.append(clearing.stop_hiding)
+        recorder.on_stop.append(lambda: patches.remove(table.HIDDEN_OUTPUTS))
         _log_retry(settings, _FIRST_SETUP)
     recorder.start(record, journal)
 
@@ -57,7 +58,7 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy, *, may_hide_check
         LeftoverHider(record, began_s, is_in_setup).install()
         _log_retry(settings, _FIRST_SETUP)
     elif strategy.hides_checkpoints and may_hide_checkpoints:
-        clearing.hide_checkpoints(functools.partial(places.is_loop_output, engine), is_in_setup, is_refused)
+        CheckpointHider(functools.partial(places.is_loop_output, engine), is_in_setup, is_refused).install()
         _log_retry(settings, "without the checkpoints that the program saved")
     if is_same_run and not strategy.hides_checkpoints and (settings.has_set_up_failed or not record.text):
         hints = attempt.hashes.retry_hints

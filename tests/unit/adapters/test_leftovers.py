@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.autoresume.program.outputs import clearing, setup_paths
+from lmres.adapters.interpose import patches, table
+from lmres.autoresume.program.outputs import setup_paths
 from lmres.autoresume.program.outputs.leftovers import LeftoverHider
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.system.linux import mtime_barrier
@@ -43,7 +44,7 @@ class Setup:
         try:
             return self.plain()
         finally:
-            clearing.stop_hiding()
+            patches.remove(table.HIDDEN_OUTPUTS)
 
 
 @pytest.fixture

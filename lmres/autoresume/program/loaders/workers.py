@@ -29,7 +29,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import loader_signals
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.kinds import registry
-from lmres.autoresume.program.outputs import clearing
+from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
 from lmres.autoresume.variables import nodes, shared_values
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.opaque import has_opaque_source
@@ -294,7 +294,7 @@ def _fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> o
     def is_newer(path: Path) -> bool:
         return os.path.lexists(path) and path.lstat().st_mtime > cutoff_s
 
-    clearing.hide_checkpoints(is_newer, lambda: True)
+    CheckpointHider(is_newer, lambda: True).install()
     try:
         return fetch()
     finally:

@@ -1,38 +1,29 @@
-"""Isolate the rerun setup of a restarted program from the files that the training loop has written.
+"""Preserve the training loop's files if a restarted setup clears its output directory for a fresh start.
 
-``protect_outputs`` preserves these files if the setup clears its output directory for a fresh start. The setup may
-still delete:
+The setup may still delete:
 
 * tiny files, which are flags and locks;
 * databases, whose tables the setup recreates;
 * numbered checkpoints of lost steps, which may be incomplete and will be rewritten;
 * anything that it deletes a second time, or replaces by moving another directory there.
-
-``hide_checkpoints`` lets the setup run as on the first start, without seeing the loop's checkpoints. Some programs
-cannot load their own checkpoints, and others refuse to start if checkpoints exist. Only directory listings and
-existence checks are affected, so a program that knows a file's name can still open it.
 """
 
-import errno
 import functools
 import os
 import pathlib
 import re
 import shutil
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.builtin_wrapper import ScandirResult
 from lmres.adapters.spi.engine import Memory
-from lmres.autoresume.program.outputs import path_calls, places
+from lmres.autoresume.program.outputs import places
 from lmres.system.log_output import write_log_line
 
 MIN_PROTECTED_BYTES = 64
 _DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3")
-_CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
 
 
 def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
@@ -116,61 +107,3 @@ def resolve_path(path: str, dir_fd: int | None) -> Path:
     base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
     full_path = Path(base, os.fsdecode(path))
     return full_path.parent.resolve() / full_path.name
-
-
-def hide_checkpoints(
-    is_loop_output: Callable[[Path], bool],
-    is_in_setup: Callable[[], bool],
-    is_refused: Callable[[Path], bool] = lambda _: False,
-) -> None:
-    """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_OUTPUTS`` is removed.
-
-    Args:
-        is_loop_output: Returns whether the training loop wrote a path.
-        is_in_setup: Returns whether hiding currently applies.
-        is_refused: Returns whether to hide a directory whatever it holds.
-    """
-    visible_dirs = {Path.cwd(), *Path.cwd().parents}
-
-    def is_hidden(path: Path) -> bool:
-        if path in visible_dirs:
-            return False
-        if is_refused(path):
-            return True
-        if not is_loop_output(path):
-            return False
-        has_checkpoint = path.suffix in _CHECKPOINT_SUFFIXES
-        if path.is_dir():
-            for entry in path.rglob("*"):
-                if not is_loop_output(entry):
-                    return False
-                has_checkpoint |= entry.suffix in _CHECKPOINT_SUFFIXES
-        return has_checkpoint
-
-    def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
-        call_original = functools.partial(original, path, *args, **kwargs)
-        is_plain_path = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
-        if not is_plain_path or not path_calls.is_called_by_program(sys._getframe()) or not is_in_setup():
-            return call_original()
-
-        path = Path(path).absolute()
-        if name == "listdir":
-            return [entry for entry in call_original() if not is_hidden(path / entry)]
-        if name == "scandir":
-            return ScandirResult([entry for entry in call_original() if not is_hidden(path / entry.name)])
-        if name == "mkdir":
-            if is_hidden(path) or (is_hidden(path.parent) and path.is_dir()):
-                visible_dirs.update((path, *path.parents))
-                return None
-        elif is_hidden(path) or (path not in visible_dirs and is_hidden(path.parent)):  # e.g. a ``latest`` file
-            raise FileNotFoundError(
-                errno.ENOENT, "lmres hides the checkpoints from the setup code while resuming", str(path)
-            )
-        return call_original()
-
-    for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
-        patch_os(table.HIDDEN_OUTPUTS, name, functools.partial(patched, name))
-
-
-def stop_hiding() -> None:
-    patches.remove(table.HIDDEN_OUTPUTS)

@@ -182,11 +182,6 @@ def is_program_call() -> bool:
     frame = sys._getframe(1)
     while frame.f_code is not _Interceptor.__call__.__code__ and frame.f_back is not None:
         frame = frame.f_back
-    return is_called_by_program(frame)
-
-
-def is_called_by_program(frame: FrameType) -> bool:
-    """Return whether the nearest caller of a wrapper, outside the standard library, is not lmres."""
     caller = direct_caller(frame)
     while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
         caller = caller.f_back
