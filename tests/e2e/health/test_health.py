@@ -48,7 +48,7 @@ def test_a_drained_node_is_replaced_without_losing_a_step(tmp_path: Path) -> Non
         a, b, s = run.cluster.form("a", "b", "s")
         run.wait_step(5)
         run_options = ["--rdzv-endpoint", run.cluster.endpoint, "--rdzv-id", run.cluster.run_id]
-        assert main(["drain", "a", *run_options]) == 0
+        wait_until("the drain is accepted, after a first snapshot", lambda: main(["drain", "a", *run_options]) == 0)
         plan = b.wait_event("plan_committed", to_generation=2)
         run.wait_generation(2)
         run.assert_bitwise()

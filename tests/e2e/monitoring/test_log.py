@@ -66,16 +66,17 @@ def test_a_start_has_four_lines_and_a_recovery_five(tmp_path: Path, mode: str, n
             logs.wait([starts], f"{done['total_s']:.2f} s", "from step", f"level {done['level']}")
             logs.wait([*others, starts, standby], f"plan g{generation}", *cause)
 
+        most = 6 if mode == "quorum" else 5  # a donor logs the start and the end of the healing
         os.kill(victim.worker_pids(1)[-1], signal.SIGKILL)
         recovers(2, victim, "SIGKILL", "restart")
-        logs.check(5)
+        logs.check(most)
         (tmp_path / f"raise-{victim.name}-2").touch()
         recovers(3, victim, "ValueError", "restart")
-        logs.check(5)
+        logs.check(most)
         victim.kill_node()
         recovers(4, standby, "node_lost", "last seen at step", "replace")
         logs.wait([standby], PROTECTED, "standbys: none", *([] if others else ["one copy only", "add a node"]))
-        logs.check(5)
+        logs.check(most)
 
 
 def test_damaged_files_are_named_in_a_recovery_and_at_a_start(tmp_path: Path) -> None:

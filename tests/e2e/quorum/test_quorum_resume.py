@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from lmres.adapters.capture.layout import read
+from lmres.adapters.capture.layout import parse_header
 from lmres.autoresume.replica.engine import TIMELINE_ID_KEY
 from lmres.export.directory import CheckpointDirectory
 from tests.e2e.kit.cluster import wait_until
@@ -63,8 +63,8 @@ def stored_timeline_ids(states: Path) -> list[int]:
         with directory.source(step) as source:
             own = memoryview(bytearray(source.snapshot_info(0).own.length))
             source.read(0, "own", 0, own)
-        metadata = json.loads(read(own, memoryview(b""), own_only=True).meta["extra"])
-        ids.append(metadata["learned"][TIMELINE_ID_KEY])
+        metadata, _ = parse_header(bytes(own[8 : 8 + int.from_bytes(own[:8], "little")]))
+        ids.append(json.loads(metadata["extra"])["learned"][TIMELINE_ID_KEY])
     return ids
 
 
