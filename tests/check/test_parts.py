@@ -1,4 +1,4 @@
-"""The tables of ``parts`` name tests that exist."""
+"""The tables of ``parts`` and of the matrix name tests that exist."""
 
 import re
 
@@ -6,11 +6,12 @@ import pytest
 
 from tests.check import parts
 from tests.device import needs
+from tests.e2e.packaging import test_matrix
 
 
-@pytest.mark.parametrize("entry", sorted({*parts.NEEDS, *parts.ALONE}))
+@pytest.mark.parametrize("entry", sorted({*parts.NEEDS, *parts.ALONE, *test_matrix.TESTS}))
 def test_an_entry_names_what_exists(entry):
-    file, _, function = entry.partition("::")
+    file, _, function = entry.partition("[")[0].partition("::")
     source = (parts.TESTS / file).read_text(encoding="utf-8")
     assert not function or f"def {function}(" in source
 

@@ -15,7 +15,7 @@ TESTS = (
     "contract/export/test_export_groups.py",
     "unit/adapters/test_variables.py",
     "unit/adapters/test_frames.py",
-    "unit/adapters/test_refusals.py",
+    "unit/adapters/test_leftovers.py",
     "unit/adapters/test_untraced_setup.py",
     "contract/adapters/test_loader_signals.py",
     "contract/adapters/test_loop_exits.py",

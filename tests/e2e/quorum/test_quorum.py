@@ -35,7 +35,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         links = [each for each in psutil.Process(first).net_connections() if each.raddr in theirs]
         assert links and all("127.0.0.2" in (each.laddr.ip, each.raddr.ip) for each in links), links
         run.end()
-        assert "from another replica" in run.holder(victim).log
+        assert "received the state from replica 0" in run.holder(victim).log
         assert "replica 1 rejoined" in run.holder(first).log
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
         assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
