@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from lmres.rendezvous.protocol.planner.fallback import RESHARD_REFUSED
 from lmres.rendezvous.protocol.records import ElasticRange, RunConfig
 from tests.golden.story import Story, started
 
@@ -49,3 +50,20 @@ def test_added_restarts_continue_from_a_snapshot_until_it_is_lost(golden):
 def test_no_standby_is_awaited_for_a_run_that_could_not_continue(golden):
     story = golden(configured(started(), restarts_without_state=0))
     assert story.goes("b").commits(step=9).exit_code == 1
+
+
+def test_a_group_that_may_neither_reshard_nor_restart_waits_for_its_host():
+    story = started(nodes="abc", checkpointing=True, on_no_standby="shrink")
+    configured(story, restarts_without_state=0, elastic=ElasticRange(min_nodes=2, standbys=0))
+
+    def with_snapshot():
+        return story.holds("a", "0@7/1", "2@7/1", nodes=3).holds("b", "0@7/1", "1@7/1", nodes=3)
+
+    story.goes("c")
+    assert with_snapshot().commits(step=7).action == "shrink"
+    story.forms().has_own_checkpoint("saved").raises("b", RESHARD_REFUSED, "ZeRO", on_way_back=True)
+    assert with_snapshot().waits().for_standby
+
+    story.joins("d").holds("d")
+    plan = with_snapshot().commits()
+    assert (len(plan.active), plan.recovery_step) == (3, 7)

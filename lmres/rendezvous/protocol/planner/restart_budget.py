@@ -30,11 +30,17 @@ def is_counted(context: PlannerContext, newest: Plan, case: RecoveryCase) -> boo
     return is_hang and any(evidence.weight != "primary" for evidence in context.view.failures(newest.generation))
 
 
+def is_exhausted(context: PlannerContext, newest: Plan) -> bool:
+    """Return whether the run has used all restarts that count."""
+    limit = context.config.restarts_without_state
+    return limit is not None and (newest.restarts_without_state or 0) >= limit
+
+
 def exhausted_reason(context: PlannerContext, newest: Plan, case: RecoveryCase) -> str:
     """Return why the run must end instead of restarting without a snapshot, or an empty string."""
-    limit = context.config.restarts_without_state or 0
-    if not is_counted(context, newest, case) or (newest.restarts_without_state or 0) < limit:
+    if not is_counted(context, newest, case) or not is_exhausted(context, newest):
         return ""
+    limit = context.config.restarts_without_state
     if case.cause is None:
         trigger = case.vacancies[0].reason
     else:

@@ -1,14 +1,15 @@
 """Return to the number of nodes that saved the state, after the workers have refused to reshard it.
 
 The alternative would be to train from step 0. The run therefore drops the extra nodes, or waits for the missing ones
-until ``join_timeout``. A run that has shrunk and has saved a user checkpoint continues from that checkpoint instead.
+until ``join_timeout``. A run that has shrunk and has saved a user checkpoint continues from that checkpoint instead,
+if ``restart_budget`` allows that.
 """
 
 from dataclasses import replace
 
 from lmres.gemini.protocol.inventory import parse_topology
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import elastic, fallback, planning, vacancies
+from lmres.rendezvous.protocol.planner import elastic, fallback, planning, restart_budget, vacancies
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.resume import is_from_previous_job
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
@@ -21,7 +22,8 @@ def is_required(context: PlannerContext, newest: Plan, steps_made: int) -> bool:
     if context.config.elastic is None:
         return False
     is_inherited = is_from_previous_job(context.view, newest, steps_made)
-    return is_inherited or context.view.get(UserCheckpointUse, "saved") is None
+    needed_use = "loaded" if restart_budget.is_exhausted(context, newest) else "saved"
+    return is_inherited or context.view.get(UserCheckpointUse, needed_use) is None
 
 
 def restore(context: PlannerContext, newest: Plan, case: planning.RecoveryCase) -> Decision | None:
