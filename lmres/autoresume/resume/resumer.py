@@ -67,6 +67,7 @@ from lmres.autoresume.variables.write import TooShort
 from lmres.errors import ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
+from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
@@ -598,10 +599,11 @@ class Resumer(ResumeListener):
             identity = IdentityCheck(self._attempt, writer.setup_differences, changes)
             if self._settings.check_identity and (differences := identity.differences()):
                 run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
+                option = option_names().run_id
                 raise StateMismatch(
                     f"this job differs from the training run that saved step {self._step}: "
                     f"{join_findings(differences)}. "
-                    f"Give lmres run a new --id to start from the beginning, or --id={run_id} to continue that run"
+                    f"Pass a new {option} to start from the beginning, or {option}={run_id} to continue that run"
                 )
             if identity.changed_sources:
                 files = join_findings(identity.changed_sources)

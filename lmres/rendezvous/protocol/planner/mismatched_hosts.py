@@ -27,7 +27,7 @@ def slots_to_vacate(view: StoreView, newest: Plan, cause: Cause | None) -> list[
         if node.node_id in differences and node not in snapshot_plan.active:
             reason = (
                 f"{node.node_id} did not reproduce the results of the previous hosts ({differences[node.node_id]}), "
-                "so install the same versions on it and restart its agent"
+                f"so install the same versions on it, restart its agent and run 'lmres readmit {node.node_id}'"
             )
             vacant.append(Vacancy(node, reason, hard=True, quarantine=True, failure_class="node_unhealthy"))
     return vacant
