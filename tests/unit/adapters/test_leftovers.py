@@ -163,4 +163,5 @@ def test_the_journal_has_the_record_of_a_setup_that_was_killed(setup, tmp_path):
 def test_an_error_of_a_recorded_call_shows_no_frame_of_lmres(setup):
     with pytest.raises(FileNotFoundError) as raised:
         setup.first("os.stat('missing')")
-    assert raised.traceback[-1].path.name == "train.py" and os.stat.__class__ is len.__class__
+    last = -1 if sys.version_info >= (3, 11) else -2  # Python 3.10 raises again with the traceback that it has saved
+    assert raised.traceback[last].path.name == "train.py" and os.stat.__class__ is len.__class__

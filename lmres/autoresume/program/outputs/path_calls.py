@@ -105,7 +105,7 @@ class _Interceptor(BuiltinWrapper):
         except Exception as error:
             if call is not None and isinstance(error, FileNotFoundError):
                 self._listener.observe(call, has_succeeded=False)
-            if error.__traceback__ is not None:  # the program's traceback does not show this frame
+            if error.__traceback__ is not None:  # since Python 3.11, the traceback then lacks this frame
                 error.__traceback__ = error.__traceback__.tb_next
             raise
         if call is not None:
