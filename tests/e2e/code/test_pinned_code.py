@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import stat
+import sys
 from pathlib import Path
 
 import pytest
@@ -129,7 +130,7 @@ def test_recoveries_ignore_edits(tmp_path: Path, unedited_result: list[str], sta
             assert node.wait_exit() == 0
             assert printed(node, "result") == unedited_result
             assert node.log.count("run lmres update to apply them") == 1
-        assert printed(first, "began") == [start] * 3
+        assert printed(first, "began") == [start if sys.version_info < (3, 15) else "cold"] * 3
         assert printed(first, "pointer") == printed(second, "pointer") + printed(standby, "pointer") == ["0", "5", "5"]
         assert [event["level"] for event in first.events("recovery_completed")] == ["exact", "exact"]
         assert not list(tmp_path.glob(f"*/state/{CODE_DIR}"))
