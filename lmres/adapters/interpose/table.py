@@ -327,6 +327,13 @@ LOADER_PROCESSES = Patch(
     purpose="let a loader's workers survive a signal to all processes of the job",
     reason="a worker may start threads before `worker_init_fn` runs",
 )
+LOADER_THREADS = Patch(
+    "threading.Thread.start",
+    name="signal_deferral",
+    when="in a loader's workers",
+    purpose="block the job's signals again after the start of a subprocess, so that no new thread receives them",
+    reason="before Python 3.12, the start of a thread has no audit event",
+)
 FORK_SERVER = Patch(
     "multiprocessing.forkserver.ForkServer.ensure_running",
     name="signal_deferral",

@@ -4,7 +4,7 @@ A worker's death would end the program before the snapshot for the signal is tak
 immediately when its parent terminates it, as it does in torch. Only ``sigwaitinfo`` identifies the sender of a signal,
 and it requires every thread to block the signal. Threads inherit the signal mask, so the signals are blocked before any
 of the program's code runs in the worker. A subprocess would inherit the mask too, so a thread that starts a subprocess
-unblocks them first. The main thread blocks them again after it has fetched the batch.
+unblocks them first. It blocks them again before it may start a thread, and the main thread also after each batch.
 
 This module must not import torch or NumPy, because they start threads.
 """
@@ -34,6 +34,8 @@ GRACE_S = MAX_DEFER_S + 30
 _POLL_S = 0.02
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 _SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
+_LOAD_EVENTS = frozenset({"import", "ctypes.dlopen"})
+"""The audit events before a library is loaded, which may start threads of its own."""
 _WORKER_MODULES = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
 
 
@@ -106,13 +108,30 @@ def _has_own_handler(number: int) -> bool:
 @functools.cache
 def _start_receiver(program_pid: int) -> None:
     """Block the job's signals and start the thread that receives them, once per worker."""
+    worker_pid = os.getpid()
+    earlier_masks: dict[int, set[int]] = {}  # by the thread's native id, which is different in a forked child
 
     def on_audit_event(event: str, arguments: object) -> None:
         if event in _SPAWN_EVENTS:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, WATCHED_SIGNALS)
+            mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, WATCHED_SIGNALS)
+            if os.getpid() == worker_pid:
+                earlier_masks.setdefault(threading.get_native_id(), set()).update(mask)
+        elif event in _LOAD_EVENTS:
+            block_again()
+
+    def block_again() -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, earlier_masks.pop(threading.get_native_id(), ()))
+
+    def wrap_start(original: Callable[..., object]) -> Callable[..., object]:
+        def start(thread: threading.Thread) -> object:
+            block_again()
+            return original(thread)
+
+        return start
 
     signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED_SIGNALS)
     sys.addaudithook(on_audit_event)
+    patches.wrap(table.LOADER_THREADS, threading.Thread, "start", wrap_start)
     threading.Thread(target=_receive, args=(program_pid, os.getppid()), name="lmres-signals", daemon=True).start()
 
 

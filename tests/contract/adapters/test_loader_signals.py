@@ -10,6 +10,7 @@ import os, signal, subprocess, sys, threading
 from torch.utils.data import DataLoader
 from lmres.adapters.runtime import loader_signals
 
+subprocess.run(["true"], check=True)  # as the import of torch's CUDA build does
 signal.signal(signal.SIGTERM, lambda *_: None)  # torch replaces this in a worker
 threading.Thread(target=threading.Event().wait, daemon=True).start()
 
