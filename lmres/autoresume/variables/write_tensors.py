@@ -219,9 +219,10 @@ def _allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int,
     if strides is None or source.numel() == 0:
         return torch.empty(shape, dtype=source.dtype, device=device)
 
-    order = sorted(range(source.dim()), key=lambda dim: strides[dim])
+    order = sorted(range(source.dim()), key=strides.__getitem__)
     packed = [0] * source.dim()
-    span = packed_span = 1
+    span = 1
+    packed_span = 1
     overlaps = False
     for dim in order:
         overlaps |= shape[dim] > 1 and strides[dim] < span
@@ -229,7 +230,8 @@ def _allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int,
         packed[dim] = packed_span
         packed_span *= shape[dim]
     if overlaps or span > MAX_SPAN_FACTOR * packed_span:
-        strides, span = packed, packed_span
+        strides = packed
+        span = packed_span
     memory = torch.empty(offset + span, dtype=source.dtype, device=device)
     return memory.as_strided(shape, strides, offset).detach()
 
