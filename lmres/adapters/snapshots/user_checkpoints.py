@@ -32,10 +32,12 @@ class UserCheckpointHooks:
     Attributes:
         variables_before_load: The names and values of the program's scalar variables before the first load during
             setup. None if the setup has loaded nothing.
+        loaded_paths: The absolute local paths from which the setup has loaded, as far as they are known.
     """
 
     def __init__(self, engine: Position, reporter: Reporter, job_start_s: float) -> None:
         self.variables_before_load: set[tuple[str, object]] | None = None
+        self.loaded_paths: set[str] = set()
         self.on_load: Callable[[str], None] = lambda _: None
         """Called before each load with its path, or with an empty string if the path is unknown."""
         self.read_scalars: Callable[[], set[tuple[str, object]]] = set
@@ -78,6 +80,8 @@ class UserCheckpointHooks:
                 path = next(filter(None, map(_extract_path, candidates)), "")
                 if not saves or "rb" in modes:
                     self._before_load(path)
+                    if self._engine.phase == "setup":
+                        self.loaded_paths.update(filter(None, [path, *map(_fsspec_path, candidates)]))
                 else:
                     self._before_save(path, is_async=getattr(original, "__name__", "") == "async_save")
                     self.on_saved_contents((*args, *kwargs.values(), *_torch_save_contents(sys._getframe(1))))
@@ -136,6 +140,11 @@ def _extract_path(argument: Any) -> str:
         argument = getattr(argument, "path", None)
     is_path = issubclass(type(argument), (str, PurePath)) and "://" not in str(argument)
     return os.path.abspath(argument) if is_path else ""  # noqa: PTH100
+
+
+def _fsspec_path(argument: Any) -> str:
+    """Return the path of a local file that fsspec has opened, and otherwise an empty string."""
+    return _extract_path(argument.path) if type(argument).__module__ == "fsspec.implementations.local" else ""
 
 
 def optimizer_step_count(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:

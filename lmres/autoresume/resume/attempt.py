@@ -7,7 +7,7 @@ path (``old``). A resume selects a ``VariableWriter`` subclass once, which hides
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, ClassVar
@@ -169,7 +169,7 @@ class VariableWriter:
 
     # -- before the restore point --------------------------------------------------------------------------------------
 
-    def compare_jobs(self, job_began_s: float) -> Sequence[VariableDifference]:
+    def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[VariableDifference]:
         """Return the data and settings in which a new job differs from the previous job, and log changed data."""
         return ()
 

@@ -11,8 +11,9 @@ import copy
 import functools
 import itertools
 import operator
+import os
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -201,10 +202,15 @@ class ProgramWriter(VariableWriter):
             output_names,
         )
 
-    def compare_jobs(self, job_began_s: float) -> Sequence[compare.VariableDifference]:
+    def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[compare.VariableDifference]:
+        """Log and return how a new job differs. ``own_paths`` are user checkpoints of this run, and so no data."""
         modules = (obj for obj in self._setup_walk.objects if issubclass(type(obj), torch.nn.Module))
         parameter_names = {name for module in modules for name in module._parameters}
-        data_changes = self._changes.data_changes(self.setup_differences, job_began_s, parameter_names)
+        data_changes = [
+            diff
+            for diff in self._changes.data_changes(self.setup_differences, job_began_s, parameter_names)
+            if type(diff.live) is not str or os.path.abspath(diff.live) not in own_paths  # noqa: PTH100
+        ]
         self._data_changes = data_changes
         if data_changes and ranks.is_primary():
             step = self._captured.step
@@ -730,11 +736,12 @@ class ProgramWriter(VariableWriter):
         """Report the variables that the training loop had changed and that were not restored."""
         findings = self._findings
         notes = self._captured.metadata
+        may_have_skipped_code = self._changes.may_stem_from_checkpoint and self._changes.edit is None
 
         def is_from_loop(diff: compare.VariableDifference) -> bool:
-            # With the same settings, only the first iteration can have created a withheld string that is missing now.
+            # With the same settings, a withheld string is missing only if the code that made it has not run.
             is_missing = diff.live is MISSING and withheld.is_withheld(diff.saved)
-            return not diff.is_from_setup or (is_missing and self._rules.has_same_settings)
+            return not diff.is_from_setup or (is_missing and (self._rules.has_same_settings or may_have_skipped_code))
 
         changed = (
             diff

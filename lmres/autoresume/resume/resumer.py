@@ -21,6 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from pathlib import Path
 from types import FrameType
 
 import torch
@@ -612,7 +613,10 @@ class Resumer(ResumeListener):
 
         if self._attempt.resharding is not None:  # the resize report lists the changes
             return
-        changed += writer.compare_jobs(self._settings.job_began_s)
+        loaded = map(Path, self._attempt.user_checkpoints.loaded_paths)
+        saved = [path for path in loaded if places.is_loop_output(self._engine, path)]
+        own_paths = {str(each) for path in saved for each in (path, path.parent)}
+        changed += writer.compare_jobs(self._settings.job_began_s, own_paths)
         if changed and self._settings.is_finished and self._engine.end_listener is not None:
             error = StateMismatch(
                 f"the run already finished at step {self._step}, so this job would not train although its data or"

@@ -100,9 +100,14 @@ class SnapshotReader(StateReader):
         return nodes.decode(self.read_blob(BASELINE_GRAPH), Graph)
 
     def reveal_strings(self, live: Graph) -> None:
-        """Put the strings that the snapshot withholds back into both graphs, as far as a live graph has them."""
+        """Put the strings that the snapshot withholds back into both graphs, as far as they can be found."""
+
+        def find_strings() -> set[str]:
+            strings = withheld.strings_in(live)
+            return strings | withheld.names_in(self.graph, strings)
+
         if self._may_withhold:
-            self._may_withhold = withheld.reveal([self.graph, self.baseline_graph], lambda: withheld.strings_in(live))
+            self._may_withhold = withheld.reveal([self.graph, self.baseline_graph], find_strings)
 
     def tensors(self) -> tuple[Mapping[str, torch.Tensor], dict[str, list[int]]]:
         """Return the program's tensors by name, and the strides of those that were not contiguous."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+import itertools
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -24,8 +25,10 @@ from typing import Any
 
 from lmres.autoresume.variables import nodes
 from lmres.autoresume.variables.nodes import IMMUTABLE, Graph, GraphNode, Kind, is_node
+from lmres.autoresume.variables.views import MEMBER_PREFIXES
 
 MIN_CHARS = 8
+MAX_KEY_WORDS = 6
 _MARK = "\0withheld "
 _PLACEHOLDER = re.compile(f"{_MARK}[0-9a-f]{{32}}\0")
 _CREDENTIAL_NAME = re.compile(
@@ -242,6 +245,19 @@ def strings_in(graph: Graph) -> set[str]:
         found.update(part for part in (*node.values, *node.items, *(node.keys or ())) if type(part) is str)
         if node.kind is Kind.VALUE and node.label == "bytes":
             found.add(node.data.decode(_BYTES_ENCODING))
+    return found
+
+
+def names_in(stored: Graph, known: Collection[str]) -> set[str]:
+    """Return the attribute names of a stored graph, and the dotted parts of its keys that are not ``known``.
+
+    A setup that takes another path, as after loading a user checkpoint, lacks some objects of the earlier setup, and
+    thus their strings. Such an object often holds the names under which it is filed, and these are stored as they are.
+    """
+    found = {name.lstrip("".join(MEMBER_PREFIXES)) for name in {name for node in stored for name in node.names}}
+    for key in {key for node in stored for key in node.keys or () if type(key) is str and key not in known}:
+        words = key.split(".", MAX_KEY_WORDS - 1)
+        found.update(".".join(words[start:end]) for start, end in itertools.combinations(range(len(words) + 1), 2))
     return found
 
 

@@ -353,3 +353,54 @@ def test_what_the_setup_had_loaded_is_restored_when_that_checkpoint_is_gone(nurs
     life = trial.resumed(step)
     assert life.codes == [0], (life.noted("failure"), life.err)
     assert (life.level, life.last_words) == (("exact", ""), recorded.last_words)
+
+
+REQUEUED = """
+import glob, os
+import fsspec, torch
+
+class Metric:
+    def __init__(self, hook, name):
+        self.hook, self.name, self.count = hook, name, 0
+
+def log(hook, name):
+    metric = metrics.setdefault(f"{hook}.{name}", Metric(hook, name))
+    metric.count += 1
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+metrics, checkpoint = {}, max(glob.glob("saved-*.pt"), default="saved-0.pt")
+if os.path.exists(checkpoint):
+    with fsspec.open(os.path.abspath(checkpoint)) as file:
+        model.load_state_dict(torch.load(file))
+else:  # like the sanity check of Lightning
+    log("validation_step", "held.out/loss")
+checkpoint = os.path.abspath(checkpoint)
+
+for step in range(1, 9):
+    model(torch.randn(2, 4)).pow(2).mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if step % 2 == 0:
+        log("validation_step", "held.out/loss")
+        torch.save(model.state_dict(), f"saved-{step}.pt")
+print([vars(metric) for metric in metrics.values()], model.weight.sum().item())
+"""
+
+
+@pytest.mark.parametrize("is_new_job", [False, True])
+def test_a_setup_that_loads_its_checkpoint_and_skips_a_sanity_check(nursery, tmp_path, is_new_job):
+    (tmp_path / "requeued.py").write_text(REQUEUED)
+    trial = Trial(nursery, tmp_path, str(tmp_path / "requeued.py"))
+    recorded = trial.recorded(5)
+    life = trial.resumed(5, settings={"is_new_job": is_new_job})
+    assert (life.level, life.out) == (("exact", ""), recorded.out), life.err
+
+
+def test_a_string_that_only_the_skipped_check_had_is_reported_as_missing(nursery, tmp_path):
+    (tmp_path / "requeued.py").write_text(REQUEUED.replace('f"{hook}.{name}"', "0"))
+    trial = Trial(nursery, tmp_path, str(tmp_path / "requeued.py"))
+    trial.recorded(5)
+    level, reason = trial.resumed(5, settings={"is_new_job": True}).level
+    assert level == "state" and "metrics[0].hook" in reason

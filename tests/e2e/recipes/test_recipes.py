@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -333,7 +334,8 @@ def test_three_jobs_with_a_time_limit_end_like_one(
         assert "not requeued" not in text, text
         return text
 
-    with slurm(tmp_path / "slurm", "h1") as cluster:
+    with slurm(tmp_path / "slurm", "h1") as cluster, tempfile.TemporaryDirectory() as temporary:
+        env["TMPDIR"] = temporary  # the test's folder is too long for the sockets of a loader's workers
         job = submit(cluster, folder, "--nodes=1", **env)
         for number in (1, 2):
             known = len(steps(log()))
@@ -345,6 +347,7 @@ def test_three_jobs_with_a_time_limit_end_like_one(
         assert made == list(range(1, len(made) + 1)), log()
         assert result == clean_end((program, "FOLDER"), 1, str(PYTHON))[0], log()
         assert not options or log().count("Handling auto-requeue signal") == 2, log()
+        assert "not exactly" not in log() and "different data" not in log(), log()
 
         cluster.ask("scontrol", "requeue", job)
         wait_until("the fourth job", lambda: log().count("the run succeeded\n") == 2, START_S)
