@@ -7,16 +7,19 @@ of a step. The columns:
 
 - ``snapshots %``: the waits that ``checkpoint_captured`` reports, on the rank where their sum is highest, as a share of
   the time since the first step. That includes the first snapshots, with which their cost is measured.
-- ``status %``: what ``lmres status`` shows at the end. It includes replays, and forgets the start.
+- ``status %``: what ``lmres status`` shows at the end. It includes replays, and forgets the start. It is ``nan`` if
+  the run has made too few steps to know its steady cost.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import statistics
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks.measure import show
@@ -36,15 +39,17 @@ def measure(folder: Path, env: dict[str, str], seconds: float) -> dict[str, floa
         steps, waited_ms = trial.lines("step", trial.agents[0]), Counter[int]()
         for event in trial.all_events("checkpoint_captured"):
             waited_ms[event["rank"]] += event["blocking_ms"]
-    if status.waiting_share is None:
-        raise SystemExit(f"no cost was measured within {seconds:g} s; give more --seconds")
     wall_s = steps[-1].at_s - steps[0].at_s
     return {
         "step s": wall_s / (len(steps) - 1),
         "interval": max(node.state.interval_steps for node in status.nodes if node.state is not None),
         "snapshots %": max(waited_ms.values()) / 10 / wall_s,
-        "status %": 100 * status.waiting_share,
+        "status %": math.nan if status.waiting_share is None else 100 * status.waiting_share,
     }
+
+
+def median_of_known(values: Iterable[float]) -> float:
+    return statistics.median([value for value in values if not math.isnan(value)] or [math.nan])
 
 
 def main() -> None:
@@ -57,7 +62,7 @@ def main() -> None:
     env = {"TRIAL_WIDTH": options.width, "TRIAL_BATCH": options.batch}
     with tempfile.TemporaryDirectory(prefix="lmres-waiting-") as top:
         runs = [measure(Path(top, str(run)), env, options.seconds) for run in range(options.runs)]
-    median = {name: statistics.median(run[name] for run in runs) for name in runs[0]}
+    median = {name: median_of_known(run[name] for run in runs) for name in runs[0]}
     rows = {**{str(number): run for number, run in enumerate(runs, 1)}, "median": median}
     show([["run", *median], *([name, *(f"{value:.3g}" for value in row.values())] for name, row in rows.items())])
 
