@@ -90,7 +90,7 @@ class AgedRun:
         if lower := agent.events("resume_degraded"):
             raise ClusterError(f"{self._folder.name}: expected the level exact, found {lower[0]}")
         if (step := agent.wait_event("checkpoint_restored", generation=generation)["step"]) != first.number - 1:
-            raise ClusterError(f"{self._folder.name}: expected a capture after step {self.age}, found step {step}")
+            raise ClusterError(f"{self._folder.name}: step {step} was restored, but the next line has {first.number}")
         imports_s = sum(float(line.more[0]) for line in self.trial.lines("life") if line.pid == first.pid)
         cpu_s = float(first.more[0]) - imports_s
         return WayBack(cpu_s=cpu_s, wall_s=first.at_s - killed_s, verified=event["verified"])

@@ -39,7 +39,8 @@ def stepped(step: int) -> None:
     since = step - int(os.environ["AGE"])
     if since < 0:
         return
-    print("step", step, os.getpid(), time.time(), processor_time(), flush=True)
+    # One write, because the agent logs the recovery to the same file at this moment.
+    os.write(1, f"step {step} {os.getpid()} {time.time()} {processor_time()}\n".encode())
     session = lmres.session()
     assert session is not None, "an agent of lmres must start this program"
     if since % ROUND < CAPTURES:
