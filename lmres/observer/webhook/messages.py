@@ -182,7 +182,7 @@ class MessageRules:
         if failure_class == "store_lost" and not event["suspects"]:
             title = "store_lost, the agents that cannot reach the store terminate with exit code 75"
             self._add_final_message((), title, f"{self.node_id}: {event['detail']}", event)
-        elif event.get("reaction") == "report":  # A numerical fault that will not lead to a plan.
+        elif "trouble" in event and event["reaction"] == "report":  # A numerical fault that will not lead to a plan.
             key: tuple[object, ...] = (token, event["trouble"], event["evidence"][0]["step"])
             title = f"{failure_class}, only reported, training continues"
             self._ready.append(Message(key, title, event["detail"], event))

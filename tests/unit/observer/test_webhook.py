@@ -69,6 +69,13 @@ def test_a_fault_without_a_plan_is_posted_later() -> None:
     assert posted(made, now_s=FAULT_DELAY_S) == ["fault_detected"]
 
 
+@pytest.mark.parametrize("kind", ["hang", "straggler", "silent_corruption", "node_unhealthy"])
+def test_a_fault_that_is_only_reported_is_posted_and_so_is_a_later_recovery(kind: str) -> None:
+    made = rules()
+    assert posted(made, fault(kind, reaction="report")) == ["fault_detected"]
+    assert posted(made, plan("process_crash")) == ["plan_committed"]
+
+
 def test_the_wait_for_a_standby_is_posted() -> None:
     made = rules()
     made.add_wait("waiting for a standby to join", 1, "token", 0, needs_standby=True)
