@@ -291,8 +291,10 @@ def _signature(fault: ObservedFault, conclusive: bool, *, restored: bool) -> str
 
 def charged_node(first_fault: ObservedFault | None, newest: Plan, missing: frozenset[str]) -> ActiveNode | None:
     """Return the node whose worker caused the failure, or None if no worker did or the node is in ``missing``."""
-    if first_fault is None or first_fault.weight == "secondary" or first_fault.cause.rank is None:
+    if first_fault is None or first_fault.weight == "secondary":
         return None
+    if first_fault.cause.rank is None and failure_traits(first_fault.cause.failure_class).worker_state != "stuck":
+        return None  # only a hang can be attributed to several ranks of one node
     if first_fault.cause.after_loop or first_fault.cause.exit_status == 0:
         return None
     return next((n for n in newest.active if n.node_id == first_fault.cause.node_id and n.node_id not in missing), None)
