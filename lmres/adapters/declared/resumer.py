@@ -44,9 +44,12 @@ from lmres.adapters.steps.listeners import ForwardArguments, StepListener
 from lmres.adapters.steps.registry import REGISTRY_NAMES
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.first_batch import FirstBatch
+from lmres.adapters.verification.update_report import limit_lines, refuse_state_loss
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import ResumeError, StateError, StateMismatch, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.link.messages import UpdatedSettings
+from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
@@ -293,7 +296,8 @@ class DeclaredResumer(ResumeListener):
         start_s = time.perf_counter()
         engine.objects.drop_drafts()
         attachment.contents.setup_metadata = describe_setup(engine)
-        self._compare_setups()
+        overridden = self._compare_setups()
+        earlier_findings = len(self._findings.differences)
 
         rng_restorers = []
         if self._shares_snapshot:
@@ -303,6 +307,11 @@ class DeclaredResumer(ResumeListener):
         device_waits.wait_for_all_streams()
         with rng.preserve_rng() if keeps_rng else contextlib.nullcontext():
             targets = self._load_state()
+        if self._settings.is_update:
+            not_restored = self._findings.differences[earlier_findings:]
+            refuse_state_loss(not_restored, self._settings)
+            report = UpdatedSettings((), limit_lines(overridden), limit_lines(not_restored))
+            self._reporter.report_updated_settings(report)
         with rng.preserve_rng():
             restoring.load_framework_state(captured, targets)
             for hook in engine.hooks.restored:
@@ -355,8 +364,8 @@ class DeclaredResumer(ResumeListener):
         )
         return targets
 
-    def _compare_setups(self) -> None:
-        """Record how this process differs from the one that took the snapshot.
+    def _compare_setups(self) -> list[str]:
+        """Record how this process differs from the one that took the snapshot, and return the overridden settings.
 
         Raises:
             StateMismatch: If a new job without an id has built its optimizers with other settings.
@@ -372,7 +381,7 @@ class DeclaredResumer(ResumeListener):
         if changed and self._settings.is_new_job and self._settings.check_identity and self._resharding is None:
             raise StateMismatch(
                 f"this job differs from the training run that saved step {self._step}: {join_findings(changed)}."
-                " Give lmres run a new --id to start from the beginning"
+                f" Pass a new {option_names().run_id} to start from the beginning"
             )
         if changed:
             overridden = f"the restored state overrides these new settings: {join_findings(changed)}"
@@ -392,6 +401,7 @@ class DeclaredResumer(ResumeListener):
             findings.unverified.append("the snapshot is of an unchanged program, whose variables are not restored")
         if earlier.machine != current.machine:
             findings.environment_changes.append("machine")
+        return [f"{line}, but the restored state overrides that" for line in changed]
 
     # -- other events --------------------------------------------------------------------------------------------------
 

@@ -17,8 +17,8 @@ from lmres.adapters.capture.fingerprint import signature_elements
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.steps.settings import initial_settings, read_hyperparameters
+from lmres.adapters.verification.update_report import limit_lines
 from lmres.autoresume.program import hyperparameters
-from lmres.autoresume.resume.update import limit_lines
 from lmres.link.messages import UpdatedSettings
 
 

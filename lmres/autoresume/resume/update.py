@@ -17,8 +17,8 @@ from types import FrameType
 from typing import NamedTuple
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.capture.restore import NOT_RESTORED
 from lmres.adapters.code.session import edited_files
+from lmres.adapters.verification.update_report import MAX_REPORTED_SETTINGS, limit_lines, refuse_state_loss
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
@@ -35,8 +35,6 @@ from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import UpdateDiffers
 from lmres.link.messages import UpdatedSettings
 
-MAX_REPORTED_SETTINGS = 20
-MAX_LINE_CHARS = 300
 _HYPERPARAMETER_PATH = re.compile(r"\.(defaults|param_groups|base_lrs)(\[|$)")
 """Matches the locations of optimizer and scheduler settings, which are reported under names of their own."""
 _ROW = re.compile(r"\[\d+\]$")
@@ -120,11 +118,7 @@ class ProgramUpdate:
         """
         attempt = self._attempt
         not_restored = list(dict.fromkeys(attempt.verifier.findings.differences))
-        lost = [line for line in not_restored if line.endswith(NOT_RESTORED)]
-        if lost and not attempt.settings.may_lose_state:
-            raise UpdateDiffers(
-                f"the update would lose state: {join_findings(lost)}. To accept that, use --allow-state-loss"
-            )
+        refuse_state_loss(not_restored, attempt.settings)
         old_rates = self._schedules.learning_rates()
         applied, kept = self._apply_hyperparameters()
         if applied and attempt.settings.must_repeat_results:  # on a GPU, three steps may not reveal this
@@ -289,10 +283,3 @@ def _describe(diff: VariableDifference) -> str:
     if str in (type(diff.saved), type(diff.live)):
         return f"{diff.path} has changed"
     return str(diff)
-
-
-def limit_lines(lines: Sequence[str]) -> tuple[str, ...]:
-    shown = [line[:MAX_LINE_CHARS] for line in lines[:MAX_REPORTED_SETTINGS]]
-    if len(lines) > MAX_REPORTED_SETTINGS:
-        shown.append(f"and {len(lines) - MAX_REPORTED_SETTINGS} more")
-    return tuple(shown)

@@ -81,6 +81,27 @@ def test_a_new_setting_of_the_optimizer_is_named(trainer):
     assert level == "state" and "lr of optimizer 0 was 0.01, is 0.5" in reason
 
 
+def test_an_update_names_a_setting_that_has_not_taken_effect(trainer):
+    trial = trainer("stream")
+    trial.recorded(7, **DECLARED)
+    life = resumed_well(trial, 7, env={"RATE": "0.5"}, settings={"trial_until_step": 12}, **DECLARED)
+    ((_, applied, overridden, not_restored),) = life.noted("updated")
+    assert not applied and not not_restored and "lr of optimizer 0 was 0.01, is 0.5" in overridden[0]
+
+
+@pytest.mark.parametrize("may_lose_state", [False, True])
+def test_an_update_that_loses_state_needs_permission(trainer, may_lose_state):
+    trial = trainer("stream")
+    trial.recorded(7, **DECLARED)
+    settings = {"trial_until_step": 12, "may_lose_state": may_lose_state}
+    life = trial.resumed(7, env={"OPTIMIZER": "RMSprop"}, settings=settings, **DECLARED)
+    if may_lose_state:
+        assert life.codes == [0] and "optimizer 0" in life.noted("updated")[0][3][0]
+    else:
+        ((_, message, kind),) = life.noted("failure")
+        assert kind == "UpdateDiffers" and "--allow-state-loss" in message and "step 8" not in life.out[0]
+
+
 @pytest.mark.parametrize(("old", "new"), [("auto", "declared"), ("declared", "auto")])
 def test_a_snapshot_moves_between_the_modes(trainer, old, new):
     trial = trainer("stream", "ddp", ranks=2)

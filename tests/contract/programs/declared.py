@@ -91,7 +91,8 @@ def main():
         fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     elif "ddp" in sys.argv:
         model = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=float(os.environ.get("RATE", "0.01")))
+    optimizer_class = getattr(torch.optim, os.environ.get("OPTIMIZER", "AdamW"))
+    optimizer = optimizer_class(model.parameters(), lr=float(os.environ.get("RATE", "0.01")))
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9)
     average, done = torch.zeros(()), Count()
 
