@@ -260,7 +260,7 @@ def format_resume(resume: LastResume) -> str:
     if resume.proved_by:
         text += f"; verified (strategy: {resume.proved_by})"
     elif resume.level == "exact":
-        text += "; not verified yet"
+        text += "; not verified"
     return text
 
 

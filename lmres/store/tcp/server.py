@@ -49,7 +49,7 @@ from lmres.system.sockets import LISTEN_BACKLOG, enable_keepalive
 from lmres.system.user_secret import try_read_secret
 
 MAX_CONNECTIONS = 32_768
-"""An agent has up to three connections. The hard limit on open files may allow fewer (see ``connection_limit``)."""
+"""An agent has up to five connections. The hard limit on open files may allow fewer (see ``connection_limit``)."""
 _RESERVED_FILES = 64
 MAX_OPEN_FILES = MAX_CONNECTIONS + _RESERVED_FILES
 _TICK_S = 0.05

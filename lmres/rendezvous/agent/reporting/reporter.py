@@ -3,8 +3,8 @@
 The control thread calls the reporter after each control cycle, and the worker monitor's thread for each message. The
 reporter makes no decisions. It delegates recoveries to ``recoveries.py``, and protection to ``protection.py``.
 
-The log tells the user whether the run is protected, what happened, and what to do. A healthy start logs at most four
-lines and a recovery at most five, regardless of the number of workers. Everything else is logged at ``debug`` level.
+The log tells the user whether the run is protected, what happened, and what to do. A healthy start and a recovery each
+log a few lines, regardless of the number of workers. Everything else is logged at ``debug`` level.
 """
 
 import logging
