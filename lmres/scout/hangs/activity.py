@@ -32,7 +32,8 @@ BULK_BYTES = 64 << 10
 ALLOCATING_FAULTS = 100
 """A thread with this many page faults between two samples does more than poll its GPU."""
 
-_DEBUGGER = re.compile(r"/bdb\.py:\d+ ")
+_DEBUGGER = re.compile(r"/bdb\.py:\d+ |/pdb\.py:\d+ interaction$|/pydevd\.py:\d+ do_wait_suspend$")
+"""A frame of a stop at a breakpoint, in a post-mortem session, or in pydevd, on which debugpy and PyCharm build."""
 _AUTOGRAD_ENGINE = re.compile(r"/torch/autograd/[^/]+$")
 
 WaitKind = Literal["running", "lock", "sleep", "external", "unknown"]

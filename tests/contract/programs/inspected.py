@@ -99,6 +99,14 @@ def debugger():
     os._exit(0)
 
 
+def post_mortem():
+    try:
+        recurse(0)
+    except ValueError:
+        sys.stdout = open(os.devnull, "w")
+        pdb.post_mortem()
+
+
 def holds_the_gil():
     ctypes.PyDLL(None).read(0, ctypes.create_string_buffer(1), 1)
     deadlock()

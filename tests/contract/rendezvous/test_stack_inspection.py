@@ -52,6 +52,7 @@ def sample(child, reader):
         ("sleeping_thread", Activity.THREAD_WORKS),
         ("computing_child", Activity.CHILD_WORKS),
         ("debugger", Activity.DEBUGGER),
+        ("post_mortem", Activity.DEBUGGER),
     ],
 )
 def test_the_sign_of_work(what, expected):

@@ -39,6 +39,13 @@ def test_only_a_usual_place_is_a_deadlock():
     assert sign(thread(READS_LOSS, wait="unknown")) is Activity.NOT_INSPECTED
 
 
+def test_a_program_under_debugpy_is_in_a_debugger_only_while_it_is_stopped():
+    launched = ("/pydevd/pydevd.py:3717 main", *READS_LOSS)
+    stopped = (*launched, "/pydevd/pydevd.py:2280 do_wait_suspend", "/lib/threading.py:331 wait")
+    assert sign(thread(stopped, wait="lock", wakeups=25)) is Activity.DEBUGGER
+    assert sign(thread(launched, wait="running")) is Activity.RUNS
+
+
 def test_a_host_that_spins_on_its_gpu_does_no_work():
     spins = thread(READS_LOSS, wait="running", cpu_ms=5_000)
     assert sign(spins, thread(cpu_ms=5_000), uses_gpu=True) is None
