@@ -117,7 +117,8 @@ class Manager:
         replica_id: The name of this replica. Its trailing digits select the replica's slot. Without trailing digits,
             the replica takes a free slot.
         port: Ignored with a warning, because replicas run no manager server.
-        hostname: The address at which other replicas reach this process.
+        hostname: The address at which other replicas reach this process. Ignored under lmres agents, or if
+            ``LMRES_QUORUM_LOCAL_ADDR`` is set.
         heartbeat_interval: Ignored with a warning.
         checkpoint_transport: The transport that sends the state to a joining replica. By default, the existing
             connections between the replicas are used. Each call may take ``timeout`` plus one second per 10 MB.
