@@ -35,12 +35,12 @@ follow() { # runs on each host: start the agent unless it runs, show what it pri
         read -r key
         [[ -e $SECRET && $(<"$SECRET") == "$key" ]] || (umask 077 && echo "$key" >"$SECRET")
         rm -f "$FILES.code"
-        : >"$FILES.log" # tail may open it before the agent does
-        setsid bash -c agent >"$FILES.log" 2>&1 </dev/null & # apart from ssh, so that it outlives the connection
+        touch "$FILES.log"
+        first=+$(($(wc -c <"$FILES.log") + 1)) # after the output of earlier agents
+        setsid bash -c agent >>"$FILES.log" 2>&1 </dev/null & # apart from ssh, so that it outlives the connection
         echo $! >"$FILES.pid"
-        first=+1
     fi
-    tail -n "$first" -f --pid="$(cat "$FILES.pid")" "$FILES.log"
+    tail -c "$first" -f --pid="$(cat "$FILES.pid")" "$FILES.log"
     return "$(cat "$FILES.code" || echo 137)"
 }
 

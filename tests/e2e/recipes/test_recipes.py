@@ -159,6 +159,9 @@ def test_an_agent_started_by_ssh_is_started_again(tmp_path: Path) -> None:
             stopped = subprocess.run([*command, "stop"], cwd=folder, env=env, timeout=90, check=False)
             assert stopped.returncode == 0
             assert run.wait(30) == 0
+            assert log.read_text().count("h1: generation 1 ") == before.count("h1: generation 1 ")
+            kept = folder / ".lmres-train-h1.log"
+            assert "generation 1 " in kept.read_text(), "the output of the killed agent is kept"
         finally:
             net.end_all()
 
