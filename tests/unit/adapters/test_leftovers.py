@@ -158,6 +158,7 @@ def test_the_journal_has_the_record_of_a_setup_that_was_killed(setup, tmp_path):
     setup.record = SetupRecord(setup_paths.read_journal(journal) + "found 12")
     setup.again()
     assert len(setup.record.created) == 1
+    assert journal.stat().st_mode & 0o077 == 0
 
 
 def test_an_error_of_a_recorded_call_shows_no_frame_of_lmres(setup):

@@ -159,7 +159,7 @@ class SetupRecorder(path_calls.PathListener):
         if self._journal is None:
             return
         try:
-            with self._journal.open("a") as file:
+            with open(os.open(self._journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "a") as file:
                 file.write(f"{fact}\n")
         except OSError:  # the state directory is full or gone; the snapshots still get the record
             self._journal = None
