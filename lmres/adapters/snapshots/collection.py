@@ -105,6 +105,7 @@ class StateCollection(StepListener):
         """
         frame, forward_arguments = capture_point
         record_code_version(self._engine, self._code_version)
+        self._engine.objects.drop_garbage(self._engine.steps)
         with self._contents.expose_framework_state():
             # The first state is collected only to size the buffers. On a GPU, sizing waits until the next forward has
             # shown whether gradients are needed, because pinning memory twice would cost more.

@@ -4,6 +4,7 @@ The references are weak, because a program may create new objects for each fold 
 old objects.
 """
 
+import gc
 import itertools
 import sys
 import weakref
@@ -33,6 +34,7 @@ class WeakRegistry:
         self.references: dict[int, weakref.ref[Any]] = {}
         """The live objects, by number."""
         self._last_used_steps: dict[int, int] = {}
+        self._known_idle: set[int] = set()
         self._on_drop: Callable[[], None] | None = None
 
     def set_drop_callback(self, on_drop: Callable[[], None] | None) -> None:
@@ -66,6 +68,13 @@ class WeakRegistry:
         for instance, step in zip(instances, last_used_steps, strict=True):
             self.record_use(instance, step)
 
+    def note_idle(self, step: int) -> bool:
+        """Note the objects that ``step`` has not used, and return whether any of them is idle for the first time."""
+        idle = {number for number, last_used_step, _ in self.entries() if last_used_step < step - 1}
+        is_new = not idle <= self._known_idle
+        self._known_idle |= idle
+        return is_new
+
     def remove(self, instance: object) -> None:
         self._drop(id(instance), self._number_by_id[id(instance)])
 
@@ -73,6 +82,7 @@ class WeakRegistry:
         self._number_by_id.pop(key, None)
         self.references.pop(number, None)
         self._last_used_steps.pop(number, None)
+        self._known_idle.discard(number)
         if self._on_drop is not None:
             self._on_drop()
 
@@ -142,6 +152,17 @@ class ProgramObjects:
         """Call ``on_drop`` when a model or an optimizer is garbage collected. None removes the callback."""
         self.roots.set_drop_callback(on_drop)
         self.optimizers.set_drop_callback(on_drop)
+
+    def drop_garbage(self, step: int) -> None:
+        """Run the garbage collector once for each model or optimizer that is no longer in use after ``step``.
+
+        A discarded model that is part of a reference cycle is freed at a different time on each rank. Until then, the
+        ranks would compare different models, such as those of different folds.
+        """
+        has_idle_model = self.roots.note_idle(step)
+        has_idle_optimizer = self.optimizers.note_idle(step)
+        if has_idle_model or has_idle_optimizer:
+            gc.collect()
 
     def drop_drafts(self) -> None:
         """Forget the optimizers that hold only tensors on the meta device. A step would register them again.

@@ -171,6 +171,10 @@ class ReplicaEngine:
         """The changes made by the program so far that could cause its replicas to diverge."""
         return self._attachment.divergence.changes.totals()
 
+    def drop_garbage(self) -> None:
+        """Remove what the program has discarded from ``roots`` and ``optimizers``."""
+        self._engine.objects.drop_garbage(self._engine.steps)
+
     def call_site(self) -> str:
         """Format the current call stack, starting at the outermost user frame and omitting lmres frames."""
         stack = [

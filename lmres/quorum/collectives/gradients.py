@@ -14,6 +14,7 @@ callback with the last bucket, so the group does the same.
 
 import contextlib
 import functools
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -42,7 +43,7 @@ class GradientGroup(ProgramGroup):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.ddp: DistributedDataParallel = None
+        self._ddp_ref: weakref.ref[DistributedDataParallel] | None = None
         self._reductions = ReductionBatch(self.replicas, self.tracker, local_group=self._local_group)
         self._next_bucket = 0
         self._bucket_params: list[list[torch.Tensor]] = []
@@ -55,9 +56,14 @@ class GradientGroup(ProgramGroup):
         self._elements_left = 0
         self._active_ranks = 1.0
 
+    @property
+    def ddp(self) -> DistributedDataParallel:
+        """The module, or None before it is bound and after the program has discarded it. The group stays registered."""
+        return self._ddp_ref() if self._ddp_ref is not None else None
+
     def bind_module(self, ddp: DistributedDataParallel) -> None:
         """Attach the fully constructed DDP module whose gradients this group reduces."""
-        self.ddp = ddp
+        self._ddp_ref = weakref.ref(ddp)
         self.keeps_local_values = self.replicas.config.uses_local_steps
         parameters, expect_sparse = ddp._build_params_for_reducer()
         if any(expect_sparse) or ddp._delay_all_reduce_params:
@@ -207,7 +213,7 @@ def ddp_modules() -> dict[int, DistributedDataParallel]:
     module.
     """
     groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup))
-    return {group.tracker.group_id: group.ddp for group in groups if group.ddp is not None}
+    return {group.tracker.group_id: ddp for group in groups if (ddp := group.ddp) is not None}
 
 
 def sync_replicated_dtensors(tensors: Iterable[torch.Tensor]) -> None:

@@ -425,6 +425,7 @@ class LaneCorruptionDetector:
             if self._averaged_models is not None:
                 layout, digest = digest_state(self._averaged_models(), ())
             else:
+                self._engine.drop_garbage()
                 layout, digest = digest_state(self._engine.roots, self._engine.optimizers)
         except Exception as error:  # training continues without this comparison
             reraise_if_from_signal(error)

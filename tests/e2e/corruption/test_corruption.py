@@ -173,3 +173,13 @@ def test_replay_keeps_its_own_pace_and_verifies_a_state_again_after_a_restart(tm
         (found,) = corruptions(run)
         plan = run.plan(3)
         assert plan["trust"] == "verified" and 40 <= plan["recovery_step"] <= 82, (found, plan)
+
+
+@pytest.mark.parametrize("mode", ["restart", "quorum"])
+def test_models_that_only_wait_for_the_garbage_collector_are_not_compared(tmp_path, mode):
+    policy = f"mode: {mode}\ncheckpoint: {{interval_steps: 2}}\ndetection: {{corruption: {{interval_steps: 2}}}}\n"
+    with running(tmp_path, "finished_folds.py", nnodes="2:2", policy=policy) as run:
+        run.cluster.form("a", "b")
+        run.assert_bitwise()
+        assert run.cluster.all_events("fault_detected") == [] and run.generation() == 1
+        assert run.cluster.all_events("protection_off") == []
