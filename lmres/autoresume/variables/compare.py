@@ -55,15 +55,16 @@ class VariableDifference(NamedTuple):
     is_lost_object: bool = False
 
     def __str__(self) -> str:
-        is_private = any(must_not_be_shown(self.path, value) for value in (self.saved, self.live))
+        # If the old string may have been a credential, so may the new one.
+        is_private = is_withheld(self.saved) or any(
+            must_not_be_shown(self.path, value) for value in (self.saved, self.live)
+        )
         if self.live is MISSING and not self.is_from_setup:
-            if is_private or is_withheld(self.saved):
+            if is_private:
                 return f"{self.path} could not be restored"
             return f"{self.path} ({_short_repr(self.saved)}) could not be restored"
         if is_private:
             return f"{self.path} has changed"
-        if is_withheld(self.saved):
-            return f"{self.path} has changed to {_short_repr(self.live)}"
         if isinstance(self.saved, Description) and self.saved == self.live:
             if self.saved in _ORDERED_CONTAINERS:
                 return f"{self.path} has other items, or another order"

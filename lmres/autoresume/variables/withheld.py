@@ -35,6 +35,7 @@ _CREDENTIAL_NAME = re.compile(
     r"(?<![a-z])(token|secrets?|pass(word|wd|phrase)s?|credentials?|auth|authorization|cookies?"
     r"|(api|access|secret|private|license|account|subscription)[-_]?keys?)(?![a-z])"
 )
+_URL_WITH_LOGIN_OR_QUERY = re.compile(r"://\S*[@?]")
 _CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _BYTES_ENCODING = "latin-1"
 _credentials: set[str] = set()
@@ -59,11 +60,11 @@ def suggests_credential(name: str) -> bool:
 
 
 def must_not_be_shown(name: str, value: object) -> bool:
-    """Return whether a message must omit a value, because of its name or because it came from the environment."""
+    """Return whether a message must omit a value, because of its name, its form or its origin in the environment."""
     if type(value) is not str:
         return False
     from_environment = set(os.environ.values())
-    if suggests_credential(name) or value in from_environment:
+    if suggests_credential(name) or value in from_environment or _URL_WITH_LOGIN_OR_QUERY.search(value):
         return True
     paths = _PathRecognizer()
     parts = (text for text in from_environment | _credentials if len(text) >= MIN_CHARS and text in value)

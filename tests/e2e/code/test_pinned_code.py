@@ -174,4 +174,4 @@ def test_a_new_job_tells_noise_from_an_edit(tmp_path: Path) -> None:
         assert "no edit explains these differences from the earlier job: nonce" in unchanged
         assert "not exactly" not in unchanged
         assert "not exactly, and repeats 0 steps: max_tokens was 2000000000.0, is 3000000000.0\n" in edited
-        assert "other names or paths: corpus has changed to 's3://bucket/v3e9'" in edited
+        assert "other names or paths: corpus has changed" in edited
