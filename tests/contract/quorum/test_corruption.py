@@ -55,6 +55,7 @@ class Training:
         engine: Any = SimpleNamespace(roots=[model], optimizers=[], is_protected=True, has_stepped=True, steps=0)
         engine.saved_step, engine.snapshot_interval = self._saved_step, 64
         engine.replicas_may_diverge, engine.changes = False, None
+        engine.drop_garbage = lambda: None
         engine.invalidate_snapshots = lambda after: withdrawn.extend(range(after + 1, engine.steps + 1))
         report: Any = SimpleNamespace(
             report_comparison_status=lambda reason, armed: None, report_difference=self.found.append
