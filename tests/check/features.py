@@ -78,7 +78,8 @@ FEATURES = {
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables
         */adapters/verification */adapters/compatibility */adapters/untraced_setup */adapters/unfinished_saves
-        */adapters/scheduler_settings */adapters/leftovers */adapters/new_host */adapters/declared */fallback""",
+        */adapters/scheduler_settings */adapters/leftovers */adapters/new_host */adapters/declared */fallback
+        generated/*""",
     ),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),
     "resizing": Feature(

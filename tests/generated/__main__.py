@@ -1,0 +1,154 @@
+"""Run generated training programs with a fault, and compare each with a run without lmres."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+from pathlib import Path
+
+from tests.generated.case import describe, write_case
+from tests.generated.choices import Program, draw
+from tests.generated.runner import Result, Runner
+
+OUTCOMES = ("equal", "stopped", "different", "invalid")
+IMPORTED = ("lmres.cli.run", "lmres.cli.status", "lmres.cli.doctor.command", "lmres.prefix.rewrite", "sqlite3")
+"""Each forked command would import them again."""
+SHOWN_DETAILS = 6
+
+
+def parse_seeds(text: str) -> list[int]:
+    seeds = []
+    for part in text.split(","):
+        first, _, last = part.partition("-")
+        seeds += range(int(first), int(last or first) + 1)
+    return seeds
+
+
+def parse_arguments(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Program]]:
+    parser = argparse.ArgumentParser(prog="python -m tests.generated", description=__doc__)
+    parser.add_argument("--seeds", type=parse_seeds, required=True, help="such as 7, 0-299 or 3,10-19")
+    parser.add_argument("--jobs", type=int, default=3, help="programs that run at the same time (default: 3)")
+    parser.add_argument("--results", type=Path, help="append the results to this file, and skip those that it has")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="start no program after this time")
+    parser.add_argument("--set", nargs="+", default=[], metavar="AXIS=CHOICE", help="override choices of all seeds")
+    parser.add_argument("--keep", type=Path, help="keep the files and logs of programs that are not equal here")
+    parser.add_argument("--write", type=Path, help="only write the programs here, and print them with their commands")
+    parser.add_argument("--by-choice", action="store_true", help="also print the counts for each choice")
+    arguments = parser.parse_args(argv)
+    try:
+        fixed = {axis: choice for axis, _, choice in (each.partition("=") for each in arguments.set)}
+        return arguments, [draw(seed, fixed) for seed in dict.fromkeys(arguments.seeds)]
+    except ValueError as error:
+        parser.error(f"--set: {error}")
+
+
+def read_results(path: Path | None, programs: Sequence[Program]) -> dict[int, Result]:
+    """Return the results that the file has for these programs. An invalid one is left out, so that it runs again."""
+    if path is None or not path.exists():
+        return {}
+    choices = {program.seed: program.choices for program in programs}
+    results = [Result(**json.loads(line)) for line in path.read_text().splitlines()]
+    return {each.seed: each for each in results if each.choices == choices.get(each.seed) and each.outcome != "invalid"}
+
+
+def summary(results: Sequence[Result], *, by_choice: bool) -> str:
+    lines = []
+    if by_choice:
+        counts: dict[str, Counter[str]] = defaultdict(Counter)
+        for result in results:
+            for axis, choices in result.choices.items():
+                for choice in choices.split("+"):
+                    counts[f"{axis}={choice}"][result.outcome] += 1
+        lines.append(" " * 32 + "".join(f"{outcome:>10}" for outcome in OUTCOMES))
+        for name, count in sorted(counts.items()):
+            lines.append(f"{name:32}" + "".join(f"{count[outcome]:10}" for outcome in OUTCOMES))
+    seeds = {outcome: sorted(each.seed for each in results if each.outcome == outcome) for outcome in OUTCOMES}
+    lines += [f"{outcome}: {','.join(map(str, seeds[outcome]))}" for outcome in OUTCOMES[1:] if seeds[outcome]]
+    lines.append(f"{len(results)} programs: " + ", ".join(f"{len(seeds[outcome])} {outcome}" for outcome in OUTCOMES))
+    return "\n".join(lines)
+
+
+def report(result: Result) -> str:
+    lines = [f"seed {result.seed}: {result.outcome} ({result.seconds} s)"]
+    if result.outcome != "equal":
+        lines.append(" ".join(f"{axis}={choice}" for axis, choice in result.choices.items()))
+        lines.append(f"resumes: {' | '.join(result.resumes)}")
+        lines += result.details[:SHOWN_DETAILS]
+        if len(result.details) > SHOWN_DETAILS:
+            lines.append(f"and {len(result.details) - SHOWN_DETAILS} more")
+    return "\n    ".join(lines)
+
+
+def new_case(folder: Path, program: Program) -> Path:
+    """Return a new folder for a program. Earlier folders of its seed stay."""
+    folder.mkdir(parents=True, exist_ok=True)
+    return Path(tempfile.mkdtemp(prefix=f"seed-{program.seed}-", dir=folder)).resolve()
+
+
+def run_programs(programs: Sequence[Program], arguments: argparse.Namespace, temporary: Path) -> list[Result]:
+    deadline = time.monotonic() + 60 * arguments.minutes
+    os.environ["TMPDIR"] = str(temporary)  # torchrun leaves folders there
+    runner = Runner(IMPORTED)
+
+    def run(program: Program) -> Result | None:
+        if time.monotonic() > deadline:
+            return None
+        case = new_case(arguments.keep or temporary, program)
+        result = runner.run(program, case)
+        if arguments.results:
+            with arguments.results.open("a") as file:
+                file.write(json.dumps(asdict(result)) + "\n")
+        text = report(result)
+        if arguments.keep and result.outcome != "equal":
+            text += f"\n    files and logs: {case}"
+        else:
+            shutil.rmtree(case)
+        sys.stdout.write(f"{text}\n")
+        sys.stdout.flush()
+        return result
+
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        return [result for result in pool.map(run, programs) if result]
+
+
+def print_programs(programs: Sequence[Program], folder: Path) -> None:
+    for program in programs:
+        case = new_case(folder, program)
+        write_case(program, case)
+        print(describe(program, case))
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    arguments, programs = parse_arguments(argv)
+    if arguments.write:
+        print_programs(programs, arguments.write)
+        return 0
+
+    known = read_results(arguments.results, programs)
+    results = list(known.values())
+    remaining = [program for program in programs if program.seed not in known]
+    if remaining and arguments.minutes > 0:
+        with tempfile.TemporaryDirectory(prefix="lmres-generated-") as temporary:
+            results += run_programs(remaining, arguments, Path(temporary))
+    has_failed = any(result.outcome in ("different", "invalid") for result in results)
+    if has_failed and len(programs) == 1:
+        print_programs(programs, arguments.keep or Path(tempfile.gettempdir()))
+    print(summary(results, by_choice=arguments.by_choice))
+    if len(results) < len(programs):
+        print(f"{len(programs) - len(results)} programs have not run; repeat the command with --results to continue")
+    if has_failed and len(programs) > 1:
+        print("To see a program with its commands, pass its seed alone, or add --write FOLDER")
+    return 1 if has_failed or len(results) < len(programs) else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

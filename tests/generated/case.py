@@ -1,0 +1,132 @@
+"""The files and the commands of a generated program.
+
+CASE/data, CASE/site-packages    what the program reads and imports
+CASE/clean, CASE/work            the working directories of the run without lmres, and of the run with the fault
+"""
+
+from __future__ import annotations
+
+import random
+import shlex
+import shutil
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.generated import snippets
+from tests.generated.choices import ENDINGS, STEPS, Program
+from tests.generated.oracle import SET_ASIDE
+from tests.generated.source import BATCH, FEATURES, source_of
+
+CHECKPOINTS = "lmres-checkpoints"
+DEADLINE = "SLURM_JOB_END_TIME"
+_ROWS = 2 * STEPS * BATCH + 16
+
+
+@dataclass(frozen=True)
+class Job:
+    """Commands that run at the same time, one for each host or rank.
+
+    Attributes:
+        commands: The variables and the words of each command.
+        time_limit_s: The time from the start to the job's deadline, if it has one.
+    """
+
+    commands: list[tuple[dict[str, str], list[str]]] = field(default_factory=list)
+    time_limit_s: int | None = None
+
+    def shell_line(self, log: str) -> str:
+        limit = [f"{DEADLINE}=$(($(date +%s) + {5 * self.time_limit_s}))"] if self.time_limit_s else []  # starts cold
+        lines = [
+            " ".join([*limit, *(f"{name}={shlex.quote(value)}" for name, value in env.items()), shlex.join(words)])
+            + f" >> ../{log} 2>&1"
+            for env, words in self.commands
+        ]
+        return lines[0] if len(lines) == 1 else " &\n".join([*lines, "wait"])
+
+
+def write_case(program: Program, case: Path) -> None:
+    shutil.copytree(Path(__file__).with_name("site-packages"), case / "site-packages")
+    (case / "data").mkdir()
+    chance = random.Random(program.seed)
+    rows = []
+    for _ in range(_ROWS):
+        features = [chance.gauss(0, 1) for _ in range(FEATURES)]
+        label = 0.5 * features[0] + chance.gauss(0, 1)  # noisy, so that any epoch can be the best
+        rows.append(",".join(f"{number:.3f}" for number in (*features, label)))
+    (case / "data" / "train.csv").write_text("\n".join(rows) + "\n")
+
+    # Preloading lets the first workers be forked too. It has no effect on a recovery.
+    policy = f"schema_version: 1\nworkers.preload: true\ncheckpoint.interval_steps: {program['interval']}\n"
+    (case / "policy.yaml").write_text(policy)
+    for name in ("clean", "work"):
+        (case / name).mkdir()
+        (case / name / "train.py").write_text(source_of(program))
+        if wrapper := snippets.FOLDERS[program["folder"]].wrapper:
+            (case / name / "train.sh").write_text(f"set -eo pipefail\n{wrapper}\n")
+        if program["folder"] == "backup":
+            (case / name / "out").mkdir()
+            (case / name / "out" / "result.txt").write_text("of an earlier experiment\n")
+
+
+def _has_wrapper(program: Program) -> bool:
+    return bool(snippets.FOLDERS[program["folder"]].wrapper)
+
+
+def clean_job(program: Program, port: int) -> Job:
+    """Return the job without lmres and without the fault."""
+    words = ["bash", "train.sh"] if _has_wrapper(program) else ["python", "train.py"]
+    group = {"WORLD_SIZE": program["ranks"], "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    return Job([({"RANK": str(rank), **group}, words) for rank in range(int(program["ranks"]))])
+
+
+def jobs_of(program: Program, case: Path, port: int) -> list[Job]:
+    """Return the jobs under lmres. Each starts when the one before has ended."""
+    has_next_job = any(action in ENDINGS for action in program.actions)
+    directory = str(case / CHECKPOINTS) if program["directory"] == "yes" else None
+    limits = (3, 3600) if program["fault"] == "deadline" else (None, None)
+    jobs = [Job(_commands(program, port, directory, has_id=has_next_job), limits[0])]
+    if has_next_job:
+        directory = directory or str(case / "work" / SET_ASIDE)
+        jobs.append(Job(_commands(program, port + 1, directory, has_id=True), limits[1]))
+    return jobs
+
+
+def _commands(
+    program: Program, port: int, directory: str | None, *, has_id: bool
+) -> list[tuple[dict[str, str], list[str]]]:
+    worker = ["--no-python", "bash", "train.sh"] if _has_wrapper(program) else ["train.py"]
+    run_id = f"seed-{program.seed}"
+    env = {"FAULTS": program.faults}
+    ranks = int(program["ranks"])
+    if program["launcher"] == "lmres_run":
+        options = ["--policy=../policy.yaml"]
+        if has_id:
+            options.append(f"--id={run_id}")
+        if directory:
+            options.append(f"--checkpoints={directory}")
+        if "stop" in program.actions:
+            env["STOP"] = f"--rdzv-id={run_id}"
+        torchrun = ["torchrun", "--standalone", f"--nproc-per-node={ranks}"]
+        return [(env, ["lmres", "run", *options, "--", *torchrun, *worker])]
+
+    address = [f"--rdzv-endpoint=127.0.0.1:{port}", f"--rdzv-id={run_id}"]
+    if "stop" in program.actions:
+        env["STOP"] = " ".join(address)
+    conf = "policy=../policy.yaml" + (f",checkpoints={directory}" if directory else "")
+    active = ranks if program["fault"] == "lost_host" else 1
+    hosts = active + 1 if "lose_host" in program.actions[0] else 1
+    if program["fault"] == "standby_has_other_data":
+        conf += ",join_timeout=10"  # no other host will come
+    torchrun = ["torchrun", f"--nnodes={active}:{hosts}", f"--nproc-per-node={ranks // active}", "--max-restarts=5"]
+    torchrun += ["--rdzv-backend=lm_resiliency", *address]
+    return [(env, [*torchrun, f"--rdzv-conf={conf},node_id=host{host}", *worker]) for host in range(hosts)]
+
+
+def describe(program: Program, case: Path) -> str:
+    """Return the program, and the commands that run it in the folder that ``write_case`` has filled."""
+    choices = " ".join(f"{axis}={value}" for axis, value in program.choices.items())
+    parts = [f"# seed {program.seed}: {choices}", source_of(program)]
+    if wrapper := snippets.FOLDERS[program["folder"]].wrapper:
+        parts += ["# train.sh", wrapper, ""]
+    parts += [f"cd {case}/clean", clean_job(program, 29500).shell_line("clean.log"), f"cd {case}/work"]
+    return "\n".join([*parts, *(job.shell_line("work.log") for job in jobs_of(program, case, 29400))])

@@ -1,0 +1,117 @@
+"""Draw the choices of a program from its seed.
+
+Each axis has its own random generator, so a new axis leaves the other choices of a seed as they are.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from tests.generated import snippets
+
+EPOCHS = 5
+STEPS = 10
+"""The steps of an epoch."""
+
+FAULTS = {
+    "kill": (6, "kill"),
+    "two_kills": (2, "kill kill"),
+    "exception": (2, "raise"),
+    "setup_fails_once": (1.5, "kill raise:setup"),
+    "lost_host": (1.5, "lose_host"),
+    "standby_has_other_data": (0.2, "lose_host_and_data"),
+    "preemption": (1.5, "preempt"),
+    "sigterm_to_all": (1.5, "preempt_all"),
+    "stop": (1, "stop"),
+    "deadline": (1, "overrun"),
+    "stop_file": (0.5, "stop_file"),
+    "preemption_then_kill": (0.7, "preempt kill"),
+    "kill_then_preemption": (0.5, "kill preempt"),
+}
+"""The weight of each fault or ending, and its actions in ``site-packages/faults.py``."""
+ENDINGS = ("preempt", "preempt_all", "stop", "overrun", "stop_file")
+"""The actions that end a job. The next job continues the training."""
+
+
+def _weights(table: Mapping[str, snippets.Snippet]) -> dict[str, float]:
+    return {name: snippet.weight for name, snippet in table.items()}
+
+
+AXES: dict[str, dict[str, float]] = {
+    "folder": _weights(snippets.FOLDERS),
+    "structure": {"script": 2, "main": 3, "globals": 1, "closures": 1, "class": 2},
+    "loop": _weights(snippets.LOOPS),
+    "update": _weights(snippets.UPDATES),
+    "data": _weights(snippets.DATA),
+    "state": _weights(snippets.STATES),
+    "feedback": {"each_step": 1, "each_epoch": 1, "none": 1},
+    "checkpoint": {"none": 7, "complete": 3, "numbered": 2, "incomplete": 3, "on_signal": 2, "on_exception": 1},
+    "ranks": {"1": 3, "2": 1},
+    "fault": {name: weight for name, (weight, _) in FAULTS.items()},
+    "point": {"step": 5, "backward": 2, "outputs": 1, "epoch": 1, "end": 0.5},
+    "launcher": {"lmres_run": 2, "torchrun": 1},
+    "directory": {"yes": 3, "no": 2},
+    "interval": {"auto": 2, "3": 2, "7": 3, "10": 1, "13": 1},
+}
+"""The choices of each axis, with their weights. The axis ``outputs`` has several choices at once."""
+
+
+@dataclass(frozen=True)
+class Program:
+    """A generated program and what happens to it. ``choices`` has a value for each axis."""
+
+    seed: int
+    choices: Mapping[str, str]
+
+    def __getitem__(self, axis: str) -> str:
+        return self.choices[axis]
+
+    @property
+    def outputs(self) -> list[str]:
+        return [name for name in self["outputs"].split("+") if name]
+
+    @property
+    def actions(self) -> list[str]:
+        return FAULTS[self["fault"]][1].split()
+
+    @property
+    def faults(self) -> str:
+        """The value of the variable FAULTS."""
+        chance = random.Random(f"{self.seed} steps")
+        planned = [str(chance.randrange(int(self["ranks"])))]
+        step = chance.randrange(STEPS + 2, EPOCHS * STEPS - 2)
+        for action in self.actions:
+            point = self["point"]
+            if action in ENDINGS or len(self.actions) > 1:  # the loop must go on after these
+                point = point.replace("end", "step")
+                step = min(step, (EPOCHS - 1) * STEPS)
+            planned.append(f"{action}:0" if ":" in action else f"{action}:{point}:{step}")
+            step += chance.randrange(-2, STEPS)
+        return " ".join(planned)
+
+
+def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
+    """Return the program of a seed. ``fixed`` overrides some of its choices."""
+    choices = {}
+    for axis, weights in AXES.items():
+        (choices[axis],) = random.Random(f"{seed} {axis}").choices(list(weights), list(weights.values()))
+    weights = _weights(snippets.OUTPUTS)
+    outputs = random.Random(f"{seed} outputs").choices(list(weights), list(weights.values()), k=4)
+    choices["outputs"] = "+".join(dict.fromkeys(outputs))
+
+    for axis, value in (fixed or {}).items():
+        if axis not in choices:
+            raise ValueError(f"there is no axis {axis!r}; expected one of {', '.join(choices)}")
+        known = snippets.OUTPUTS if axis == "outputs" else AXES[axis]
+        names = filter(None, value.split("+")) if axis == "outputs" else [value]
+        if not all(name in known for name in names):
+            raise ValueError(f"{axis} cannot be {value!r}; expected one of {', '.join(known)}")
+        choices[axis] = value
+
+    if snippets.FOLDERS[choices["folder"]].wrapper:
+        choices["ranks"] = "1"  # each rank would run the script's commands
+    if "lose_host" in FAULTS[choices["fault"]][1]:
+        choices["launcher"] = "torchrun"  # agents on one machine need their own node ids
+    return Program(seed, choices)

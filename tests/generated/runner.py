@@ -1,0 +1,213 @@
+"""Run a generated program with and without lmres, and ask the oracle for its verdict.
+
+The commands ``python``, ``lmres`` and ``torchrun`` are forked from a process that has imported torch. Only the workers
+under a wrapper script start cold.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import random
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from tests.e2e.kit.forked import AGENT, ForkedProcess, start_python
+from tests.e2e.kit.relay import Relay
+from tests.generated import oracle
+from tests.generated.case import CHECKPOINTS, DEADLINE, Job, clean_job, jobs_of, write_case
+from tests.generated.choices import Program
+
+JOB_TIMEOUT_S = 150
+_MODULES = {"python": [], "lmres": ["-m", "lmres.cli.main"], "torchrun": AGENT}
+_PORTS = range(20000, 29000, 4)
+"""Below the ports that the kernel assigns, so that none is taken between its choice and its use."""
+
+Process = ForkedProcess | subprocess.Popen[bytes]
+
+
+@dataclass(frozen=True)
+class Result:
+    """The verdict on a program.
+
+    Attributes:
+        outcome: ``equal``, ``stopped`` or ``different``; or ``invalid`` if the program fails without lmres, or the run
+            has ended without its fault.
+        details: The differences, or the reason for the stop.
+        resumes: The step from which each start has resumed, and the levels that lmres has reported.
+    """
+
+    seed: int
+    choices: Mapping[str, str]
+    outcome: str
+    details: list[str] = field(default_factory=list)
+    resumes: list[str] = field(default_factory=list)
+    seconds: float = 0.0
+
+
+class Runner:
+    """Runs programs, also from several threads. Create it in the main thread, which then adopts the forked processes.
+
+    Args:
+        imported: More modules for the process from which the commands are forked.
+    """
+
+    def __init__(self, imported: tuple[str, ...] = ()) -> None:
+        self._imported = imported
+        self._lock = threading.Lock()
+        self._ports = itertools.cycle(random.sample(_PORTS, len(_PORTS)))
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("PET_", "SLURM_"))}
+        self.env["OMP_NUM_THREADS"] = "1"
+        assert self.start([os.devnull], self.env, 1, 2).wait(JOB_TIMEOUT_S) == 0
+
+    def start(self, arguments: Sequence[str], env: Mapping[str, str], *outputs: int, folder: Any = None) -> Process:
+        with self._lock:
+            return start_python(arguments, env, *outputs, folder=folder, imported=self._imported)
+
+    def free_ports(self) -> int:
+        """Return the first of three free ports."""
+        for first in itertools.islice(self._ports, len(_PORTS)):
+            with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
+                for port in range(first, first + 3):
+                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
+                return first
+        raise OSError(f"no three consecutive ports are free in {_PORTS}")
+
+    def run(self, program: Program, case: Path) -> Result:
+        """Run a program in an empty folder, which keeps its files and logs."""
+        began = time.monotonic()
+        write_case(program, case)
+        with contextlib.closing(Shell(self, case)) as shell:
+            outcome, details = self._judge(program, shell)
+        resumes = [_describe_resume(event) for event in shell.events()]
+        resumes = [text for text, _ in itertools.groupby(filter(None, resumes))]
+        return Result(program.seed, program.choices, outcome, details, resumes, round(time.monotonic() - began, 1))
+
+    def _judge(self, program: Program, shell: Shell) -> tuple[str, list[str]]:
+        case = shell.case
+        port = self.free_ports()
+        codes = shell.run(clean_job(program, port), "clean")
+        clean = shell.observe("clean")
+        if set(codes) != {0}:
+            return "invalid", [f"the clean run has the exit codes {codes}: {clean.log[-1000:]}"]
+
+        directories = (case / CHECKPOINTS, case / "work" / oracle.SET_ASIDE)
+        for number, job in enumerate(jobs_of(program, case, port + 1)):
+            if number and oracle.saved_step(directories) is None:
+                return "different", ["the first job has ended without a complete state in files"]
+            codes = shell.run(job, "work")
+            if None in codes:
+                return "different", [f"job {number + 1} has not ended within {JOB_TIMEOUT_S} s"]
+
+        run = shell.observe("work")
+        markers = sorted(case.glob("fired/?"))
+        if not markers or "could not be injected" in run.log:
+            return "invalid", [f"the fault did not occur: {run.log[-1000:]}"]
+        if 0 in codes and all(code <= 0 for code in codes):  # a lost host has a negative code
+            found = oracle.differences(clean, run)
+            return ("different", found) if found else ("equal", [])
+
+        reasons = [event["reason"] for event in shell.events() if event["event"] == "run_finished"]
+        reason = reasons[-1] if reasons else ""
+        earlier_files = {name for marker in markers for name in marker.read_text().splitlines()}
+        lost = sorted(name for name in earlier_files if not os.path.lexists(case / "work" / name))
+        saved = oracle.saved_step(directories)
+        found = oracle.problems_of_stop(clean, run.log, saved=saved, reason=reason, lost_files=lost)
+        ending = f"exit codes {codes}: {reason}"
+        return ("different", [*found, ending]) if found else ("stopped", [ending])
+
+
+def _describe_resume(event: Mapping[str, Any]) -> str:
+    if event["event"] == "generation_started":
+        return f"step {event['resume_step']} in generation {event['generation']}"
+    if event["event"] == "resume_degraded":
+        return f"{event['to']}: {event['reason']}"
+    return event["level"] if event["event"] == "recovery_completed" else ""
+
+
+class Shell:
+    """Runs the jobs of one case, with a home and a runtime directory of their own. ``close`` ends what is left."""
+
+    def __init__(self, runner: Runner, case: Path) -> None:
+        self.case = case
+        self._runner = runner
+        self._processes: list[Process] = []
+        self._relays = [Relay(runner.start), Relay(self._start_without_agent)]
+        self._private = {"HOME": str(case / "home"), "XDG_RUNTIME_DIR": str(case / "run")}
+        for folder in self._private.values():
+            Path(folder).mkdir(0o700)
+        for name, command, arguments in (
+            ("work", "torchrun", self._relays[0].command),
+            ("work", "python", ""),
+            ("clean", "python", self._relays[1].command),
+        ):
+            script = case / "bin" / name / command
+            script.parent.mkdir(parents=True, exist_ok=True)
+            script.write_text(f'#!/bin/sh\nexec {sys.executable} {arguments} "$@"\n')
+            script.chmod(0o755)
+
+    def _start_without_agent(self, arguments: Sequence[str], *more: Any, folder: str) -> Process:
+        return self._runner.start([word for word in arguments[len(AGENT) :] if word != "-u"], *more, folder=folder)
+
+    def run(self, job: Job, name: str) -> list[int | None]:
+        """Run a job in the folder ``name``. Return the exit codes, with None for a command that has not ended."""
+        shared = self._runner.env | self._private | {"PATH": f"{self.case}/bin/{name}:{os.environ['PATH']}"}
+        if job.time_limit_s:
+            shared[DEADLINE] = str(round(time.time()) + job.time_limit_s)
+        folder = self.case / name
+        started: list[Process] = []
+        with (self.case / f"{name}.log").open("ab") as log:
+            for env, (command, *arguments) in job.commands:
+                if command in _MODULES:
+                    words = [*_MODULES[command], *arguments]
+                    started.append(self._runner.start(words, shared | env, log.fileno(), log.fileno(), folder=folder))
+                else:
+                    how = {"cwd": folder, "env": shared | env, "stdout": log, "stderr": log}
+                    started.append(subprocess.Popen([command, *arguments], **how))
+        self._processes += started
+        deadline = time.monotonic() + JOB_TIMEOUT_S
+        for process in started:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(deadline - time.monotonic())
+        return [process.poll() for process in started]
+
+    def observe(self, name: str) -> oracle.Observed:
+        log = (self.case / f"{name}.log").read_text(errors="replace")
+        return oracle.Observed(log, oracle.read_folder(self.case / name))
+
+    def events(self) -> list[dict[str, Any]]:
+        files = self.case.glob("run/**/events.jsonl")
+        lines = [line for path in files for line in path.read_text().split("\n")[:-1]]
+        return sorted(map(json.loads, lines), key=lambda event: event["time"])
+
+    def _descendants(self) -> Iterator[psutil.Process]:
+        """Yield what the jobs have started. A forked process does not show its variables, but has the case's folder."""
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                is_forked_here = Path(process.cwd()).is_relative_to(self.case) and process.cmdline()[1:3] == [
+                    "-u",
+                    "-c",
+                ]
+                if is_forked_here or process.environ().get("HOME") == self._private["HOME"]:
+                    yield process
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+            process.wait(30)
+        for relay in self._relays:
+            relay.close()
+        for process in self._descendants():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()

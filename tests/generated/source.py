@@ -1,0 +1,326 @@
+"""Write the source of a generated program.
+
+The program prints its figures and samples to standard output, in lines that start with its rank in brackets. No two of
+these lines are equal, so the oracle can tell a repeated line from a missing one.
+"""
+
+from __future__ import annotations
+
+import re
+import textwrap
+
+from tests.generated import snippets
+from tests.generated.choices import EPOCHS, STEPS, Program
+
+BATCH = 4
+FEATURES = 6
+_MODULES = (
+    "collections copy csv datetime glob gzip hashlib heapq itertools json logging os queue random shutil signal "
+    "sqlite3 subprocess sys threading time"
+)
+_HEAD = """
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import nn
+
+sys.path.append(os.path.abspath("../site-packages"))
+import faults
+
+SEED, EPOCHS, STEPS, BATCH = {seed}, {epochs}, {steps}, {batch}
+RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+DATA = "../data/train.csv"
+
+
+def report(text):
+    sys.stdout.write(f"[{{RANK}}] {{text}}\\n")
+    sys.stdout.flush()
+
+
+def make_batch(table, ids):
+    ids = torch.as_tensor(ids)
+    return ids, table[ids, :-1], table[ids, -1:]
+"""
+_ANY_RANK = """
+def on_any_rank(flag):
+    votes = torch.tensor(float(flag))
+    dist.all_reduce(votes)
+    return votes.item() > 0
+"""
+_STOP_CONDITIONS = {"deadline": "time.time() > $deadline", "stop_file": 'os.path.exists("STOP")'}
+
+
+def _lines(*blocks: str) -> str:
+    return "\n".join(textwrap.dedent(block).strip("\n").rstrip() for block in blocks if block.strip())
+
+
+def _under(header: str, *blocks: str) -> str:
+    """Return a compound statement, or nothing if its body is empty."""
+    body = _lines(*blocks)
+    return f"{header}\n{textwrap.indent(body, '    ')}" if body else ""
+
+
+def _fill(template: str, slots: dict[str, str]) -> str:
+    """Replace each ``<slot>``. One that stands alone on its line takes statements, at the same indentation."""
+    lines = []
+    for line in _lines(template).splitlines():
+        if alone := re.fullmatch(r"( *)<(\w+)>", line):
+            lines += textwrap.indent(_lines(slots[alone[2]]), alone[1]).splitlines()
+        else:
+            lines.append(re.sub(r"<(\w+)>", lambda slot: slots[slot[1]], line))
+    return "\n".join(lines)
+
+
+class _Writer:
+    """Combines the snippets of a program."""
+
+    def __init__(self, program: Program) -> None:
+        self.program = program
+        self.folder = snippets.FOLDERS[program["folder"]]
+        self.data = snippets.DATA[program["data"]]
+        self.state = snippets.STATES[program["state"]]
+        self.update = snippets.UPDATES[program["update"]]
+        self.outputs = [snippets.OUTPUTS[name] for name in program.outputs]
+        self.checkpoint = program["checkpoint"]
+        self.is_complete = self.checkpoint in ("complete", "numbered")
+        self.is_ddp = program["ranks"] != "1"
+        self.stop_condition = _STOP_CONDITIONS.get(program["fault"])
+        self.functions: dict[str, tuple[str, str]] = {}
+        """The parameters and the body of each function that uses the training's variables."""
+
+    def on_rank_0(self, *blocks: str) -> str:
+        return _under("if RANK == 0:", *blocks) if self.is_ddp else _lines(*blocks)
+
+    def if_ddp(self, code: str) -> str:
+        return code if self.is_ddp else ""
+
+    def on_any_rank(self, condition: str) -> str:
+        return f"on_any_rank({condition})" if self.is_ddp else condition
+
+    def call(self, name: str, parameters: str, body: str) -> str:
+        self.functions[name] = (parameters, body)
+        return f"${name}({parameters})"
+
+    def call_or_inline(self, name: str, parameters: str, body: str) -> str:
+        return body if self.program["structure"] in ("script", "main") else self.call(name, parameters, body)
+
+    def setup(self) -> str:
+        prepare = self.folder.setup
+        if self.checkpoint != "none" and self.program["folder"] not in ("exist_ok", "dated", "numbered"):
+            prepare = _under("if not found:", prepare)  # a program that resumes keeps its folder
+        if self.checkpoint == "on_signal":
+            self.functions["on_signal"] = ("number, frame", "$interrupted = True")
+        wrap = "nn.parallel.DistributedDataParallel($net)" if self.is_ddp else "$net"
+        return _lines(
+            self.if_ddp('dist.init_process_group("gloo")'),
+            '$deadline = float(os.environ.get("SLURM_JOB_END_TIME", "inf"))' * (self.program["fault"] == "deadline"),
+            "$should_stop = False" * bool(self.stop_condition),
+            "$interrupted = False\nsignal.signal(signal.SIGTERM, $on_signal)" * (self.checkpoint == "on_signal"),
+            'found = sorted(glob.glob(f"checkpoints/rank{RANK}*.pt"))' * (self.checkpoint != "none"),
+            self.name_folder(),
+            self.on_rank_0(prepare),
+            "torch.manual_seed(SEED)",
+            f"$net = nn.Sequential(nn.Linear({FEATURES}, 8), nn.Tanh(), nn.Dropout(0.1), nn.Linear(8, 1))",
+            f"$model = {wrap}",
+            self.update.setup,
+            "torch.manual_seed(SEED + 1 + RANK)\nrandom.seed(SEED + RANK)",
+            'everything = torch.from_numpy(np.loadtxt(DATA, delimiter=",", dtype="float32"))',
+            "$table = everything[: WORLD * STEPS * BATCH]\n$held_out = everything[-16:]",
+            self.data.setup,
+            self.state.setup,
+            '$step = 0\n$total = 0.0\n$best = float("inf")',
+            "$scale = 1.0" * (self.program["feedback"] == "each_epoch"),
+            self.on_rank_0(*(output.setup for output in self.outputs)),
+            self.load(),
+            self.if_ddp("dist.barrier()"),
+            'faults.point("setup")',
+        )
+
+    def name_folder(self) -> str:
+        if not self.folder.value:
+            return '$out = "out"'
+        if self.is_ddp:
+            return f"proposed = [{self.folder.value}]\ndist.broadcast_object_list(proposed)\n$out = proposed[0]"
+        return f"$out = {self.folder.value}"
+
+    def saved_parts(self) -> dict[str, snippets.Snippet]:
+        parts = {"schedule": self.update}
+        if self.is_complete:
+            parts |= {"data": self.data, "state": self.state}
+        return {name: snippet for name, snippet in parts.items() if snippet.load}
+
+    def save(self) -> str:
+        items = {
+            "model": "$net.state_dict()",
+            "optimizer": "$optimizer.state_dict()",
+            "epoch": "$step // STEPS",
+            "best": "$best",
+        }
+        items |= {name: snippet.save for name, snippet in self.saved_parts().items()}
+        if self.is_complete:
+            items |= {"torch": "torch.get_rng_state()", "random": "random.getstate()"}
+        write = 'torch.save(contents, f"checkpoints/new{RANK}")\n'
+        if self.checkpoint == "numbered":
+            write += _lines("""
+                os.replace(f"checkpoints/new{RANK}", f"checkpoints/rank{RANK}-{$step:04d}.pt")
+                for outdated in sorted(glob.glob(f"checkpoints/rank{RANK}*.pt"))[:-2]:
+                    os.remove(outdated)
+                """)
+        elif self.checkpoint == "complete":
+            write += 'os.replace(f"checkpoints/new{RANK}", f"checkpoints/rank{RANK}.pt")'
+        else:
+            write = 'torch.save(contents, f"checkpoints/rank{RANK}.pt")'
+        contents = _under("contents = {", *(f'"{name}": {value},' for name, value in items.items()))
+        body = _lines(contents, "}", 'os.makedirs("checkpoints", exist_ok=True)', write)
+        return self.call("save_checkpoint", "", body)
+
+    def load(self) -> str:
+        if self.checkpoint == "none":
+            return ""
+        rest = []
+        if self.is_complete:
+            if not self.data.value:
+                rest.append("for _ in range($step):\n    next($stream)")
+            if self.program["feedback"] == "each_epoch":
+                rest.append(self.rescale())
+            rest.append('torch.set_rng_state(saved["torch"])\nrandom.setstate(saved["random"])')
+        return _under(
+            "if found:",
+            """
+            saved = torch.load(found[-1], weights_only=False)
+            $net.load_state_dict(saved["model"])
+            $optimizer.load_state_dict(saved["optimizer"])
+            $step = saved["epoch"] * STEPS
+            $best = saved["best"]
+            """,
+            *(re.sub(r"\bpart\b", f'saved["{name}"]', part.load) for name, part in self.saved_parts().items()),
+            *rest,
+        )
+
+    def rescale(self) -> str:
+        return f"$scale = 1 + 0.1 * ({self.state.value})"
+
+    def step(self) -> str:
+        scaling = {"each_step": f"x = x * (1 + 0.1 * ({self.state.value}))", "each_epoch": "x = x * $scale", "none": ""}
+        body = _lines(
+            "ids, x, y = batch",
+            scaling[self.program["feedback"]],
+            self.update.step,
+            "$step += 1\nvalue = loss.item()\n$total += value",
+            self.state.step,
+            'report(f"step {$step} loss {value:.7f} samples {ids.tolist()}")',
+            self.on_rank_0(*(output.step for output in self.outputs)),
+            'faults.point("step", $step)',
+        )
+        code = self.call_or_inline("train_step", "batch", body)
+        if self.checkpoint == "on_signal":
+            leave = _under(f"if {self.on_any_rank('$interrupted')}:", self.save(), "sys.exit(0)")
+            return _lines(code, leave)
+        return code
+
+    def epoch(self) -> str:
+        body = _lines(
+            f"""
+            $net.eval()
+            with torch.no_grad():
+                predictions = $net($held_out[:, :-1])
+            $net.train()
+            score = F.mse_loss(predictions, $held_out[:, -1:]).item()
+            is_best = score < $best
+            $best = min($best, score)
+            statistic = {self.state.value}
+            report(f"epoch {{epoch}} loss {{$total / STEPS:.7f}} score {{score:.7f}} statistic {{statistic:.7f}}")
+            $total = 0.0
+            """,
+            self.update.epoch,
+            self.rescale() * (self.program["feedback"] == "each_epoch"),
+            self.on_rank_0(*(output.epoch for output in self.outputs[:2])),
+            'faults.point("outputs", $step)',
+            self.on_rank_0(*(output.epoch for output in self.outputs[2:])),
+        )
+        if self.is_complete or self.checkpoint == "incomplete":
+            body = _lines(body, self.if_ddp("dist.barrier()"), self.save(), self.if_ddp("dist.barrier()"))
+        return self.call_or_inline("end_epoch", "epoch", _lines(body, 'faults.point("epoch", $step)'))
+
+    def loop(self) -> str:
+        template = snippets.LOOPS[self.program["loop"]].step
+        slots = {
+            "step": self.step(),
+            "epoch": self.epoch(),
+            "begin": self.data.epoch,
+            "batches": self.data.value or "itertools.islice($stream, STEPS)",
+            "endless": "$stream",
+            "break": "",
+            "leave": "",
+        }
+        if self.data.value and "<endless>" in template:
+            epochs = _under("for epoch in itertools.count(first):", self.data.epoch, f"yield from {self.data.value}")
+            self.functions["repeat_epochs"] = ("first", epochs)
+            slots["endless"] = "$repeat_epochs($step // STEPS)"
+        if self.stop_condition:
+            slots["leave"] = "if $should_stop:\n    break"
+            slots["break"] = f"$should_stop = {self.on_any_rank(self.stop_condition)}\n{slots['leave']}"
+        code = _fill(template, slots)
+        if self.checkpoint == "on_exception":
+            return _lines(_under("try:", code), _under("except Exception:", self.save(), "raise"))
+        return code
+
+    def end(self) -> str:
+        finish = _lines(
+            self.save() if self.checkpoint in ("on_signal", "on_exception") else "",
+            self.on_rank_0('torch.save($net.state_dict(), f"{$out}/final.pt")'),
+            'faults.point("end", $step)',
+            self.on_rank_0(*(output.end for output in self.outputs)),
+            'weights = b"".join(weight.detach().numpy().tobytes() for weight in $net.parameters())',
+            'report(f"done after {$step} steps: best {$best:.7f} weights {hashlib.sha256(weights).hexdigest()[:16]}")',
+        )
+        if self.stop_condition:
+            pause = _lines(
+                'print("stopping early", file=sys.stderr)',
+                "" if self.is_complete or self.checkpoint == "none" else self.save(),
+                self.on_rank_0('os.remove("STOP")' * (self.program["fault"] == "stop_file")),
+            )
+            finish = _lines(_under("if $should_stop:", pause), _under("else:", finish))
+        return _lines(finish, self.if_ddp("dist.barrier()\ndist.destroy_process_group()"))
+
+    def definitions(self) -> list[str]:
+        structure = self.program["structure"]
+        keyword = "nonlocal" if structure in ("main", "closures") else "global"
+        functions = []
+        for name, (parameters, body) in self.functions.items():
+            assigned = ", ".join(sorted(set(re.findall(r"\$(\w+) \+?= ", body))))
+            if structure == "class":
+                functions.append(_under(f"def {name}({', '.join(filter(None, ['self', parameters]))}):", body))
+            else:
+                functions.append(_under(f"def {name}({parameters}):", assigned and f"{keyword} {assigned}", body))
+        return functions
+
+    def text(self) -> str:
+        setup = self.setup()
+        training = _lines(self.loop(), self.end())
+        functions = self.definitions()
+        structure = self.program["structure"]
+        if structure == "class":
+            methods = [_under("def __init__(self):", setup), *functions, _under("def fit(self):", training)]
+            body = [_under("class Trainer:", "\n\n".join(methods)), 'if __name__ == "__main__":\n    Trainer().fit()']
+        elif structure in ("main", "closures"):
+            main = _under("def main():", "\n\n".join([*functions, setup, training]))
+            body = [main, 'if __name__ == "__main__":\n    main()']
+        else:
+            body = [*functions, f"{setup}\n\n{training}"]
+
+        head = _HEAD.format(seed=self.program.seed, epochs=EPOCHS, steps=STEPS, batch=BATCH)
+        helpers = [_ANY_RANK * any("on_any_rank" in part for part in body), self.data.definitions]
+        parts = [head, *helpers, self.state.definitions, *body]
+        code = "\n\n\n".join(_lines(part) for part in parts if part)
+        code = code.replace("$", "self." if structure == "class" else "")
+        imports = [f"import {module}" for module in _MODULES.split() if re.search(rf"(?<![\w.]){module}\.", code)]
+        return "\n".join([*imports, code, ""])
+
+
+def source_of(program: Program) -> str:
+    """Return the text of ``train.py``."""
+    return _Writer(program).text()

@@ -1,0 +1,50 @@
+"""A few generated programs end like a run without lmres, and the verdict on real runs notices planted faults."""
+
+import pytest
+
+from tests.generated import oracle
+from tests.generated.case import CHECKPOINTS, describe
+from tests.generated.choices import draw
+from tests.generated.runner import Runner
+
+SEEDS = (0, 5)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
+    program = draw(seed)
+    result = Runner().run(program, tmp_path)
+    assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
+    assert any(not text.startswith("step 0 ") for text in result.resumes if text.startswith("step ")), result
+
+
+def test_a_real_difference_and_a_damaged_state_are_noticed(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.generated.case.source_of", lambda program: UNREPEATABLE)
+    choices = {"folder": "exist_ok", "ranks": "1", "fault": "kill", "point": "step", "directory": "yes"}
+    result = Runner().run(draw(0, choices | {"interval": "3"}), tmp_path)
+    assert result.outcome == "different"
+    assert [detail.partition(":")[0] for detail in result.details] == ["process.txt"]
+
+    directory = tmp_path / CHECKPOINTS
+    assert oracle.saved_step([directory]) == (50, directory)
+    for step in directory.glob("*/step-*"):
+        largest = max(step.iterdir(), key=lambda path: path.stat().st_size)
+        largest.write_bytes(bytes(largest.stat().st_size))
+    assert oracle.saved_step([directory]) is None
+
+
+UNREPEATABLE = """
+import os, sys, torch
+sys.path.append(os.path.abspath("../site-packages"))
+import faults
+
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(1, 51):
+    optimizer.zero_grad()
+    model(torch.ones(2)).backward()
+    optimizer.step()
+    faults.point("step", step)
+with open("process.txt", "w") as file:
+    file.write(str(os.getpid()))
+"""
