@@ -174,3 +174,11 @@ class UpdateDiffers(ResumeError):
 
 class NotExact(ResumeError):
     """The resumed run would differ from an uninterrupted run, which the policy forbids. End the run."""
+
+
+class Incomplete(ResumeError):
+    """The snapshot lacks a part of the training state. Use the program's own checkpoint, or else end the run."""
+
+
+class OtherData(ResumeError):
+    """A host that has joined since the snapshot has other training data. The snapshot is intact; replace the host."""

@@ -10,6 +10,7 @@ from typing import Literal
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 
 ResumeMode = Literal["auto", "env", "declared", "none"]
+Acceptance = Literal["equivalent", "exact", "any"]
 
 USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
 """A reason for a failed verification. After it, all ranks run their next setup with the user checkpoint hidden."""
@@ -64,7 +65,9 @@ class ResumeSettings:
     adapter: str | None = None
     """The user's framework adapter, as ``package.module:Class``."""
     exact_only: bool = False
-    """Whether to fail instead of continuing at the resume level ``state``."""
+    """Whether a snapshot of another world size is refused."""
+    accept: Acceptance = "equivalent"
+    """The policy's ``recovery.accept``."""
     direct: bool = False
     """Whether to restore the state at the first training forward pass, wherever the loop is, because seeking failed."""
     distrusts_log: bool = False

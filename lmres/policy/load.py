@@ -161,10 +161,10 @@ def unsupported_reason(policy: Policy) -> str | None:
             f"quorum.on_missing: {policy.quorum.on_missing!r} is not available with world: dynamic, where no replica"
             " counts as missing; remove the setting, and check manager.num_participants() in the training program"
         )
-    if policy.recovery.on_no_standby == "shrink" and policy.workers.resume == "exact":
+    if policy.recovery.on_no_standby == "shrink" and policy.recovery.accept == "exact":
         return (
-            "recovery.on_no_standby: 'shrink' is incompatible with workers.resume: exact, because a run cannot resume"
-            " exactly on fewer nodes; allowed: wait, fail"
+            "recovery.on_no_standby: 'shrink' is incompatible with recovery.accept: exact, because a run cannot"
+            " resume exactly on fewer nodes; allowed: wait, fail"
         )
     if policy.mode == "quorum" and policy.workers.resume == "declared":
         return (

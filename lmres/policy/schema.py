@@ -148,10 +148,10 @@ class Workers(Section):
     disable: tuple[Intervention, ...] = setting(
         (), "Optional interventions to turn off, by their names in the table of patches."
     )
-    resume: Literal["auto", "exact", "framework", "hop", "env", "declared", "fast_forward", "none"] = setting(
+    resume: Literal["auto", "framework", "hop", "env", "declared", "fast_forward", "none"] = setting(
         "auto",
-        "auto: seek to the saved position in the training loop; exact: the same, but end the run if the resume is not"
-        " exact (restart mode only); declared: the program starts its loop at LMRES_RESUME_STEP and registers its data"
+        "auto: seek to the saved position in the training loop; declared: the program starts its loop at"
+        " LMRES_RESUME_STEP and registers its data"
         " loader, and lmres does not touch its variables (restart mode only); env: the program starts its loop there,"
         " and its variables are restored as with auto; none: take no snapshots. The other values are aliases of auto.",
     )
@@ -316,6 +316,11 @@ class Detection(Section):
 class Recovery(Section):
     """How the run responds to failures."""
 
+    accept: Literal["equivalent", "exact", "any"] = setting(
+        "equivalent",
+        "Which differences a resume may have (restart mode only). equivalent: those that cannot bias the training;"
+        " exact: none; any: also an incomplete state, or a host with other data.",
+    )
     evidence_window_s: Seconds = setting(0.5, "How long to collect further fault reports before a recovery is planned.")
     node_strikes: Count = setting(2, "Number of worker crashes and hangs after which a standby replaces their node.")
     strikes_window_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
@@ -329,7 +334,7 @@ class Recovery(Section):
     on_no_standby: Literal["wait", "shrink", "fail"] = setting(
         "wait",
         "What to do when a node is lost and there is no standby: wait up to join_timeout, continue with fewer nodes,"
-        " or end the run. With elastic_min_nodes, wait means shrink, unless workers.resume is exact.",
+        " or end the run. With elastic_min_nodes, wait means shrink, unless recovery.accept is exact.",
     )
     grow: bool = setting(True, "Add standbys to a group that has shrunk, without losing a step.")
     grow_after_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(

@@ -187,7 +187,7 @@ class AgentOptions:
         if self.report_only:
             policy = replace(policy, detection=replace(policy.detection, action="report"))
 
-        can_resize = self.elastic_min_nodes is not None and policy.workers.resume != "exact"
+        can_resize = self.elastic_min_nodes is not None and policy.recovery.accept != "exact"
         if can_resize and policy.recovery.on_no_standby == "wait":
             policy = replace(policy, recovery=replace(policy.recovery, on_no_standby="shrink"))
 

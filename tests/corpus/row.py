@@ -14,8 +14,10 @@ LOST = 2
 WITH_HOST_BACKEND = {"FAKECUDA_BACKEND": "cpu:gloo,cuda:nccl"}
 """For programs whose libraries pass host tensors to collectives. The others get only NCCL on the simulated GPU."""
 
-Expected = Literal["exact", "bitwise", "state", "continues", "refused", "unprotected"]
+Expected = Literal["exact", "bitwise", "equivalent", "falls_back", "refused", "unprotected"]
 """From the best to the worst; README.md explains them."""
+REJECTIONS = ("Incomplete", "NotExact", "Unproved")
+"""The errors after which a run uses the program's own checkpoint, or ends with its state in files."""
 Way = Literal["recorded", "killed", "agents"]
 
 
@@ -33,7 +35,7 @@ class Row:
     ``hangs_on_device``: why the program never ends on the simulated GPU, even without lmres.
     ``offloads``: on the simulated GPU, it keeps parameters on the host by design.
     ``refuses_leftovers``: its restarted setup fails once, on what the killed worker has left.
-    ``unforeseeable``: why no warning can precede its level ``state``.
+    ``reason``: why its difference cannot bias the training, or why no warning can precede its fallback.
     """
 
     group: str
@@ -59,7 +61,7 @@ class Row:
     hangs_on_device: str = ""
     offloads: bool = False
     refuses_leftovers: bool = False
-    unforeseeable: str = ""
+    reason: str = ""
 
     @property
     def name(self) -> str:
@@ -98,7 +100,7 @@ class Attempt:
 
     def is_right(self, expected: Expected) -> bool:
         if self.level == "refused":
-            return expected == "refused"
+            return expected == "refused" or (expected == "falls_back" and self.reason.startswith(REJECTIONS))
         if self.level == "unprotected":
             return expected == "unprotected" and self.is_bitwise
         if self.alarms:
@@ -107,15 +109,15 @@ class Attempt:
             return self.is_newer
         if self.level not in ("exact", "state"):
             return False
-        if expected in ("exact", "bitwise"):
+        if expected != "equivalent":
             is_clean = self.is_bitwise and self.steps == self.clean_steps and not self.effects
-            return is_clean and expected in (self.level, "bitwise")
-        return expected == "continues" or self.is_bitwise or self.level == "state"
+            return is_clean and expected in (self.level, "bitwise", "falls_back")
+        return self.is_bitwise or self.level == "state"
 
     @property
     def is_surprise(self) -> bool:
-        """Whether the level is ``state`` although lmres has not warned of it."""
-        return self.level == "state" and self.warning == ""
+        """Whether lmres has refused the snapshot without an earlier warning."""
+        return self.level == "refused" and self.warning == ""
 
     def details(self) -> str:
         lines = [f"{self.where}: {self.level} {self.reason}".rstrip()]
@@ -143,7 +145,7 @@ class Result:
 
     @property
     def wrong(self) -> list[Attempt]:
-        must_warn = self.row.expected == "state" and not self.row.unforeseeable
+        must_warn = self.row.expected == "falls_back" and not self.row.reason
         return [
             each for each in self.attempts if not each.is_right(self.row.expected) or (must_warn and each.is_surprise)
         ]

@@ -47,7 +47,8 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
     return each(group, program, variants, **usual | columns)
 
 
-OTHER_SETUP = {"expected": "state", "unforeseeable": "the next process is set up differently"}
+OTHER_SETUP = {"expected": "falls_back", "reason": "the next process is set up differently"}
+BY_RESTARTS = {"expected": "equivalent", "reason": "the program computes a setting from its number of restarts"}
 PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_environment odd_file odd_library
     odd_pending odd_rows odd_setting"""
 
@@ -66,7 +67,7 @@ SMALL = [
     *small("faulty.py", "--steps 16, --steps 24 --own own.pt"),
     *small("stumbles.py", ranks=2),
     *small("spikes.py", "16", ranks=2),
-    *small("other_way.py", **OTHER_SETUP),
+    *small("other_way.py", **BY_RESTARTS),
     *small("zero_grad.py", "before, after, end, zeros, never"),
     *small("no_sync.py", ranks=2),
     *small("no_sync.py", ranks=3),
@@ -98,9 +99,8 @@ SMALL = [
     *small("snapshot.py"),
     *small("checkpoints.py", "epochs 0, epochs 1, steps 0, steps 1, ahead 0, place 0", varies=["*/last.pt"]),
     *small("first_rank.py", ranks=2),
-    *small("keeps.py", "averages, cached, deep, features, inference, rows"),
+    *small("keeps.py", "averages, cached, deep, features, inference, rows, table"),
     *small("keeps.py", "made", **OTHER_SETUP),
-    *small("keeps.py", "table", expected="state"),
     *small("redirected.py", ranks=2),
     *small("folds.py"),
     *small("shadows.py"),
@@ -111,12 +111,14 @@ SMALL = [
     *small("changes.py", """, --schedule cosine, --schedule onecycle, --schedule table, --compiled, --saves full,
         --saves half, --saves weights"""),
     *small("pretrained.py"),
-    *small("stops.py", "one_read_more, one_read_less"),
-    *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, memory", **OTHER_SETUP),
-    *small("stops.py", "loss_scale", steps=range(5, 11), **OTHER_SETUP),  # it differs in step 5
-    *small("stops.py", "rank", ranks=2, **OTHER_SETUP),
-    *small("stops.py", "later", steps=(8,), expected="continues"),
-    *small("stops.py", "bad_batch", steps=(8,), **OTHER_SETUP, settings={"on_nonfinite": "report"}),
+    *small("stops.py", "one_read_more, one_read_less, counter, entropy, memory, draws, batch"),
+    *small("stops.py", "text, tensor", steps=range(3, 13)),  # they store their number of restarts in step 3
+    *small("stops.py", "optimizer", **OTHER_SETUP),
+    *small("stops.py", "loss_scale", steps=range(5, 11)),  # it differs in step 5
+    *small("stops.py", "rank", ranks=2),
+    *small("stops.py", "later", steps=(8,)),
+    *small("stops.py", "bad_batch", steps=(8,), settings={"on_nonfinite": "report"}, expected="equivalent",
+        reason="the repeated step reads the batch without the NaN"),
     *small("stops.py", "shape, shorter, hidden_now, hidden_later", steps=(8,), expected="refused"),
     *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),
@@ -125,10 +127,9 @@ SMALL = [
         expected="bitwise"),
     *small("hidden_position.py", "step-{}/state, step-{}/model/state, state-{}", env={"BEGIN": "0"}),
     *small("persistent.py", "generated, listed, table", first=(5,)),
-    *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
-    *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
-    *small("unrestorable.py", "extra_state, thread, archive, map", expected="state"),
-    *small("unrestorable.py", "stream, generator", expected="state", again={"KIT_KEEPS_HASHES": "1"}),
+    *small("drawing_stream.py", "0 0.1, 20 0, 20 0.1", steps=range(1, 41)),
+    *small("unrestorable.py", "extra_state, thread, archive, map", expected="falls_back"),
+    *small("unrestorable.py", "stream, generator", expected="falls_back", again={"KIT_KEEPS_HASHES": "1"}),
     *small("forkserver_loader.py", "map, stream persistent", steps=(100, 180), first=(180,)),
     *streams("""map 2 999, map 1 16, map 2 30 persistent, stream 0 999, stream 0 11, stream 0 60,
         stream 2 35, stream 2 30 persistent, stream 0 999 named, padded 1 999, sticky 0 130,
@@ -137,11 +138,11 @@ SMALL = [
     *hops("workers.py", ", --persistent"),
     *hops("stream.py", ", --workers"),
     *hops("odd_rank.py", ranks=2),
-    *hops("odd_edited.py", old="state", unforeseeable="other code, and no later step to compare it by"),
+    *hops("odd_edited.py", old="bitwise"),
     *hops("odd_once.py", true_alarms=["suggests a change in the data"]),
     *hops("odd_hole.py"),
     *hops("odd_shown.py"),
-    *hops("odd_thread.py", old="state", expected="state"),
+    *hops("odd_thread.py"),
     *(row for name in PLAIN_HOPS.split() for row in hops(f"{name}.py")),
 ]
 
@@ -188,8 +189,8 @@ EFFECTS = [
     *own("effects", "bucket.py", "file, buffer", server="s3"),
 ]
 
-BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills": (), "again": {"KIT_KEEPS_HASHES": "1"},
-    "unforeseeable": "its seed comes from the clock"}
+BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "equivalent", "kills": (),
+    "again": {"KIT_KEEPS_HASHES": "1"}, "reason": "other random numbers: its seed comes from the clock"}
 """Their data differ after a restart, so lmres may need a second attempt to learn that no resume repeats them."""
 BUILT = [
     *own("built", "once.py", """hooks, hooks epochs, prunes, parametrizes epochs, recomputes, casts, clips epochs,

@@ -271,7 +271,7 @@ class DeclaredResumer(ResumeListener):
                 f" second time on the restored weights. {START_ADVICE}"
             )
         if not knows_step:
-            self._findings.differences.append(f"{UNREAD_STEP}, so it may train {self._step} steps too many")
+            self._findings.unverified.append(f"{UNREAD_STEP}, so it may train {self._step} steps too many")
         elif repeats_first_batch:
             self._findings.unverified.append(f"the program begins with its first batch again: {_ADD_STATE_ADVICE}")
 
@@ -318,7 +318,7 @@ class DeclaredResumer(ResumeListener):
                 hook()
         for restore_rng in rng_restorers:
             restore_rng()
-        self._findings.differences += incompatibilities(engine.objects.roots, "exactness")
+        self._findings.unverified += incompatibilities(engine.objects.roots, "exactness")
         if engine.refusal_reason:
             self._findings.differences.append(engine.refusal_reason)
 
@@ -385,12 +385,12 @@ class DeclaredResumer(ResumeListener):
             )
         if changed:
             overridden = f"the restored state overrides these new settings: {join_findings(changed)}"
-            findings.differences.append(overridden)
+            findings.equivalences.append(overridden)
             if ranks.env_rank() == 0:
                 write_log_line(f"lmres: {overridden}. To change one, assign it in the training loop")
 
         if self._resharding is not None:
-            findings.differences.append(
+            findings.equivalences.append(
                 f"{self._resharding.change_text}, so the global batch and the data order may differ"
             )
             if ranks.env_rank() == 0:

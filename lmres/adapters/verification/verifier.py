@@ -3,27 +3,25 @@
 The restore collects findings. Then the repeated steps are compared with their first execution (``comparison``).
 
 =================== ========================================== ====================================================
-finding             example                                    consequence
+finding             example                                    consequence under ``recovery.accept: equivalent``
 =================== ========================================== ====================================================
 fault               a hook is missing                          the attempt fails before its first step
-difference          a new setting; an unrestored variable      the level is ``state``
+difference          an unrestored variable                     the snapshot is incomplete, and is not used
+equivalence         a new setting; another number of ranks     the level is ``state``
 possible difference the setup computed a different value       ``state``, unless one repeated step matches
-host difference     a new host has another list of files       ``state``, unless two steps match bit for bit
-other first batch   a new host has other samples               ``state``, if a rank that stayed has the same one
 unverified          the loop created an opaque object          ``state``, unless two repeated steps match
 environment change  edited source; another type of processor   none, but repeated steps may deviate
 =================== ========================================== ====================================================
 
 A finding about data needs two matching steps, because the snapshot may contain the batch of the first step.
 
-If a repeated step deviates and no finding explains that, the attempt fails and the next attempt uses a fallback. These
-exceptions lower the level to ``state`` instead, because a resume from an ordinary checkpoint would deviate too:
+If a repeated step deviates, the attempt fails and the next attempt uses a fallback. The exceptions are the causes that
+cannot bias the training: a change by the user, a value that the setup computes anew, and a program or a data source
+that is random by itself, as two attempts with different results show. ``host_data`` decides whether a new host has
+other data, and must be replaced.
 
-- The program is nondeterministic, or its data order differs with every strategy.
-- A rank has moved to another host, where its data may differ. It has no hashes there, so the other ranks only see that
-  the parameters deviate. A finding about the new host explains that at once. Without one, the host is blamed only in
-  the last attempt, when the other strategies have deviated too and the planner has replaced hosts with other software.
-  It is not blamed if a rank that has stayed has another batch, or another loss in the first repeated step.
+``recovery.accept: exact`` ends the run instead of any lower level. ``any`` continues after a difference, after any
+deviation of the data that no other attempt could avoid, and on a host with other data.
 
 The steps after ``lmres update`` are expected to differ, and are not compared. With ``--same`` they must all match.
 """
@@ -44,8 +42,9 @@ from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.verification import ranks, step_hashes
+from lmres.adapters.verification import host_data, ranks, step_hashes
 from lmres.adapters.verification.comparison import MIN_MATCHING_STEPS, ComparedStep, StepComparison
+from lmres.adapters.verification.host_data import DataReport
 from lmres.adapters.verification.ranks import encode_flag
 from lmres.adapters.verification.step_hashes import (
     REREAD_DATA,
@@ -56,8 +55,8 @@ from lmres.adapters.verification.step_hashes import (
     resolve_hash,
 )
 from lmres.adapters.verification.stored_findings import upgrade_finding
-from lmres.errors import NotExact, ResumeError, Unproved, UpdateDiffers
-from lmres.link.settings import ResumeSettings
+from lmres.errors import Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
+from lmres.link.settings import Acceptance, ResumeSettings
 from lmres.system.log_output import write_log_line
 
 MAX_SHOWN_FINDINGS = 6
@@ -76,9 +75,11 @@ _NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
 """Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
 _OTHER_FIRST_BATCH = "its first batch differs: check that both hosts have the same data"
 _UNCOMPARED_BATCH = "its batch of that step cannot be compared: check that both hosts have the same data"
-_NOT_EXACT_ADVICE = (
-    "Set workers.resume: auto to continue anyway, or set it to declared and start the loop at LMRES_RESUME_STEP"
+_NOT_EXACT_ADVICE = "To continue anyway, set recovery.accept: any"
+_INCOMPLETE_ADVICE = (
+    "Register such state with lmres.session().add_state(NAME, OBJECT). To continue without it, set recovery.accept: any"
 )
+_OTHER_DATA_ADVICE = "If each host has its own data by design, set recovery.accept: any"
 
 
 class MinorFinding(str):
@@ -91,6 +92,7 @@ class ResumeFindings:
 
     faults: list[str] = field(default_factory=list)
     differences: list[str] = field(default_factory=list)
+    equivalences: list[str] = field(default_factory=list)
     possible_differences: list[str] = field(default_factory=list)
     unverified: list[str] = field(default_factory=list)
     environment_changes: list[str] = field(default_factory=list)
@@ -101,11 +103,27 @@ class ResumeFindings:
     host_change: str = ""
     """A clause that names this rank and its hosts, if the snapshot was taken on another host."""
     host_differences: list[str] = field(default_factory=list)
-    """The data in which the setup on the new host differs."""
+    """The objects in which the setup on the new host differs."""
+    data: DataReport = field(default_factory=DataReport)
+    """Which of the large objects of this rank's setup differ from those of the captured process."""
     has_same_first_batch: bool | None = None
     """Whether the warm-up iteration had the run's first batch. None if unknown."""
     machine_change: str = ""
     """How the processor or the libraries of the new host differ."""
+    is_edited: bool = False
+    """Whether the user has changed the source or a setting since the snapshot."""
+    user_checkpoint_step: int = 0
+    """The step of the user checkpoint that the setup has loaded, or 0."""
+
+    @property
+    def misfits(self) -> list[str]:
+        """The list for state that does not fit the program. After an edit, that is a change which the user has made."""
+        return self.equivalences if self.is_edited else self.differences
+
+    @property
+    def has_random_data(self) -> bool:
+        """Whether the run's first batch has changed without any other cause, so that each start has other batches."""
+        return self.has_same_first_batch is False and not (self.host_change or self.user_checkpoint_step)
 
 
 class _Vote(NamedTuple):
@@ -115,12 +133,14 @@ class _Vote(NamedTuple):
     ``ResumeFindings``, and the last six encode flags of ``ComparedStep``.
 
     Attributes:
+        differences: The differences and the equivalences.
         deviation: How the step differs from its first execution.
         host_differences: Names a rank that has moved, and the data that differs on its new host.
         other_first_batch: Names a rank that has moved, and whose first batch differs there.
         repeats_first_batch: Non-empty if a rank that has stayed had its first batch again. Otherwise the program may
             begin differently at each start, and ``other_first_batch`` says nothing about a host.
         host_change: Names a rank that has moved, as the possible cause of a deviation.
+        moved_data, stayed_data, redrawn_data, unchanged_data: See ``DataReport.encode``.
         explained: Non-empty if a deviation has a known cause, and so does not fail the attempt.
     """
 
@@ -132,6 +152,10 @@ class _Vote(NamedTuple):
     other_first_batch: str
     repeats_first_batch: str
     host_change: str
+    moved_data: str
+    stayed_data: str
+    redrawn_data: str
+    unchanged_data: str
     explained: str
     is_equal: str
     has_same_bits: str
@@ -189,8 +213,8 @@ class ResumeVerifier:
         self.findings = ResumeFindings()
         self.is_local_only = False
         """Whether this rank decides alone, because the other ranks have not restarted, as in quorum mode."""
-        self._is_strict = settings.exact_only
-        """Whether the run must fail rather than continue at a level below ``exact``."""
+        self.accept: Acceptance = settings.accept
+        """Which differences this resume may have. An update and a snapshot of an old format accept more."""
         self._engine = engine
         self._hashes = hashes
         self._settings = settings
@@ -225,16 +249,14 @@ class ResumeVerifier:
         """Decide without the other ranks, which have not restarted."""
         self.is_local_only = True
 
-    def allow_lower_level(self) -> None:
-        """Continue at the level ``state`` although the policy asks for ``exact``."""
-        self._is_strict = False
-
     def record_updated_settings(self, settings: Sequence[str]) -> None:
-        """Name the settings of an update as differences. The user asked for them, so a strict policy allows them."""
-        if settings:
-            self.allow_lower_level()
+        """Name the settings of an update. The user has asked for them, so every policy accepts them."""
+        if self._settings.may_lose_state:
+            self.accept = "any"
+        elif settings and self.accept == "exact":
+            self.accept = "equivalent"
         if not self._settings.must_repeat_results:
-            self.findings.differences.extend(settings)
+            self.findings.equivalences.extend(settings)
 
     def call_after_step(self, callback: Callable[[], None]) -> None:
         """Schedule a callback to run once, after the next step."""
@@ -263,8 +285,8 @@ class ResumeVerifier:
         self._last_sample = (step, sample)
         self._comparison.begin(step, resolve_hash(sample))
         self._hashes.hash_steps_after(step)
-        if self._is_strict and self.findings.differences and not self.findings.faults:
-            self._downgrade(self.findings.differences)
+        if not self.findings.faults:
+            self._require_accepted([*self.findings.differences, *self.findings.equivalences])
 
     def report_user_checkpoint(self, step: int, snapshot_step: int, problem: str = "") -> None:
         """Report the level ``own_checkpoint`` after the next step.
@@ -330,13 +352,24 @@ class ResumeVerifier:
         self._cpu_losses = []
 
         if self._verification is not None:
-            self._verification.last_result = self._comparison.compare(step, hashes, self._batches)
-            if self._verification.last_result.has_different_batch:
+            result = self._comparison.compare(step, hashes, self._batches)
+            if result.has_different_batch:
                 self._engine.learned.pop(REREAD_DATA, None)  # if the data was reread, that did not help
+                result = result._replace(is_nondeterministic=self._is_third_batch(step, self._verification))
+            self._verification.last_result = result
 
         self._batches.clear()
         for kind, value in hashes.items():
             self._store_hash(kind, step, value)
+
+    def _is_third_batch(self, step: int, verification: _Verification) -> bool:
+        """Record a deviating batch. Return whether the last attempt has read the data alike, and got yet another."""
+        hints = self._hashes.retry_hints
+        method = [verification.can_reread_data, self._settings.hides_own_checkpoints]
+        batch = [step, resolve_hash(self._batches[-1]) if self._batches else 0]
+        last_method, last_batch = hints.previous.get("batch", (None, None))
+        hints.record(batch=[method, batch])
+        return bool(method == last_method and batch != last_batch)
 
     def _store_hash(self, kind: HashKind, step: int, value: HashValue) -> None:
         """Store a hash, except during a verification. An unverified step must not be another attempt's reference."""
@@ -346,10 +379,12 @@ class ResumeVerifier:
     # -- the resume level ----------------------------------------------------------------------------------------------
 
     def record_difference(self, reason: str) -> None:
-        """Record a difference at any time, and lower the resume level if ``exact`` was already reported."""
+        """Record a difference at any time, and act on it if the restore is over."""
         self.findings.differences.append(reason)
         if self._level == "exact":
             self._downgrade([reason])
+        elif self._level is not None or self.is_verifying:
+            self._require_accepted([reason])
 
     def after_step(self, *, votes: bool = True) -> None:
         """Vote on the step if a verification is running, then run the pending callbacks. Call this after each step.
@@ -370,21 +405,25 @@ class ResumeVerifier:
         unverified = self._unverified_findings()
         findings = self.findings
         outcome = verification.last_result
-        data_may_differ = outcome.has_different_batch or any(
-            not finding.startswith(_NON_DATA_FINDINGS) for finding in unverified
-        )
         causes = [] if self._settings.failures else findings.data_mismatch_causes
         can_retry_data = verification.can_reread_data or bool(causes)
+        if self.accept == "any":
+            data_may_differ = outcome.has_different_batch or any(
+                not finding.startswith(_NON_DATA_FINDINGS) for finding in unverified
+            )
+        else:
+            data_may_differ = outcome.has_different_batch and findings.has_random_data
         is_explained = (
-            bool(findings.environment_changes or findings.deviation_advice)
+            bool(findings.environment_changes)
+            or (self.accept == "any" and bool(findings.deviation_advice))
             or (data_may_differ and not can_retry_data)
             or self.is_local_only
             or NONDETERMINISTIC in self._engine.learned
         )
 
         differences = ""
-        if findings.differences:
-            differences = join_findings([*findings.differences, *unverified, *findings.possible_differences])
+        if certain := [*findings.differences, *findings.equivalences]:
+            differences = join_findings([*certain, *unverified, *findings.possible_differences])
         deviation = ""
         if outcome.deviation:
             deviation = join_findings([outcome.deviation, *causes, *filter(None, [findings.deviation_advice])])
@@ -398,6 +437,7 @@ class ResumeVerifier:
             other_first_batch=self._on_new_host(_OTHER_FIRST_BATCH if findings.has_same_first_batch is False else ""),
             repeats_first_batch=encode_flag(bool(findings.has_same_first_batch) and not findings.host_change),
             host_change=self._on_new_host(findings.machine_change or _UNCOMPARED_BATCH),
+            **findings.data.encode(findings.host_change),
             explained=NONDETERMINISTIC if outcome.is_nondeterministic else encode_flag(is_explained),
             is_equal=encode_flag(outcome.is_equal),
             has_same_bits=encode_flag(outcome.has_same_bits),
@@ -464,6 +504,8 @@ class ResumeVerifier:
         verified_strategy, _ = learned.get(VERIFIED_STRATEGY, ("", ()))
         if self._settings.must_repeat_results:
             self._require_same_results(verification, vote)
+        if self.accept != "any":
+            self._require_same_data(vote)
         if vote.deviation:
             self._require_explanation(vote)
         if vote.explained == NONDETERMINISTIC:
@@ -502,13 +544,30 @@ class ResumeVerifier:
             self._reporter.report_verified(reported_strategy, step, verification.equal_steps if is_verified else 0)
             self._comparison.reset()
 
+    def _require_same_data(self, vote: _Vote) -> None:
+        """Fail if a rank reads other data than before, and neither the user nor the program's chance is the cause."""
+        evidence = host_data.blame_host(vote.moved_data, vote.stayed_data, vote.unchanged_data)
+        is_random = vote.explained == NONDETERMINISTIC or NONDETERMINISTIC in self._engine.learned
+        is_unexplained = bool(vote.deviation) and not (vote.differences or vote.explained)
+        if not (evidence or is_random) and (vote.has_other_data or (is_unexplained and self._is_host_suspect(vote))):
+            evidence = join_findings(list(filter(None, [vote.host_evidence or vote.suspected_host, vote.deviation])))
+        if evidence:
+            self._fail(OtherData(f"{evidence}. {_OTHER_DATA_ADVICE}"))
+
+        if vote.deviation and vote.redrawn_data and not vote.differences:  # for example, another validation split
+            reason = f"the setup has computed other data ({vote.redrawn_data}), and {vote.deviation}"
+            self._fail(NotExact(f"{reason}. Give that computation a fixed seed. {_NOT_EXACT_ADVICE}"))
+
+    def _is_host_suspect(self, vote: _Vote) -> bool:
+        """Return whether a new host explains a deviation. Without evidence, the other strategies are tried first."""
+        # Only a rank that has stayed can see another batch, which no new host explains.
+        if vote.host_evidence and not vote.has_different_batch:
+            return True
+        return self._settings.failures >= FAILURES_BEFORE_LAST_ATTEMPT and bool(vote.suspected_host)
+
     def _require_explanation(self, vote: _Vote) -> None:
         """Fail the attempt unless something other than the resume explains the deviation of a step."""
-        # Only a rank that has stayed can see another batch, which no new host explains.
-        is_host_suspect = bool(vote.host_evidence) and not vote.has_different_batch
-        if self._settings.failures >= FAILURES_BEFORE_LAST_ATTEMPT and vote.suspected_host:
-            is_host_suspect = True
-        if vote.differences or vote.possible_differences or vote.explained or is_host_suspect:
+        if vote.differences or vote.possible_differences or vote.explained or self._is_host_suspect(vote):
             return
 
         details = vote.deviation
@@ -516,6 +575,12 @@ class ResumeVerifier:
             self._hashes.retry_hints.record(other_data=True)  # so that this rank rereads its data too
         elif vote.suspected_host:
             details += f"; {vote.suspected_host}"
+        if vote.unverified:
+            details += f"; {vote.unverified}"
+        lacks_state = vote.has_different_batch or self.findings.deviation_advice
+        if lacks_state and self._settings.failures >= FAILURES_BEFORE_LAST_ATTEMPT:
+            self.findings.differences.append(details)
+            self._require_accepted([details])
         self._fail(Unproved(f"the resumed training diverged from the original run: {details}"))
 
     def _require_same_results(self, verification: _Verification, vote: _Vote) -> None:
@@ -527,12 +592,23 @@ class ResumeVerifier:
         if not (vote.has_next or vote.is_equal or verification.equal_steps):
             self._fail(UpdateDiffers("no repeated step could be compared with the old code's; update without --same"))
 
+    def _require_accepted(self, reasons: Sequence[str]) -> None:
+        """Fail unless the policy accepts the level ``state`` for these reasons, and the findings so far."""
+        if self.accept == "exact" and reasons:
+            self._fail(NotExact(f"the run would not continue exactly: {join_findings(reasons)}. {_NOT_EXACT_ADVICE}"))
+        if self.accept == "any" or not self.findings.differences:
+            return
+        # All that a new job has loaded may be pretrained weights, from which it would begin the training again.
+        may_fall_back = self.findings.user_checkpoint_step or not self._settings.is_new_job
+        error_class = Incomplete if may_fall_back else NotExact
+        missing = join_findings(self.findings.differences)
+        self._fail(error_class(f"the snapshot is incomplete: {missing}. {_INCOMPLETE_ADVICE}"))
+
     def _downgrade(self, reasons: Sequence[str], verified: str = "none") -> None:
-        """Lower the resume level to ``state``, or fail the run if the policy requires ``exact``."""
+        """Lower the resume level to ``state``, or fail if the policy does not accept that."""
         self._comparison.reset()
         self._engine.learned.pop(VERIFIED_STRATEGY, None)
-        if self._is_strict:
-            self._fail(NotExact(f"the run would not continue exactly: {join_findings(reasons)}. {_NOT_EXACT_ADVICE}"))
+        self._require_accepted(reasons)
         if reasons:
             self._level = "state"
             self._reporter.report_resume_level(

@@ -84,8 +84,8 @@ class ReplicaEngine:
             if encoded_settings is not None:
                 decoded = ResumeSettings.decode(encoded_settings)
                 vault, self.stored_snapshot = open_vault(decoded, rank, self.reporter)
-                # An exact resume cannot be required, because the batches of an absent replica are never trained on.
-                settings = replace(decoded, exact_only=False, steps_made=0)
+                # The other replicas train on, so a replica can neither end the run nor use its own checkpoint.
+                settings = replace(decoded, accept="any", steps_made=0)
         except StateError as error:  # the next plan falls back to an older snapshot
             fail_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:

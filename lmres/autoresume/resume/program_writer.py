@@ -36,7 +36,7 @@ from lmres.autoresume.program.loaders.passes import LoaderPosition
 from lmres.autoresume.program.loaders.sources import SourceCount, are_threads_idle
 from lmres.autoresume.program.outputs import bars, places
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
-from lmres.autoresume.resume import archives, loop_position, restore
+from lmres.autoresume.resume import archives, loop_position, restore, setup_data
 from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.cross_rank import CrossRankRules
 from lmres.autoresume.resume.placeholders import PLACEHOLDER
@@ -204,11 +204,9 @@ class ProgramWriter(VariableWriter):
 
     def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[compare.VariableDifference]:
         """Log and return how a new job differs. ``own_paths`` are user checkpoints of this run, and so no data."""
-        modules = (obj for obj in self._setup_walk.objects if issubclass(type(obj), torch.nn.Module))
-        parameter_names = {name for module in modules for name in module._parameters}
         data_changes = [
             diff
-            for diff in self._changes.data_changes(self.setup_differences, job_began_s, parameter_names)
+            for diff in self._changes.data_changes(self.setup_differences, job_began_s, self._parameter_names())
             if type(diff.live) is not str or os.path.abspath(diff.live) not in own_paths  # noqa: PTH100
         ]
         self._data_changes = data_changes
@@ -223,6 +221,10 @@ class ProgramWriter(VariableWriter):
             return ()
         differences = [*data_changes, *self._changes.select(self.setup_differences, "setting")]
         return differences or self._changes.changed_arguments
+
+    def _parameter_names(self) -> set[str]:
+        modules = (obj for obj in self._setup_walk.objects if issubclass(type(obj), torch.nn.Module))
+        return {name for module in modules for name in module._parameters}
 
     @property
     def warmup_consumes_source(self) -> bool:
@@ -506,7 +508,8 @@ class ProgramWriter(VariableWriter):
             if is_estimated:
                 findings.unverified.append(f"the position of {name} is estimated")
             if not user_checkpoint_step and sources.first_batch_differs(source, saved):
-                findings.unverified.append(f"the data order differs: {name} has begun with another batch")
+                other_order = findings.unverified if findings.host_change else findings.equivalences  # it is random
+                other_order.append(f"the data order differs: {name} has begun with another batch")
 
             problem, caveat = sources.skip_items(source, count, name, on_progress)
             if problem:
@@ -657,6 +660,9 @@ class ProgramWriter(VariableWriter):
             self._check_sources(walk, matches)
         if move_iterators and not self._has_read_resume_step and self._changes.edit is None:
             self._check_settings(differences)
+        if self._changes.is_new_job or not self._findings.is_edited:
+            data_changes = self._changes.data_changes(differences, 0, self._parameter_names())
+            self._findings.data = setup_data.report(captured, self._contents.list_orders, data_changes, self._changes)
         self._check_loaders()
         self._check_variables(differences, move_iterators=move_iterators)
 
@@ -699,9 +705,9 @@ class ProgramWriter(VariableWriter):
 
         edited = changes.edited_values(differences)
         other_data = [diff for diff in self._data_changes if type(diff.live) is str and _has_contents(diff.live)]
-        self._findings.differences.extend(map(str, [*edited, *other_data] or changes.changed_arguments))
+        self._findings.equivalences.extend(map(str, [*edited, *other_data] or changes.changed_arguments))
         if self._findings.host_change and changes.new_inputs is None and edited:  # the user has changed nothing
-            self._findings.differences.append(self._findings.host_change)
+            self._findings.equivalences.append(self._findings.host_change)
         others = changes.other_values(differences)
         if others:
             self._findings.environment_changes.append("values")
@@ -727,7 +733,16 @@ class ProgramWriter(VariableWriter):
         certain = [
             problem for problem in mover.differences if problem != READ_BY_OTHER_THREAD or not self.has_reread_data
         ]
-        findings.differences[:0] = certain
+        is_random = findings.has_same_first_batch is not True
+        lost = [problem for problem in certain if not ("returned different samples" in problem and is_random)]
+        findings.equivalences.extend(problem for problem in certain if problem not in lost)
+        if READ_BY_OTHER_THREAD in lost:
+            findings.differences.insert(0, READ_BY_OTHER_THREAD)
+        elif lost and mover.has_loaded_state and not (self._reread_all_data or findings.is_edited):
+            self._contents.passes.report_load_error()  # so that the next attempt rereads the data
+            findings.faults += [*lost, USER_CHECKPOINT_MOVED_DATA] if mover.has_user_checkpoint else lost
+        else:
+            findings.misfits[:0] = lost
         findings.faults.extend(mover.faults)
         findings.unverified.extend(mover.warnings)
         findings.unverified.extend(problem for problem in mover.differences if problem not in certain)
@@ -750,10 +765,10 @@ class ProgramWriter(VariableWriter):
         )
         unrestored = [diff for diff in changed if not self._is_renamed(diff)]
         if unrestored:
-            findings.differences.extend(
-                _as_finding(diff) for diff in unrestored if diff.live != _PLACEHOLDER_DESCRIPTION
-            )
-            findings.differences.extend(self._writer.problems)
+            for diff in unrestored:
+                if diff.live != _PLACEHOLDER_DESCRIPTION:
+                    (findings.differences if diff.is_unreadable else findings.misfits).append(_as_finding(diff))
+            findings.misfits.extend(self._writer.problems)
 
         # Snapshots before format 12 do not say which iteration has created an object, so no attempt could do better.
         can_rebuild = SETUP_DEPTH_KEY in notes.learned and move_iterators and not notes.unsought

@@ -1,7 +1,7 @@
 """Restore a snapshot into a program that has reached the restore point, and check the result.
 
-Only the models are essential. If another part fails, it is named in the verifier's findings, and the resume level is no
-longer ``exact``.
+If a part other than the models fails, it is named in the verifier's findings, and the policy decides whether the run
+may continue.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ from lmres.autoresume.snapshots import stop_cause
 from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.autoresume.variables.scopes import scopes
-from lmres.errors import ResumeError
+from lmres.errors import ReshardRefused, ResumeError
 from lmres.system.log_output import write_log_line
+
+LOOP_NOT_FOUND = "the training loop was not found, so the state was restored at the first forward pass"
 
 
 class RestorePoint:
@@ -131,6 +133,7 @@ class RestorePoint:
         self.save_stop_flags(frame)
         device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
 
+        findings.has_same_first_batch = attempt.contents.first_batch.is_unchanged()
         problems: list[str] = []
         written = self._write_variables(frame, arguments, move_iterators=move_iterators)
         targets = self.restore_models(written, problems, search_heap=True)
@@ -139,7 +142,7 @@ class RestorePoint:
             if problem.startswith(PARTIAL_RESTORE):
                 findings.unverified.append(problem)
             else:
-                findings.differences.append(problem)
+                findings.misfits.append(problem)
 
         with rng.preserve_rng():
             with attempt.best_effort(VARIABLES_LABEL):
@@ -231,12 +234,12 @@ class RestorePoint:
 
         regrouped = self._schedules.regroup(attempt.captured.group_counts) if changed_settings else []
         applied = [change for change in changed_settings if hyperparameters.owner_name(change) in regrouped]
-        attempt.verifier.findings.differences.extend(map(str, applied))
+        attempt.verifier.findings.equivalences.extend(map(str, applied))
         changed_settings = [change for change in changed_settings if change not in applied]
 
         progress = attempt.resize_rules.progress if attempt.resize_rules is not None else None
         if attempt.resharding is None:
-            attempt.verifier.findings.differences.extend(map(str, changed_settings))
+            attempt.verifier.findings.equivalences.extend(map(str, changed_settings))
         elif ranks.is_primary():
             report = resizing.make_resize_report(attempt.resharding, progress, attempt.engine.objects, changed_settings)
             attempt.verifier.call_after_step(report)
@@ -250,23 +253,21 @@ class RestorePoint:
         """Record the remaining reasons why the resume may not be exact, and log the blocked side effects."""
         attempt = self._attempt
         notes = attempt.captured.metadata
-        differences = attempt.verifier.findings.differences
-        environment_changes = attempt.verifier.findings.environment_changes
+        findings = attempt.verifier.findings
+        environment_changes = findings.environment_changes
 
         if attempt.resharding is not None:
-            differences.insert(
-                0, f"{attempt.resharding.change_text}, so the global batch and the data order may differ"
-            )
-        if skipped_seek:
-            differences.append(
-                notes.unsought or "the training loop was not found, so the state was restored at the first forward pass"
-            )
-        differences += incompatibilities(attempt.engine.objects.roots, "exactness", "position")
+            change = attempt.resharding.change_text
+            if findings.differences and attempt.verifier.accept != "any":  # the old number of ranks loses nothing
+                raise ReshardRefused(f"{change}, and {join_findings(findings.differences)}")
+            findings.equivalences.insert(0, f"{change}, so the global batch and the data order may differ")
+        if skipped_seek and notes.unsought:
+            findings.differences.append(notes.unsought)
+        elif skipped_seek:  # the loops have got their positions back
+            findings.unverified.append(LOOP_NOT_FOUND)
+        findings.unverified += incompatibilities(attempt.engine.objects.roots, "exactness", "position")
         if attempt.engine.refusal_reason:
-            differences.append(attempt.engine.refusal_reason)
-
-        findings = attempt.verifier.findings
-        findings.has_same_first_batch = attempt.contents.first_batch.is_unchanged()
+            findings.differences.append(attempt.engine.refusal_reason)
 
         if attempt.contents.has_edited_source(notes.set_up):
             environment_changes.append("source")

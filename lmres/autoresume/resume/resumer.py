@@ -45,7 +45,7 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume import hiding, restore, stateful_files, warmup
+from lmres.autoresume.resume import hiding, restore, setup_data, stateful_files, warmup
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.host_change import describe_host_change
@@ -260,7 +260,9 @@ class Resumer(ResumeListener):
         state = self._state
         if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._step:
             return False
-        needs_snapshot = state.attempt.must_use_snapshot or self._settings.exact_only or self._settings.is_finished
+        needs_snapshot = (
+            state.attempt.must_use_snapshot or self._settings.accept == "exact" or self._settings.is_finished
+        )
         return self._move_iterators and not needs_snapshot
 
     # -- error handling ------------------------------------------------------------------------------------------------
@@ -507,6 +509,7 @@ class Resumer(ResumeListener):
         attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
         setup_walk = contents.take_baseline(frame)
         attempt.verifier.findings.host_change = describe_host_change(attempt)
+        setup_walk = setup_data.restore_orders(attempt, frame, setup_walk)
         schedules = HyperparameterUpdater(engine.objects, setup_walk.objects)
 
         rank0_step = 0
@@ -523,6 +526,7 @@ class Resumer(ResumeListener):
 
         step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
         user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
+        self._record_changes(writer, changes, user_checkpoint_step)
         update = None
         if self._settings.is_update and writer is not None:
             update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint_step)
@@ -559,6 +563,16 @@ class Resumer(ResumeListener):
             )
             if controller.agree_on_warmup(setup_walk):
                 state.warmup_controller = controller
+
+    def _record_changes(self, writer: VariableWriter | None, changes: SetupChanges, user_checkpoint_step: int) -> None:
+        """Tell the verifier what the setup has loaded, and whether the user has changed the program."""
+        attempt = self._attempt
+        has_new_settings = writer is not None and writer.has_new_settings and changes.new_inputs is not None
+        findings = attempt.verifier.findings
+        findings.user_checkpoint_step = user_checkpoint_step
+        findings.is_edited = (
+            self._settings.is_update or has_new_settings or attempt.contents.has_edited_source(changes.old_setup)
+        )
 
     def _prefers_user_checkpoint(self, step: int, writer: VariableWriter | None) -> bool:
         """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
@@ -745,8 +759,10 @@ def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
     """Record that a loop did not reach its captured item."""
     if attempt.captured.metadata.taken is not None and attempt.resize_rules is None:
         attempt.verifier.findings.faults.append(problem)
+    elif attempt.resize_rules is not None:
+        attempt.verifier.findings.equivalences.append(problem)
     else:
-        attempt.verifier.findings.differences.append(problem)
+        attempt.verifier.findings.misfits.append(problem)
 
 
 def _restore_engine_state(attempt: ResumeAttempt) -> None:

@@ -117,7 +117,8 @@ class ProgramUpdate:
                 although the results must stay the same.
         """
         attempt = self._attempt
-        not_restored = list(dict.fromkeys(attempt.verifier.findings.differences))
+        findings = attempt.verifier.findings
+        not_restored = list(dict.fromkeys([*findings.differences, *findings.equivalences]))
         refuse_state_loss(not_restored, attempt.settings)
         old_rates = self._schedules.learning_rates()
         applied, kept = self._apply_hyperparameters()

@@ -17,9 +17,11 @@ from lmres.autoresume.program.loaders.sources import SourceCount
 from lmres.autoresume.program.structure import StructureChange
 from lmres.autoresume.variables import nodes, withheld
 from lmres.autoresume.variables.nodes import Graph
+from lmres.autoresume.variables.orders import ListOrders
 
 GRAPH = "graph of the variables"
 BASELINE_GRAPH = "graph at the end of the set-up"
+LIST_ORDERS = "orders of the lists of the setup"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,6 +101,11 @@ class SnapshotReader(StateReader):
     def baseline_graph(self) -> Graph:
         return nodes.decode(self.read_blob(BASELINE_GRAPH), Graph)
 
+    @functools.cached_property
+    def list_orders(self) -> ListOrders | None:
+        """None if the snapshot's format has no such record."""
+        return nodes.decode(self.read_blob(LIST_ORDERS), ListOrders) if LIST_ORDERS in self.item_names else None
+
     def reveal_strings(self, live: Graph) -> None:
         """Put the strings that the snapshot withholds back into both graphs, as far as they can be found."""
 
@@ -135,7 +142,7 @@ class SnapshotReader(StateReader):
 class ArrivingSnapshot(ArrivingState, SnapshotReader):
     """A ``SnapshotReader`` that waits for the snapshot's tensors only when they are accessed."""
 
-    early_blobs = (GRAPH, BASELINE_GRAPH, INITIAL_RNG)
+    early_blobs = (GRAPH, BASELINE_GRAPH, LIST_ORDERS, INITIAL_RNG)
 
 
 class _RenamedTensors(Mapping[str, torch.Tensor]):

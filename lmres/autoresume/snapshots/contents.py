@@ -50,12 +50,13 @@ from lmres.autoresume.program.outputs import places
 from lmres.autoresume.program.outputs.setup_paths import SetupRecorder
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.program.structure import StructureChange, StructureTracker
-from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH, SnapshotMetadata
+from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH, LIST_ORDERS, SnapshotMetadata
 from lmres.autoresume.snapshots.forecast import Forecast
 from lmres.autoresume.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.autoresume.snapshots.handovers import Handovers
 from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, reachable_nodes
+from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, encode, reachable_nodes
+from lmres.autoresume.variables.orders import ListOrders
 from lmres.autoresume.variables.scopes import scopes
 from lmres.autoresume.variables.tensors import ValueSource
 from lmres.autoresume.variables.walk import WalkResult, walk
@@ -105,6 +106,7 @@ class ProgramContents(StateContents):
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
         self.forecast = Forecast(self.sources)
+        self.list_orders = ListOrders([], 0)
         self._encoded_baseline = b""
         self._epoch_start_step = 0
         self._baselines_by_depth: dict[int, Baseline] = {}
@@ -128,6 +130,7 @@ class ProgramContents(StateContents):
         self.baseline = Baseline()
         walked = self.walk(scopes(frame, setup_only=True) | self.registered_roots())
         self._encoded_baseline = self.baseline.encode()
+        self.list_orders = ListOrders.of(walked)
         self.handovers.watch(walked.objects)
         self._setup_settings = process.read_settings()
         self._expected_folders = places.find_pending_dirs(walked.graph)
@@ -299,7 +302,7 @@ class ProgramContents(StateContents):
             pass_counts=self.passes.pass_counts(walked.objects),
             **self.common_metadata(process_id),
         )
-        blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline}
+        blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline, LIST_ORDERS: encode(self.list_orders)}
         return self.assemble(metadata, blobs, tensors=walked.tensors, device_rows=walked.parts)
 
     def name_variables(self, message: str, frame: FrameType) -> str:

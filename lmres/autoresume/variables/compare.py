@@ -44,6 +44,7 @@ class VariableDifference(NamedTuple):
         is_from_setup: Whether the training loop had left the location unchanged.
         is_user_code: Whether the location belongs to user code, as opposed to a library.
         is_lost_object: Whether the loop had stored an object or function here, and nothing of that type is here now.
+        is_unreadable: Whether the loop had changed an object here whose state could not be captured.
     """
 
     path: str
@@ -53,6 +54,7 @@ class VariableDifference(NamedTuple):
     is_from_setup: bool = True
     is_user_code: bool = True
     is_lost_object: bool = False
+    is_unreadable: bool = False
 
     def __str__(self) -> str:
         # If the old string may have been a credential, so may the new one.
@@ -284,7 +286,9 @@ def differences(
         if separator and module not in GENERIC_MODULES:
             is_user_code = is_user_module(module)
         if index in lost or _is_lost(node, baseline_node, live_node):
-            yield VariableDifference(path, _describe(saved, saved_part), MISSING, is_from_setup=False)
+            yield VariableDifference(
+                path, _describe(saved, saved_part), MISSING, is_from_setup=False, is_unreadable=True
+            )
         elif node.kind in _WITH_PARTS:
             live_parts = _comparable_parts(live, live_node)
             setup_parts = parts_from_setup(node, baseline_node)

@@ -924,6 +924,7 @@ class ResumeWarning:
 
     Attributes:
         warning: Names the loop or object, and what a failure would cost. An empty string withdraws the warning.
+        is_blocking: Whether the policy would not let the run continue from a snapshot.
     """
 
     TAG = "Unsought"
@@ -931,6 +932,7 @@ class ResumeWarning:
     generation: int
     node_id: str
     warning: str
+    is_blocking: bool = False
 
 
 @store_record("reg/imports/{node_id}")

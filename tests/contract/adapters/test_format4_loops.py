@@ -83,7 +83,7 @@ def test_the_next_state_knows_the_loop_that_was_left(nursery, tmp_path):
 
 
 def test_the_policy_exact_continues_and_claims_no_more_than_it_knows(nursery, tmp_path):
-    life = Shape(nursery, "same_names", tmp_path).live("resume", "run", step=3, settings={"exact_only": True})
+    life = Shape(nursery, "same_names", tmp_path).live("resume", "run", step=3, settings={"accept": "exact"})
     ((_, level, step, _, verified),) = life.noted("returned")
     assert (life.codes, level, step, verified) == ([0], "state", 3, "none")
 

@@ -1,4 +1,4 @@
-"""A rank that moves to a host with other data or without its files continues, and the level says how."""
+"""A rank that moves to another host continues without its files, but never on other data."""
 
 import shutil
 from pathlib import Path
@@ -26,17 +26,39 @@ def recorded(program: Start, count: int = 48) -> Trial:
     return trial
 
 
-@pytest.mark.parametrize(
-    ("kind", "count", "named"), [("order", 48, "data.paths"), ("order", 80, "data.paths"), ("samples", 48, "batch")]
-)
-def test_other_data_lowers_the_level_at_once(program: Start, tmp_path: Path, kind: str, count: int, named: str) -> None:
+REPEATS = (LATER, STEP + 1, 0)
+"""Several repeated steps; only one, whose batch is in the snapshot; none, as after a drain."""
+
+
+@pytest.mark.parametrize("count", [48, 80], ids=["short list", "long list"])
+def test_files_in_another_order_get_their_order_back(program: Start, tmp_path: Path, count: int) -> None:
     trial = recorded(program, count)
-    for later in (LATER, STEP + 1, 0):  # several repeated steps; only one, whose batch is in the snapshot; a drain
-        resumed = moved(trial, tmp_path, kind, later=later)
+    clean = trial.clean()
+    for later in REPEATS:
+        resumed = moved(trial, tmp_path, "order", later=later)
         level, reason = resumed.level
-        assert resumed.codes == [0, 0] and level == "state"
-        assert all(note[1] == "state" for note in resumed.noted("returned")), "exact was reported first"
-        assert mentions(reason, "rank 1", "node1", "spare", named) and "is a list" not in reason
+        assert resumed.last_words == clean.last_words
+        assert level == "state" and mentions(reason, "rank 1", "node1", "spare", "data.paths")
+
+
+@pytest.mark.parametrize(
+    ("kind", "named"), [("samples", "batch"), ("labels", "data.labels"), ("order and labels", "data.paths")]
+)
+def test_a_host_with_other_data_is_rejected(program: Start, tmp_path: Path, kind: str, named: str) -> None:
+    """The other labels are those of the last samples, so the repeated steps would match."""
+    trial = recorded(program, 80)
+    for later in REPEATS:
+        resumed = moved(trial, tmp_path, kind, later=later)
+        assert resumed.codes == [1, 1] and not resumed.noted("returned")
+        for _, message, error in resumed.noted("failure"):
+            assert error == "OtherData" and mentions(message, "rank 1", "spare", named, "recovery.accept: any")
+    assert moved(trial, tmp_path, kind, later=0, accept="any").level[0] == "state"
+
+
+def test_a_new_job_tells_one_bad_copy_from_new_data(program: Start, tmp_path: Path) -> None:
+    trial = recorded(program, 80)
+    assert moved(trial, tmp_path, "labels", later=0, is_new_job=True).noted("failure")[0][2] == "OtherData"
+    assert moved(trial, tmp_path, "labels everywhere", later=0, is_new_job=True).level[0] == "state"
 
 
 def test_the_same_data_is_exact(program: Start, tmp_path: Path) -> None:
@@ -50,8 +72,8 @@ def test_without_evidence_the_host_is_blamed_in_the_last_attempt(program: Start,
     for failures in (0, 1):
         _, message, error = moved(trial, tmp_path, "later", failures=failures).noted("failure")[0]
         assert error == "Unproved" and mentions(message, f"step {STEP + 2}", "spare")
-    level, reason = moved(trial, tmp_path, "later", failures=2).level
-    assert level == "state" and mentions(reason, f"step {STEP + 2}", "spare", "batch")
+    _, message, error = moved(trial, tmp_path, "later", failures=2).noted("failure")[0]
+    assert error == "OtherData" and mentions(message, f"step {STEP + 2}", "spare", "batch")
 
 
 @pytest.mark.parametrize("kind", ["", "same"], ids=["the same hosts", "a new host with the same data"])
@@ -62,9 +84,9 @@ def test_a_wrong_resume_fails_in_each_attempt(program: Start, tmp_path: Path, ki
         assert error == "Unproved" and "spare" not in message
 
 
-def test_the_policy_exact_stops_and_names_the_host(program: Start, tmp_path: Path) -> None:
-    _, message, error = moved(recorded(program), tmp_path, "order", exact_only=True).noted("failure")[0]
-    assert error == "NotExact" and mentions(message, "spare", "data.paths")
+def test_the_policy_exact_rejects_such_a_host_too(program: Start, tmp_path: Path) -> None:
+    _, message, error = moved(recorded(program), tmp_path, "labels", accept="exact").noted("failure")[0]
+    assert error == "OtherData" and mentions(message, "spare", "data.labels")
 
 
 def in_empty_folder(trial: Trial, folder: Path, node: str) -> Life:

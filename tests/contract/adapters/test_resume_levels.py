@@ -1,4 +1,4 @@
-"""A program that does not repeat itself still continues from its step, and the level of the restore says how."""
+"""A program that does not repeat itself continues only if the policy accepts that, and the level says how."""
 
 import shutil
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from tests.contract.resume_kit import PROGRAMS, Life, Start
 
 NEW_JOB = {"is_new_job": True}
+ANY = {"accept": "any"}
 
 
 def rates(life: Life) -> dict[int, list[float]]:
@@ -119,7 +120,7 @@ def test_a_setting_that_changes_the_loss_is_named(program: Start) -> None:
 
 @pytest.mark.parametrize(("kind", "says"), [("optimizer", "SGD"), ("counter", "restarts was 0, is 1")])
 def test_what_differs_is_named(program: Start, kind: str, says: str) -> None:
-    program("stops.py", kind).is_state(8, says)
+    program("stops.py", kind).is_state(8, says, settings=ANY)
 
 
 @pytest.mark.parametrize("kind", ["text", "tensor", "loss_scale", "memory", "later"])
@@ -148,7 +149,7 @@ def test_verified_says_what_was_equal(program: Start, kind: str, later: int, lev
     """Weights that the step has not changed prove nothing."""
     trial = program("stops.py", kind)
     trial.recorded(8, 9)
-    resumed = trial.resumed(8, later=later)
+    resumed = trial.resumed(8, later=later, settings=ANY)
     assert (resumed.level[0], resumed.verified) == (level, verified)
     assert ("a different batch" in resumed.level[1]) == (kind == "hidden_batch")
 
@@ -177,7 +178,7 @@ def test_steps_that_were_computed_wrongly_are_no_evidence(program: Start) -> Non
 
 @pytest.mark.parametrize(("kind", "says"), [("counter", "restarts"), ("optimizer", "SGD")])
 def test_a_run_that_must_be_exact_ends_instead(program: Start, kind: str, says: str) -> None:
-    resumed = program("stops.py", kind).is_stopped(8, says, settings={"exact_only": True})
+    resumed = program("stops.py", kind).is_stopped(8, says, settings={"accept": "exact"})
     assert resumed.noted("failure")[0][2] == "NotExact"
 
 
@@ -217,7 +218,7 @@ def test_a_loop_that_ends_too_early_fails(program: Start) -> None:
 def test_without_the_loop_the_state_is_restored_at_the_first_forward(program: Start) -> None:
     """The loops are moved from there. This schedule would end with an error after one step too many."""
     trial = program("changes.py", "--schedule", "onecycle")
-    resumed = trial.is_state(9, "loop", settings={"direct": True})
+    resumed = trial.is_state(9, "loop", settings={"direct": True, **ANY})
     assert sorted(rates(resumed)) == list(range(10, 19))
     assert resumed.noted("captured")[0][1] == 10
 
@@ -227,6 +228,6 @@ def test_damaged_notes_cost_only_exactness(program: Start, tmp_path: Path) -> No
     recorded = trial.recorded(5)
     file = tmp_path / "images" / "5-own0"
     file.write_bytes(file.read_bytes().replace(b"lost_times", b"lost_names"))
-    resumed = trial.resumed(5)
+    resumed = trial.resumed(5, settings=ANY)
     assert resumed.level[0] == "state"
     assert resumed.last_words == recorded.last_words

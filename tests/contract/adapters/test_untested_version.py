@@ -20,7 +20,7 @@ def test_a_repeated_step_shows_that_it_is_exact(program: Start) -> None:
 def test_the_version_number_does_not_end_a_run_that_must_be_exact(program: Start) -> None:
     trial = program(*PROGRAM)
     recorded = trial.recorded(5)
-    assert trial.resumed(5, settings={"exact_only": True}).last_words == recorded.last_words
+    assert trial.resumed(5, settings={"accept": "exact"}).last_words == recorded.last_words
 
 
 def test_an_adapter_that_does_not_fit_costs_only_exactness(program: Start) -> None:

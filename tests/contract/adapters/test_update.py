@@ -63,7 +63,7 @@ def test_new_settings_take_effect_and_are_named(nursery, tmp_path, saves):
         ("CrossEntropyLoss()", "CrossEntropyLoss(label_smoothing=0.1)"),
         longer,
         arguments=[*saves, "--decay", "0.5"],
-        settings={"exact_only": True},
+        settings={"accept": "exact"},
     )
 
     applied, overridden = report(life)

@@ -1,7 +1,8 @@
 """``local_data.py COUNT``: DDP on each host's own copy of COUNT samples, in the order in which the host lists them.
 
-``NEW_HOST`` moves rank 1 to a host that has the ``same`` data, another ``order``, other ``samples``, or other samples
-only ``later`` than the first batch. ``OFFSET`` is a state of all ranks that no snapshot has.
+``NEW_HOST`` moves rank 1 to a host that has the ``same`` data, another ``order``, other ``samples``, other samples
+only ``later`` than the first batch, or unwritten ``labels``; ``everywhere`` moves rank 0 too.
+``OFFSET`` is a state of all ranks that no snapshot has.
 """
 
 import os
@@ -16,14 +17,18 @@ dist.init_process_group("gloo")
 
 
 def host_kind():
-    return os.environ.get("NEW_HOST", "") if dist.get_rank() == 1 else ""
+    kind = os.environ.get("NEW_HOST", "")
+    return kind if dist.get_rank() == 1 or "everywhere" in kind else ""
 
 
 class Samples(Dataset):
     def __init__(self):
         self.paths = [f"/data/{number}" for number in range(int(sys.argv[1]))]
-        if host_kind() == "order":
+        if "order" in host_kind():
             self.paths.reverse()
+        self.labels = torch.ones(100)
+        if "labels" in host_kind():
+            self.labels[50:] = 0
 
     def __len__(self):
         return len(self.paths)
@@ -31,7 +36,7 @@ class Samples(Dataset):
     def __getitem__(self, index):
         is_stale = host_kind() == "samples" or (host_kind() == "later" and index > 8)
         seed = int(self.paths[index].removeprefix("/data/")) + (1000 if is_stale else 0)
-        return torch.randn(4, generator=torch.Generator().manual_seed(seed))
+        return torch.randn(4, generator=torch.Generator().manual_seed(seed)) * self.labels[index]
 
 
 os.environ["LMRES_NODE_ID"] = "spare" if host_kind() else f"node{dist.get_rank()}"

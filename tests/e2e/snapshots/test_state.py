@@ -20,7 +20,7 @@ SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "1"))
 LONG = ("epochs.py", "--epochs", "15")
 """For two standbys: on a busy machine they start longer than the twenty steps of the short run take."""
 HOLDS = {"HOLD_AT": "7", "HOLD_AGAIN_AT": "13"}
-EXACT_OR_NOT_AT_ALL = "workers: {resume: exact}\n"
+EXACT_OR_NOT_AT_ALL = "recovery: {accept: exact}\n"
 
 
 # -- bitwise ----------------------------------------------------------------------------------------------------------

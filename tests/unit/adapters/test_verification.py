@@ -10,7 +10,7 @@ import torch
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, hash_batch
 from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
-from lmres.errors import NotExact, Unproved
+from lmres.errors import Incomplete, NotExact, Unproved
 from lmres.link.settings import ResumeSettings
 from tests.support.messages import mentions
 
@@ -72,7 +72,7 @@ def on_device(number: int, *, is_ready: bool = False) -> Any:
     ids=["equal", "frozen", "died in it", "new step", "other batch"],
 )
 def test_the_first_step_decides(then: Any, now: Any, plain: tuple[str, str], with_doubt: str) -> None:
-    assert Restarted(then).run(now) == [plain]
+    assert Restarted(then, accept="any").run(now) == [plain]
     assert Restarted(then).run(now, doubts=["a doubt"]) == [(with_doubt, plain[1])]
 
 
@@ -96,17 +96,17 @@ def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: st
 
 
 def test_nothing_is_reported_before_a_step() -> None:
-    assert Restarted((BATCH, WEIGHTS)).run(differences=["best was 1, is 2"]) == []
+    assert Restarted((BATCH, WEIGHTS), accept="any").run(differences=["best was 1, is 2"]) == []
 
 
 def test_a_difference_is_named_although_the_weights_are_equal() -> None:
-    worker = Restarted((BATCH, WEIGHTS))
+    worker = Restarted((BATCH, WEIGHTS), accept="any")
     assert worker.run((BATCH, WEIGHTS), differences=["best was 1, is 2"]) == [("state", "weights")]
     assert worker.reports[0][1:3] == (STEP, "best was 1, is 2")
 
 
 def test_a_later_step_lowers_the_level_once() -> None:
-    worker = Restarted(*[(BATCH, WEIGHTS)] * 3)
+    worker = Restarted(*[(BATCH, WEIGHTS)] * 3, accept="any")
     assert [level for level, _ in worker.run((BATCH, WEIGHTS), (OTHER, OTHER), (OTHER, OTHER))] == ["exact", "state"]
     assert mentions(worker.reports[1][2], f"step {STEP + 2}", "batch")
 
@@ -116,11 +116,36 @@ def test_suspect_steps_are_not_used_for_verification() -> None:
 
 
 def test_the_policy_exact_fails_as_early_as_it_can() -> None:
-    with pytest.raises(NotExact, match=r"best was 1.*workers\.resume"):
-        Restarted(exact_only=True).run(differences=["best was 1, is 2"])
+    with pytest.raises(NotExact, match=r"best was 1.*recovery\.accept"):
+        Restarted(accept="exact").run(differences=["best was 1, is 2"])
     with pytest.raises(NotExact, match="batch"):
-        Restarted((BATCH, WEIGHTS), exact_only=True).run((OTHER, OTHER))
-    assert Restarted((BATCH, WEIGHTS), exact_only=True).run((BATCH, WEIGHTS), doubts=["a"]) == [("exact", "weights")]
+        Restarted((BATCH, WEIGHTS), accept="exact", failures=2).run((OTHER, OTHER))
+    assert Restarted((BATCH, WEIGHTS), accept="exact").run((BATCH, WEIGHTS), doubts=["a"]) == [("exact", "weights")]
+
+
+@pytest.mark.parametrize(
+    ("is_new_job", "loaded_step", "error"), [(False, 0, Incomplete), (True, 5, Incomplete), (True, 0, NotExact)]
+)
+def test_an_incomplete_state_is_rejected_before_a_step(is_new_job: bool, loaded_step: int, error: Any) -> None:
+    """A new job that has loaded no checkpoint of this training must not begin again from pretrained weights."""
+    worker = Restarted((BATCH, WEIGHTS), is_new_job=is_new_job)
+    worker.proof.findings.user_checkpoint_step = loaded_step
+    with pytest.raises(error, match=r"best was 1.*add_state.*recovery\.accept: any"):
+        worker.run(differences=["best was 1, is 2"])
+
+
+def test_a_change_by_the_user_continues_and_explains_a_deviation() -> None:
+    worker = Restarted((BATCH, WEIGHTS))
+    worker.proof.findings.equivalences.append("lr was 1, is 2")
+    assert [level for level, _ in worker.run((BATCH, OTHER))] == ["state"]
+
+
+def test_other_batches_continue_only_if_the_source_is_random() -> None:
+    worker = None
+    for failures, error in enumerate([Unproved, Unproved, Incomplete]):
+        with pytest.raises(error, match="a different batch"):
+            (worker := Restarted((BATCH, WEIGHTS), after=worker, failures=failures)).run((OTHER, OTHER))
+    assert Restarted((BATCH, WEIGHTS), after=worker, failures=1).run((OTHER + 1, OTHER)) == [("state", "none")]
 
 
 def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +164,7 @@ def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:
 
 
 def test_timers_do_not_hide_the_reason() -> None:
-    worker = Restarted((BATCH, WEIGHTS))
+    worker = Restarted((BATCH, WEIGHTS), accept="any")
     timers = [MinorFinding(f"timers[{index}] was 0.25, is 0.5") for index in range(20)]
     worker.proof.findings.unverified.append("reader is opaque")
     worker.run((OTHER, OTHER), differences=[*timers, "the loop was not found"])

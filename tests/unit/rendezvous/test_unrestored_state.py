@@ -6,13 +6,14 @@ from types import SimpleNamespace
 from lmres.link.messages import CannotSeek
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.reporting.protection import MAX_LOGGED_WARNINGS, ResumeWarningReporter
+from tests.support.messages import mentions
 
 CONTINUES = "after a failure the run resumes, but not exactly (level state): "
 
 
-def node(resume="auto"):
+def node(accept="any"):
     policy = Policy(schema_version=1)
-    policy = replace(policy, workers=replace(policy.workers, resume=resume))
+    policy = replace(policy, recovery=replace(policy.recovery, accept=accept))
     reporter = ResumeWarningReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), wake=lambda: None))
 
     def say(reason, rank=0, generation=1):
@@ -43,8 +44,13 @@ def test_a_program_can_neither_fill_nor_forge_the_log(caplog):
     assert len(caplog.messages) == MAX_LOGGED_WARNINGS
 
 
+def test_by_default_the_warning_says_what_a_failure_leads_to():
+    _, warning = node("equivalent")("map")
+    assert mentions(warning, "own checkpoint", "state in files", "map", "recovery.accept: any")
+
+
 def test_a_run_that_must_be_exact_would_end():
     assert node("exact")("map") == (
         1,
-        "after a failure the run stops, because workers.resume is exact and an exact resume is not possible: map",
+        "after a failure the run stops, because recovery.accept is exact and an exact resume is not possible: map",
     )

@@ -7,7 +7,7 @@ restored at the first training forward pass of its loop (``phases``), and the lo
 
 Up to that forward pass, the loop body has run as for the first step, and it is unknown what it would have done at the
 restored step. The resume level is therefore always ``state``, although most programs continue bit for bit. This also
-applies under ``workers.resume: exact``, which only fails for changed settings, as in the releases that wrote these
+applies under ``recovery.accept: exact``, which only fails for changed settings, as in the releases that wrote these
 formats.
 """
 
@@ -285,8 +285,9 @@ class LegacyWriter(VariableWriter):
         hyperparameter_changes = hyperparameters.diff_settings(
             self._captured.metadata.set_up.built, self._attempt.contents.setup_metadata.built
         )
-        if not reports_settings and not hyperparameter_changes:
-            self._attempt.verifier.allow_lower_level()  # otherwise no ``exact`` run could upgrade lmres
+        verifier = self._attempt.verifier
+        if verifier.accept != "exact" or not (reports_settings or hyperparameter_changes):
+            verifier.accept = "any"  # otherwise the run could not upgrade lmres
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 

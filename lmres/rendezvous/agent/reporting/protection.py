@@ -50,10 +50,15 @@ NOT_ATTACHED_REASON = (
 )
 MAX_LOGGED_WARNINGS = 10
 """Maximum number of distinct resume warnings to log, so that a constantly changing message cannot flood the log."""
-_INEXACT_RESUME_WARNING = "after a failure the run resumes, but not exactly (level state)"
-_NO_RESUME_WARNING = (
-    "after a failure the run stops, because workers.resume is exact and an exact resume is not possible"
-)
+_AFTER_FAILURE = {
+    "any": "after a failure the run resumes, but not exactly (level state): {}",
+    "exact": "after a failure the run stops, because recovery.accept is exact and an exact resume is not possible: {}",
+    "equivalent": (
+        "snapshots are incomplete, so after a failure the program continues from its own checkpoint, or else the run"
+        " ends with its state in files: {}. To continue from such a snapshot, set recovery.accept: any"
+    ),
+}
+"""What a failure would lead to if a snapshot lacks state, by ``recovery.accept``."""
 
 
 class ProtectionReporter:
@@ -366,16 +371,18 @@ class ResumeWarningReporter:
 
         self._reasons[rank] = sanitize_text(message.reason[:MAX_REASON_CHARS])
         reason = next(filter(None, self._reasons.values()), "")
-        if not reason:
-            warning = ""
-        elif Checkpointing.from_policy(self._context.policy).exact:
-            warning = f"{_NO_RESUME_WARNING}: {reason}"
-        else:
-            warning = f"{_INEXACT_RESUME_WARNING}: {reason}"
+        policy = self._context.policy
+        accept = "any" if policy.mode == "quorum" else policy.recovery.accept
+        warning = _AFTER_FAILURE[accept].format(reason) if reason else ""
 
         published_warning = self.record.warning if self.record is not None else ""
         if warning != published_warning:
-            self.record = ResumeWarning(generation=generation, node_id=self._context.me.node_id, warning=warning)
+            self.record = ResumeWarning(
+                generation=generation,
+                node_id=self._context.me.node_id,
+                warning=warning,
+                is_blocking=bool(warning) and accept != "any",
+            )
             self._context.wake()
         if warning and warning not in self._logged and len(self._logged) < MAX_LOGGED_WARNINGS:
             self._logged.add(warning)

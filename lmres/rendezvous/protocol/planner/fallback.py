@@ -17,7 +17,7 @@ against ``--max-restarts``. A new step resets the count to 0.
 
 These failures skip straight to the last row:
 
-- The snapshot does not fit the program.
+- The snapshot does not fit the program, or is known to be incomplete.
 - The program fails at the same later step after each restore. ``direct`` would only rerun the whole loop on trained
   weights.
 - The workers cannot reshard a snapshot from another world size. The run then never asks them to reshard again.
@@ -57,6 +57,10 @@ RESHARD_REFUSED = "lmres.errors.ReshardRefused"
 """Reported if the snapshot is from another world size and its layout cannot be resharded."""
 NOT_EXACT = "lmres.errors.NotExact"
 """Reported if the resumed training would differ from an uninterrupted run, and the policy forbids that."""
+INCOMPLETE = "lmres.errors.Incomplete"
+"""Reported if the snapshot is known to lack state, so that the program's own checkpoint is the better choice."""
+OTHER_DATA = "lmres.errors.OtherData"
+"""Reported if a host that has joined since the snapshot has other training data."""
 VERIFICATION_FAILED = "lmres.errors.Unproved"
 """Reported if a resume fails verification."""
 STATE_DAMAGED = "lmres.errors.StateError"
@@ -143,7 +147,7 @@ def next_fallback(
         return FallbackChoice(fallback=fallback, streak=replace(streak, count=max(1, limit - 1)))
 
     is_repeated = _follows_each_restore(cause, streak, limit=limit)
-    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, STATE_MISMATCH) and newest.recovery_step):
+    if is_repeated or is_rejected(cause) or (_has_raised(cause, STATE_MISMATCH) and newest.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would fail in the same way
     elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
         if streak.count and not is_external(cause):  # the program has failed
@@ -315,9 +319,9 @@ def exit_code_instead_of_fallback(
     Returns:
         The exit code, or None if the run may continue.
     """
-    if _has_raised(cause, NOT_EXACT):
+    if _has_raised(cause, NOT_EXACT) or has_other_data(cause):
         return ExitCode.TRAINING_FAILED
-    if is_new_job:
+    if is_new_job and not _has_raised(cause, INCOMPLETE):
         if cause is not None and not _is_resume_error(cause):
             return exit_code_for(cause, ExitCode.NO_PROGRESS)
         return ExitCode.BAD_CONFIGURATION
@@ -332,6 +336,8 @@ def exit_code_for_unusable_state(cause: Cause | None) -> ExitCode:
     """Choose the exit code for a run that has made progress but cannot resume from its snapshot."""
     if _has_raised(cause, STATE_MISMATCH):
         return ExitCode.BAD_CONFIGURATION
+    if is_rejected(cause):
+        return ExitCode.TRAINING_FAILED
     if cause is not None:
         return exit_code_for(cause, ExitCode.NO_PROGRESS)
     return ExitCode.INFRASTRUCTURE_LOST
@@ -373,6 +379,15 @@ def is_reshard_refusal(cause: Cause | None) -> bool:
 def is_state_mismatch(cause: Cause | None) -> bool:
     """Return whether a worker reported that the snapshot belongs to a different program or training run."""
     return _has_raised(cause, STATE_MISMATCH)
+
+
+def is_rejected(cause: Cause | None) -> bool:
+    """Return whether a worker reported a difference that ``recovery.accept`` does not allow."""
+    return any(_has_raised(cause, name) for name in (NOT_EXACT, INCOMPLETE, OTHER_DATA))
+
+
+def has_other_data(cause: Cause | None) -> bool:
+    return _has_raised(cause, OTHER_DATA)
 
 
 def is_verification_failure(cause: Cause | None) -> bool:
@@ -422,10 +437,8 @@ def _has_raised(cause: Cause | None, type_name: str) -> bool:
 
 
 def _is_resume_error(cause: Cause) -> bool:
-    return any(
-        _has_raised(cause, name)
-        for name in (RESUME_ERROR, STATE_MISMATCH, RESHARD_REFUSED, NOT_EXACT, VERIFICATION_FAILED, STATE_DAMAGED)
-    )
+    names = (RESUME_ERROR, STATE_MISMATCH, RESHARD_REFUSED, VERIFICATION_FAILED, STATE_DAMAGED)
+    return is_rejected(cause) or any(_has_raised(cause, name) for name in names)
 
 
 def is_external(cause: Cause) -> bool:

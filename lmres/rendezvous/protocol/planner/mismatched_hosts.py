@@ -1,4 +1,4 @@
-"""Replace a host whose software differs, if the repeated steps on it do not match those before the failure.
+"""Replace a host whose data differs, or whose software differs so that the repeated steps do not match.
 
 Another version of a package is usually harmless, so such a standby is used when there is no better one. A verification
 that fails twice, with two resume strategies, is evidence against the host. The snapshot is then kept for another host.
@@ -15,6 +15,8 @@ _MAX_NAMED = 3
 
 def slots_to_vacate(view: StoreView, newest: Plan, cause: Cause | None) -> list[Vacancy]:
     """Return the slots of the hosts that have joined since the snapshot and differ from the hosts that took it."""
+    if cause is not None and fallback.has_other_data(cause):
+        return _slots_with_other_data(newest, cause)
     differences = _relevant_differences(view, newest, cause)
     if not differences:
         return []
@@ -31,6 +33,23 @@ def slots_to_vacate(view: StoreView, newest: Plan, cause: Cause | None) -> list[
             )
             vacant.append(Vacancy(node, reason, hard=True, quarantine=True, failure_class="node_unhealthy"))
     return vacant
+
+
+def _slots_with_other_data(newest: Plan, cause: Cause) -> list[Vacancy]:
+    """Return the slot of the host that the workers have named. All ranks report the same evidence."""
+    evidence = cause.exception.message if cause.exception is not None else ""
+    return [
+        Vacancy(
+            node,
+            f"{node.node_id} has other data than the previous hosts, so copy the same data to it and run"
+            f" 'lmres readmit {node.node_id}'",
+            hard=True,
+            quarantine=True,
+            failure_class="node_unhealthy",
+        )
+        for node in newest.active
+        if f" {node.node_id}, where " in evidence
+    ]
 
 
 def describe_mismatches(view: StoreView, newest: Plan, cause: Cause | None) -> str:

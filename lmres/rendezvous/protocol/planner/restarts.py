@@ -31,7 +31,15 @@ from lmres.rendezvous.protocol.planner.planning import (
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, InventoryReports, ResumePoint, choose_resume_point
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges
-from lmres.rendezvous.protocol.records import Done, Rehearsal, RehearsalDeclined, RestartRequest, Rollback, Update
+from lmres.rendezvous.protocol.records import (
+    Done,
+    Rehearsal,
+    RehearsalDeclined,
+    RestartRequest,
+    ResumeWarning,
+    Rollback,
+    Update,
+)
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
@@ -77,6 +85,12 @@ def version_from_disk(view: StoreView, newest: Plan, step: int) -> CodeVersion:
     )
 
 
+def resume_problem(view: StoreView, newest: Plan) -> str:
+    """Return the workers' warning that the run could not continue from a snapshot, or an empty string."""
+    warnings = view.by_node(ResumeWarning, newest.generation).values()
+    return next((record.warning for record in warnings if record.is_blocking), "")
+
+
 def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpointing) -> str:
     """Return why the workers cannot pause and restart without losing steps, or an empty string if they can."""
     if not checkpointing.enabled:
@@ -87,7 +101,7 @@ def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpoin
         return "the state is not protected: the workers run without lmres, because the same failure kept recurring"
     if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"
-    return pausing.failure_reason(view, newest)
+    return pausing.failure_reason(view, newest) or resume_problem(view, newest)
 
 
 def paused_state(

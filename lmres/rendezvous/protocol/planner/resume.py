@@ -81,7 +81,7 @@ class Checkpointing:
         return Checkpointing(
             enabled=enabled,
             replicas=policy.checkpoint.replicas,
-            exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # replicas heal without a snapshot
+            exact=policy.recovery.accept == "exact" and policy.mode != "quorum",  # replicas heal without a snapshot
             resumes_unchanged_program=policy.workers.resume != "declared" and policy.mode != "quorum",
             directory=durable.directory if enabled else None,
             keep_every=(durable.keep_every or 0) if durable.directory else 0,

@@ -15,6 +15,7 @@ from lmres.rendezvous.protocol.planner import (
     fallback,
     planning,
     restart_budget,
+    restarts,
     saved_size,
     update_wait,
     vacancies,
@@ -115,7 +116,7 @@ class RecoveryRules(PlannerContext):
 
         pause = False
         if case.first_fault is None:
-            if wait := _defer_replacement(self, slots, steps_made):
+            if wait := _defer_replacement(self, newest, slots, steps_made):
                 return wait
             pause = self.checkpointing.enabled and pausing.can_pause(view, newest)
             if pause:
@@ -132,7 +133,7 @@ class RecoveryRules(PlannerContext):
         return plan_restart(self, newest, case, slots, steps_made, pause=pause)
 
 
-def _defer_replacement(rules: RecoveryRules, slots: SlotChanges, steps_made: int) -> Wait | None:
+def _defer_replacement(rules: RecoveryRules, newest: Plan, slots: SlotChanges, steps_made: int) -> Wait | None:
     """Postpone replacing a node that still trains if there is no standby, or if a restart would lose too many steps.
 
     Nothing has failed, so the replacement is not urgent. Returns None if it can proceed.
@@ -143,6 +144,8 @@ def _defer_replacement(rules: RecoveryRules, slots: SlotChanges, steps_made: int
 
     if not slots.is_requested and not rules.checkpointing.enabled and steps_made:
         obstacle = _describe_lost_steps(steps_made)
+    elif not any(v.is_leaving for v in slots.filled) and (problem := restarts.resume_problem(rules.view, newest)):
+        obstacle = problem
     elif rules.observed.abandoned == slots.signature:
         obstacle = "too many steps would be lost"
     else:
@@ -298,15 +301,15 @@ def _stop_instead_of_fallback(
     if code is None:
         return None
 
-    if code == ExitCode.TRAINING_FAILED:
-        reason += f"; stopping the run after step {steps_made}, because workers.resume is exact"
+    if code == ExitCode.TRAINING_FAILED and exact:
+        reason += f"; stopping the run after step {steps_made}, because recovery.accept is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_inherited_state  # its only state is the existing checkpoint
     if is_refused:
         reason = cannot_resume_message(rules, reason)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     if not is_refused:
         plan = with_state_preserved(rules, newest, plan, case.state, steps_made)
-    is_misfit = fallback.is_state_mismatch(cause) or fallback.is_reshard_refusal(cause)
+    is_misfit = fallback.is_state_mismatch(cause) or fallback.is_reshard_refusal(cause) or fallback.is_rejected(cause)
     if resume_failed and rules.checkpointing.resumes_unchanged_program and not is_misfit:
         plan = with_plan_id(replace(plan, reason=f"{plan.reason.rstrip('.')}. {fallback.DECLARED_ADVICE}"))
     return Commit(plan=plan, settle="window", failure=case.fallback.reason)
