@@ -260,7 +260,7 @@ def _state_labels(entry: dict[str, Any]) -> list[str]:
         "damaged": entry["damaged"],
         "not finite": not entry["finite"],
         "replicas agree": entry["verified"],
-        "verified by replay": entry["certified"],
+        "passed replay": entry["certified"],
         "set aside": entry["set_aside"],
         "banned": entry["banned"],
         "finished": entry["finished"],

@@ -175,7 +175,7 @@ def _result_lines(incident: Incident, width: int) -> list[str]:
             text += f": {incident.level_reason}"
         lines += wrap_item(text, width, depth=2)
         if incident.result == "recovered":
-            lines.append(f"  verified: {incident.verified}")
+            lines.append(f"  compared: {incident.verified}")
     return lines
 
 

@@ -192,7 +192,7 @@ def _format_replay_coverage(status: RunStatus, coverage: float) -> str:
         text += f"; step {max(certified_steps)} has passed replay and is kept"
         if status.verified_age_s is not None:
             text += f" ({format_duration(status.verified_age_s)} old)"
-    elif coverage:  # the column VERIFIED may have a step, because comparing the replicas needs no replay
+    elif coverage:  # the column AGREED may have a step, because comparing the replicas needs no replay
         text += "; no step has passed replay yet"
     return text
 
@@ -258,9 +258,7 @@ def format_resume(resume: LastResume) -> str:
     if resume.reason:
         text += f": {resume.reason}"
     if resume.proved_by:
-        text += f"; verified (strategy: {resume.proved_by})"
-    elif resume.level == "exact":
-        text += "; not verified"
+        text += f"; repeated steps match (strategy: {resume.proved_by})"
     return text
 
 
@@ -373,7 +371,7 @@ def _vault_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
     # Hide the copy count for a standby, which has no state to replicate, and during a recovery, when a vault may still
     # count the copy on a lost node.
     replicated_nodes = {node.node_id for node in nodes if node.role == "active" and not is_recovering}
-    rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
+    rows = [["STATE IN MEMORY", "RESTORABLE", "AGREED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
     for node_id, vault in vaults:
         if vault.safe_step is not None and node_id in replicated_nodes:
             copies = f"{vault.copies} of {vault.copies_wanted}"

@@ -123,7 +123,7 @@ def _metric_lines(view: LiveView, width: int) -> list[str]:
         "step": progress,
         "restorable": view.restorable_step,
         "lag": None if status.lag is None else status_format.format_lag(status.lag),
-        "verified": view.verified_step,
+        "agreed": view.verified_step,
         "cost": _format_cost(status),
         "standbys": status.standbys,
     }

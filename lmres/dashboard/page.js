@@ -209,7 +209,7 @@ function recoverySection(incident) {
   const hidden = nodes.length - MAX_NODES;
   return h("section", null, h("h3", null, "Recovery"),
     isSet(incident.level_reason) && h("p", null, `Not exact: ${incident.level_reason}`),
-    incident.result === "recovered" && h("p", null, `Verified: ${incident.verified}`),
+    incident.result === "recovered" && h("p", null, `Compared: ${incident.verified}`),
     nodes.slice(0, MAX_NODES).map((node) => recoveryTimeline(node, longest)),
     hidden > 0 && h("p.quiet", null, `${pluralize(hidden, "more node was", "more nodes were")} faster.`));
 }
@@ -559,7 +559,7 @@ function runSummary(view) {
     run.losses && ["Loss", formatFloat(lossOf(run.losses.points.at(-1))),
       h("small", null, isSet(run.losses.update) && `update ${formatFloat(run.losses.update)}`)],
     ["Restorable step", formatNumber(view.restorable_step), h("small", null, behind(view.restorable_step))],
-    ["Verified step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
+    ["Agreed step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
     ["Cost", formatPercent(run.cost_share), h("small", null, costNotes.filter(Boolean).join("; "))],
     ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
     run.code?.is_pinned && ["Code", `version ${run.code.version}`, h("small", null, codeNote(run.code))],

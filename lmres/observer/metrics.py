@@ -100,20 +100,20 @@ METRICS = (
     Metric("lmres_unprotected", "1 while this node trains without restorable snapshots."),
     Metric(
         "lmres_kept_step",
-        "Newest step that is in memory for all ranks (restorable), checked for corruption (verified), "
+        "Newest step that is in memory for all ranks (restorable), agreed among the replicas (verified), "
         "or in a checkpoint (durable).",
         {"state": KEPT_STEP_KINDS},
     ),
     Metric(
         "lmres_lag_steps",
-        "Steps completed since the newest restorable, verified or durable step.",
+        "Steps completed since the newest restorable, agreed or durable step.",
         {"state": KEPT_STEP_KINDS},
     ),
     Metric("lmres_checkpoint_failing", "1 from a failed checkpoint write on this node until a write succeeds."),
     Metric("lmres_worst_lag_seconds", "Maximum training time that a fault would have cost in the last minute."),
     Metric("lmres_worst_lag_steps", "Maximum number of steps that a fault would have cost in the last minute."),
     Metric("lmres_safe_after_seconds", "Maximum time until a snapshot could survive a node loss, in the last minute."),
-    Metric("lmres_verified_age_seconds", "Age of the newest state that replay has verified."),
+    Metric("lmres_verified_age_seconds", "Age of the newest state that has passed replay."),
     Metric("lmres_state_copies", "In-memory copies of this node's newest snapshot, including the local one."),
     Metric("lmres_state_copies_wanted", "Number of in-memory snapshot copies that the policy requests."),
     Metric("lmres_vault_memory_bytes", "Memory used by this node's vault, the process that holds its snapshots."),

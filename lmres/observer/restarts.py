@@ -312,7 +312,7 @@ def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, ste
     if steps_lost:
         text += f"; {pluralize(steps_lost, 'step is', 'steps are')} repeated"
     if worst.proved_by:
-        text += f"; the resume was verified (strategy: {worst.proved_by})"
+        text += f"; the repeated steps match (strategy: {worst.proved_by})"
     if worst.reason:
         text += f": {worst.reason}"
     return text

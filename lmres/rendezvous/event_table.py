@@ -99,8 +99,8 @@ _RECOVERY_FIELDS = {
     "exact": "whether the resume was exact",
     "reason": "why the resume was not exact",
     "steps_lost": "the number of steps that are repeated; `null` if unknown",
-    "verified": "what was compared between the repeated steps and their first execution: `weights` (fingerprints),"
-    " `batches` (hashes) or `none`",
+    "verified": "what was compared with the run before the restart, and matched: `weights` (fingerprints),"
+    " `batches` (hashes) or `none`. It is never `none` at the level `exact`",
     **{name: f"seconds until {end}" for name, end in PHASE_ENDS.items()},
     "start_parts": "a breakdown of the seconds from worker start to the first step; `null` if no worker reported one",
     "healed_from": "quorum mode: the replica that provided the training state",

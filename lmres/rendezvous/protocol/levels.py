@@ -3,7 +3,7 @@
 ============== =========================================================================
 level          the workers
 ============== =========================================================================
-exact          restored a snapshot, and compute the same results as a failure-free run
+exact          restored a snapshot, and a comparison has found the results of a failure-free run
 state          restored a snapshot, but may diverge from a failure-free run
 own_checkpoint continue from a user checkpoint
 start          train from the beginning
@@ -92,14 +92,14 @@ class ReportedResume:
 
     @property
     def outcome_text(self) -> str:
-        """The log phrase for the level. It gives ``exact`` as a result only if repeated steps have shown that."""
+        """The log phrase for the level. It gives ``exact`` as a result only when nothing is left to compare."""
         if self.level != "exact":
             return f"level {self.level}"
         if self.is_verifying:
-            return "not verified yet"
+            return "still being compared"
         if self.matching_steps:
             return f"level exact ({self.matching_steps} repeated steps match)"
-        return "not verified (too few repeated steps; no difference was found, so the level exact is assumed)"
+        return f"level exact (the {self.verified} match)"
 
 
 class HasLevel(Protocol):
@@ -188,7 +188,7 @@ class ResumeLevelTracker:
     def record_exit_without_step(self) -> None:
         """Record that the restored workers ran only the code after the training loop."""
         step = max(self.completed_steps, self.plan.recovery_step)
-        self._lower_level("state", step, "no step was left to run, so the resume could not be verified")
+        self._lower_level("state", step, "no step was left to run, so nothing could be compared")
 
     def _lower_level(self, level: str, step: int, reason: str) -> None:
         """Record a reported level, unless an equal or worse level was already reported."""

@@ -53,7 +53,7 @@ def test_an_incident_has_the_weakest_evidence_of_its_nodes(other, verified):
     for node, said in (("a", "weights"), ("b", other)):
         run.write(Recovered(generation=2, node_id=node, cause="x", phases={}, level="exact", verified=said))
     (incident,) = run.incidents()
-    assert incident.verified == verified and f"  verified: {verified}" in incidents.render_timeline(incident, 100)
+    assert incident.verified == verified and f"  compared: {verified}" in incidents.render_timeline(incident, 100)
 
 
 def test_of_replicas_that_came_back_equally_well_the_newest_try_is_shown():

@@ -205,7 +205,7 @@ class RecoveryReporter:
             resume = attempt.result
             if self._owes_outcome and not resume.is_verifying:
                 self._owes_outcome = False
-                log.info("verification of generation %d has ended: %s", generation, resume.outcome_text)
+                log.info("the comparison in generation %d has ended: %s", generation, resume.outcome_text)
             self.records = tuple(
                 _with_level(record, resume) if record.generation == generation else record for record in self.records
             )
@@ -279,7 +279,7 @@ class RecoveryReporter:
         log.warning("the program continues from %s and repeats %s: %s%s", source, steps, resume.reason, remedy)
 
     def _complete(self, attempt: ResumeLevelTracker, timestamps: RecoveryTimestamps) -> None:
-        """Publish a finished attempt. Unless it is the job's first start, also emit an event and a log line."""
+        """Publish a finished attempt. Log it if it has resumed, and emit an event unless it is the job's start."""
         self._timestamps = None
         self._report_level(attempt)
         resume = attempt.result
@@ -303,6 +303,9 @@ class RecoveryReporter:
             self.records = (*self.records, _with_level(record, resume))
             self._context.wake()
         if is_start:
+            if resume.level in RESTORED_LEVELS:
+                self._owes_outcome = resume.is_verifying
+                log.info("this job has resumed from step %d, %s", resume.step, resume.outcome_text)
             return
 
         self._context.events.emit(
