@@ -18,6 +18,8 @@ from tests.generated.oracle import SET_ASIDE
 from tests.generated.source import BATCH, FEATURES, source_of
 
 CHECKPOINTS = "lmres-checkpoints"
+SET_ASIDE_LINK = "set-aside-state"
+"""Points to the state that a job without a checkpoint directory has left, for the next job."""
 DEADLINE = "SLURM_JOB_END_TIME"
 _ROWS = 2 * STEPS * BATCH + 16
 
@@ -83,11 +85,14 @@ def jobs_of(program: Program, case: Path, port: int) -> list[Job]:
     """Return the jobs under lmres. Each starts when the one before has ended."""
     has_next_job = any(action in ENDINGS for action in program.actions)
     directory = str(case / CHECKPOINTS) if program["directory"] == "yes" else None
-    limits = (3, 3600) if program["fault"] == "deadline" else (None, None)
+    limits = (5, 3600) if program["fault"] == "deadline" else (None, None)
     jobs = [Job(_commands(program, port, directory, has_id=has_next_job), limits[0])]
     if has_next_job:
-        directory = directory or str(case / "work" / SET_ASIDE)
-        jobs.append(Job(_commands(program, port + 1, directory, has_id=True), limits[1]))
+        directory = directory or str(case / SET_ASIDE_LINK)
+        commands = _commands(program, port + 1, directory, has_id=True)
+        if program["fault"] == "deadline":  # which may have passed before the first job reached its fault
+            commands = [({}, words) for _, words in commands]
+        jobs.append(Job(commands, limits[1]))
     return jobs
 
 
@@ -129,4 +134,8 @@ def describe(program: Program, case: Path) -> str:
     if wrapper := snippets.FOLDERS[program["folder"]].wrapper:
         parts += ["# train.sh", wrapper, ""]
     parts += [f"cd {case}/clean", clean_job(program, 29500).shell_line("clean.log"), f"cd {case}/work"]
-    return "\n".join([*parts, *(job.shell_line("work.log") for job in jobs_of(program, case, 29400))])
+    for number, job in enumerate(jobs_of(program, case, 29400)):
+        if number and program["directory"] == "no":
+            parts.append(f"ln -s {case}/work/{SET_ASIDE}/* {case / SET_ASIDE_LINK}")
+        parts.append(job.shell_line("work.log"))
+    return "\n".join(parts)

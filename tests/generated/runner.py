@@ -26,7 +26,7 @@ import psutil
 from tests.e2e.kit.forked import AGENT, ForkedProcess, start_python
 from tests.e2e.kit.relay import Relay
 from tests.generated import oracle
-from tests.generated.case import CHECKPOINTS, DEADLINE, Job, clean_job, jobs_of, write_case
+from tests.generated.case import CHECKPOINTS, DEADLINE, SET_ASIDE_LINK, Job, clean_job, jobs_of, write_case
 from tests.generated.choices import Program
 
 JOB_TIMEOUT_S = 150
@@ -102,17 +102,20 @@ class Runner:
         if set(codes) != {0}:
             return "invalid", [f"the clean run has the exit codes {codes}: {clean.log[-1000:]}"]
 
-        directories = (case / CHECKPOINTS, case / "work" / oracle.SET_ASIDE)
         for number, job in enumerate(jobs_of(program, case, port + 1)):
-            if number and oracle.saved_step(directories) is None:
-                return "different", ["the first job has ended without a complete state in files"]
+            if number:
+                saved = _saved_state(case)
+                if saved is None:
+                    return "different", ["the first job has ended without a complete state in files"]
+                (case / SET_ASIDE_LINK).symlink_to(saved[1])
             codes = shell.run(job, "work")
             if None in codes:
                 return "different", [f"job {number + 1} has not ended within {JOB_TIMEOUT_S} s"]
 
         run = shell.observe("work")
         markers = sorted(case.glob("fired/?"))
-        if not markers or "could not be injected" in run.log:
+        has_occurred = bool(markers) or "stopping early" in run.log
+        if not has_occurred or "could not be injected" in run.log:
             return "invalid", [f"the fault did not occur: {run.log[-1000:]}"]
         if 0 in codes and all(code <= 0 for code in codes):  # a lost host has a negative code
             found = oracle.differences(clean, run)
@@ -122,10 +125,13 @@ class Runner:
         reason = reasons[-1] if reasons else ""
         earlier_files = {name for marker in markers for name in marker.read_text().splitlines()}
         lost = sorted(name for name in earlier_files if not os.path.lexists(case / "work" / name))
-        saved = oracle.saved_step(directories)
-        found = oracle.problems_of_stop(clean, run.log, saved=saved, reason=reason, lost_files=lost)
+        found = oracle.problems_of_stop(clean, run.log, saved=_saved_state(case), reason=reason, lost_files=lost)
         ending = f"exit codes {codes}: {reason}"
         return ("different", [*found, ending]) if found else ("stopped", [ending])
+
+
+def _saved_state(case: Path) -> tuple[int, Path] | None:
+    return oracle.saved_step([case / CHECKPOINTS, *case.glob(f"work/{oracle.SET_ASIDE}/*")])
 
 
 def _describe_resume(event: Mapping[str, Any]) -> str:

@@ -1,11 +1,13 @@
 """A few generated programs end like a run without lmres, and the verdict on real runs notices planted faults."""
 
+import contextlib
+
 import pytest
 
 from tests.generated import oracle
-from tests.generated.case import CHECKPOINTS, describe
-from tests.generated.choices import draw
-from tests.generated.runner import Runner
+from tests.generated.case import CHECKPOINTS, Job, clean_job, describe, write_case
+from tests.generated.choices import AXES, draw
+from tests.generated.runner import Runner, Shell
 
 SEEDS = (0, 5)
 
@@ -16,6 +18,25 @@ def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
     result = Runner().run(program, tmp_path)
     assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
     assert any(not text.startswith("step 0 ") for text in result.resumes if text.startswith("step ")), result
+
+
+def test_a_complete_checkpoint_continues_exactly_without_lmres(tmp_path):
+    """Otherwise a return to the program's own checkpoint would be blamed for a difference."""
+    runner = Runner()
+    for seed in range(24):
+        choices = {axis: list(AXES[axis])[seed % len(AXES[axis])] for axis in ("loop", "update", "structure", "state")}
+        choices |= {"data": list(AXES["data"])[seed // 2], "checkpoint": ("complete", "numbered")[seed % 2]}
+        program = draw(seed, choices | {"folder": "exist_ok", "outputs": "models", "fault": "kill", "point": "step"})
+        case = tmp_path / str(seed)
+        write_case(program, case)
+        job = clean_job(program, runner.free_ports())
+        killed = Job([(env | {"FAULTS": program.faults}, words) for env, words in job.commands])
+        with contextlib.closing(Shell(runner, case)) as shell:
+            assert set(shell.run(job, "clean")) == {0}, shell.observe("clean").log
+            assert -9 in shell.run(killed, "work")
+            assert list(case.glob("work/checkpoints/rank0*"))
+            assert set(shell.run(job, "work")) == {0}, shell.observe("work").log
+            assert oracle.differences(shell.observe("clean"), shell.observe("work")) == [], describe(program, case)
 
 
 def test_a_real_difference_and_a_damaged_state_are_noticed(tmp_path, monkeypatch):
