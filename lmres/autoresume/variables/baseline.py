@@ -3,7 +3,7 @@
 Unchanged objects, such as datasets, are not captured, because the next process's setup recreates them. Only the hash of
 a sample is stored, to detect a setup that produces different data each time. A tensor counts as constant while its
 version counter and a sample of its elements stay the same. The counter alone is not enough, because moving averages are
-often updated through ``.data``.
+often updated through ``.data``. ``full_checks`` finds the changes that a sample misses.
 """
 
 import functools
@@ -19,6 +19,7 @@ from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.fingerprint import assume_signature, value_signature
 from lmres.adapters.capture.nested import SEQUENCES, items_of, nested_items
 from lmres.adapters.capture.tensors import is_freed
+from lmres.autoresume.variables.full_checks import FullChecks
 from lmres.autoresume.variables.nodes import ATOMS, Graph
 from lmres.autoresume.variables.withheld import SetupStrings
 from lmres.errors import CaptureError
@@ -44,6 +45,8 @@ class Baseline:
         self._nodes: dict[int, tuple[int, type, weakref.ref[object] | None]] = {}
         self._tensors: dict[int, tuple[int, bytes]] = {}
         self._long_containers: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
+        self._changed: set[int] = set()
+        self.full_checks = FullChecks(lambda value: self.index_of(value) is not None)
 
     @functools.cached_property
     def strings(self) -> SetupStrings:
@@ -76,6 +79,17 @@ class Baseline:
             return None
         return index
 
+    def mark_changed(self, value: object) -> None:
+        """Store an object from now on, even if it gets its initial contents back. The next setup may load others."""
+        if self.index_of(value) is not None:
+            self._changed.add(id(value))
+
+    def has_changed(self, value: object) -> bool:
+        """Return whether an object of the setup is marked as changed, or a full check finds a change now."""
+        if id(value) not in self._changed and self.full_checks.has_changed(value):
+            self._changed.add(id(value))
+        return id(value) in self._changed
+
     def add_tensor(self, tensor: torch.Tensor) -> int:
         """Record a tensor's version counter and a sample of its values. Return the hash of the sample."""
         sample = _sample_bytes(tensor)
@@ -92,7 +106,7 @@ class Baseline:
         """
         key = id(tensor)
         version, sample = self._tensors.get(key, (-1, b""))
-        if version != version_of(tensor) or (sample and is_freed(tensor)):
+        if version != version_of(tensor) or (sample and is_freed(tensor)) or self.has_changed(tensor):
             return False
         if sample and guesses is not None and tensor.is_cuda:
             guesses.append(assume_signature(tensor, sample, on_violation=lambda: self._tensors.pop(key, None)))
@@ -118,7 +132,14 @@ class Baseline:
             tensor = reference()
             if tensor is None or not self.is_constant(tensor, guesses):
                 return False
-        return True
+        return not self.has_changed(container)
+
+
+def is_only_sampled(container: Any) -> bool:
+    """Return whether the signature of a long container can miss a change."""
+    if isinstance(container, (str, bytes)):
+        return False
+    return len(container) > MAX_COMPARED_ITEMS or not set(map(type, items_of(container))) <= ATOMS
 
 
 def version_of(tensor: torch.Tensor) -> int:

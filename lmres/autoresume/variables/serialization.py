@@ -37,7 +37,7 @@ def serialize_objects(
         max_elements = MAX_ELEMENTS
         baseline = Baseline()
         baseline.graph = [GraphNode(nodes.Kind.SCOPE, "")]
-    result = walk(roots, baseline, excluded=excluded, max_elements=max_elements)
+    result = walk(roots, baseline, excluded=excluded, max_elements=max_elements, is_brief=True)
 
     stored = {}
     for name, tensor in result.tensors.items():

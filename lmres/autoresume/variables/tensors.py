@@ -2,7 +2,6 @@
 
 import array
 import enum
-import mmap
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -21,6 +20,7 @@ from lmres.adapters.capture.tensors import (
 )
 from lmres.adapters.capture.transfer import stack_into, to_host
 from lmres.autoresume.variables.baseline import Baseline, digest_of_array, version_of
+from lmres.autoresume.variables.full_checks import is_mapped
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.errors import CaptureError
@@ -31,6 +31,7 @@ MIN_BUNDLE_TENSORS = 16
 """Minimum number of small, equally shaped tensors that are stacked into one *bundle*, to cut per-tensor overhead."""
 MAX_BUNDLED_BYTES = 1 << 16
 """Maximum size of a tensor that can be part of a bundle."""
+MAX_OBJECT_ARRAY_ITEMS = 1 << 20
 MAX_ALIGNMENT_BYTES = 256
 """The largest alignment of an address by which a kernel is selected."""
 
@@ -250,16 +251,16 @@ class TensorCollector:
     def describe_array(self, node: GraphNode, value: Any) -> None:
         """Fill in the node of an array, and collect its bytes unless it is unchanged since the setup."""
         is_numpy = not isinstance(value, (bytearray, array.array))
-        if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
-            if node.first is not None or self._is_baseline or _is_mapped(value):
-                node.kind = Kind.INERT
-            else:
-                node.kind = Kind.UNKNOWN
+        if is_numpy and is_mapped(value):
+            node.kind = Kind.INERT
+            return
+        if is_numpy and value.dtype.hasobject:
+            self._describe_object_array(node, value)
             return
 
         if is_numpy:
             shape = list(value.shape)
-            dtype = value.dtype.str
+            dtype = repr(value.dtype.descr) if value.dtype.names else value.dtype.str
         else:
             shape = [len(value)]
             dtype = memoryview(value).format
@@ -268,7 +269,8 @@ class TensorCollector:
         if node.first is not None:
             initial = self._baseline.graph[node.first].data
         digest = None
-        if self._is_baseline or (initial and initial[SOURCE_FIELD] == ValueSource.CONSTANT):
+        was_constant = initial and initial[SOURCE_FIELD] == ValueSource.CONSTANT
+        if self._is_baseline or (was_constant and not self._baseline.has_changed(value)):
             digest = digest_of_array(value)
         if self._is_baseline or (initial and initial[WHERE_FIELD] == digest and initial[SHAPE_FIELD] == shape):
             node.data = [int(ValueSource.CONSTANT), digest, shape, dtype]
@@ -277,6 +279,7 @@ class TensorCollector:
                 node.data = [*TensorNodeData(*node.data)._replace(raw=value.tobytes())]
             return
 
+        self._baseline.mark_changed(value)
         node.data = [int(ValueSource.STORED), None, shape, dtype]
         if is_numpy:
             if not (value.flags.c_contiguous and value.flags.writeable):
@@ -289,6 +292,17 @@ class TensorCollector:
         else:
             raw = torch.frombuffer(value, dtype=torch.uint8)
         self._stored.append((node, raw))
+
+    def _describe_object_array(self, node: GraphNode, value: Any) -> None:
+        """Fill in the node of an array of Python objects. It is walked like a list, unless it is unchanged."""
+        if self._is_baseline or (node.first is not None and not self._baseline.has_changed(value)):
+            node.kind = Kind.INERT
+        elif value.dtype.names or value.size > MAX_OBJECT_ARRAY_ITEMS:
+            node.kind = Kind.UNKNOWN if node.first is None else Kind.HIDDEN
+        else:
+            node.kind = Kind.OBJECT
+            node.items = list(value.flat)
+            node.data = list(value.shape)
 
     def assign_names(self) -> tuple[dict[str, torch.Tensor], dict[str, list[torch.Tensor]]]:
         """Name the tensors to store, and bundle the small tensors.
@@ -418,10 +432,3 @@ def _storage_of(tensor: torch.Tensor) -> Hashable:
 def _region_of(tensor: torch.Tensor) -> Hashable:
     """Return a key that is equal for aliases with the same elements. An empty shard has a storage, but no address."""
     return tensor.untyped_storage()._cdata, tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
-
-
-def _is_mapped(value: object) -> bool:
-    """Return whether an array is backed by a memory-mapped file, whose contents are not process state."""
-    while (inner := getattr(value, "base", None)) is not None:
-        value = inner
-    return isinstance(getattr(value, "obj", value), mmap.mmap)

@@ -32,7 +32,11 @@ SHARED_VALUE_LABEL = "multiprocessing.sharedctypes:Synchronized"
 
 
 class Records(bytes):
-    """The older dictionaries of a long log list, encoded together and stored as the first item of the list's node."""
+    """The older dicts or tuples of a long list or deque, encoded together and stored as the first item of its node."""
+
+
+RecordList = list[dict[Any, Any] | tuple[Any, ...]]
+"""The decoded form of ``Records``."""
 
 
 class StateAccessor(Protocol):
@@ -91,7 +95,7 @@ def find_viewer(cls: type) -> Callable[[Any], GraphNode] | None:
     if numpy is not None and cls is numpy.memmap:
         return _memmap_node
     if label.startswith("pandas") and cls.__name__ == "DataFrame":
-        return _dataframe_node
+        return dataframe_node
     if label.startswith("pandas") and cls.__name__ in ("Period", "Timestamp", "Timedelta"):
         return _pandas_time_node
 
@@ -123,19 +127,19 @@ def _memmap_node(value: Any) -> GraphNode:
     return GraphNode(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
 
 
-def _dataframe_node(frame: Any) -> GraphNode:
+def dataframe_node(frame: Any, *, has_changed: bool = False) -> GraphNode:
     """Build the node of a pandas ``DataFrame``.
 
-    A small frame with plain cells, such as a table of metrics, is stored in full. For any other frame, only the shape
-    is recorded for comparison.
+    A frame with plain cells is stored in full if it is small, such as a table of metrics, or if it is known to have
+    changed. For any other frame, only the shape is recorded for comparison.
     """
     label = names.label_of(type(frame))
-    if frame.size <= MAX_CELLS:
+    if frame.size <= MAX_CELLS or has_changed:
         columns = [[str(column.dtype), column.tolist()] for _, column in frame.items()]
         with contextlib.suppress(TypeError, ValueError):  # some cells are not JSON-serializable
             state = [frame.index.tolist(), frame.columns.tolist(), columns]
             return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_numpy_to_python))
-    return GraphNode(Kind.UNKNOWN, label, data=list(frame.shape))
+    return GraphNode(Kind.HIDDEN if has_changed else Kind.UNKNOWN, label, data=list(frame.shape))
 
 
 def _pandas_time_node(value: Any) -> GraphNode:

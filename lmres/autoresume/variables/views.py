@@ -42,6 +42,7 @@ EXHAUSTED = -1
 """The yield number of a generator that has finished."""
 WEAK_REFERENCE = "weak reference"
 ID = "id"
+ARRAY = "numpy:ndarray"
 FINISHED_FUTURE = "finished future"
 NAMED = "named"
 """The ``data`` of a function or class node, which marks the object as being looked up by name."""

@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 import itertools
+import math
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.fingerprint import MAX_SIGNATURE_ELEMENTS
 from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.autoresume.variables import views
-from lmres.autoresume.variables.baseline import Baseline, digest_of_container, sample_of
+from lmres.autoresume.variables import values, views
+from lmres.autoresume.variables.baseline import (
+    MAX_HASHED_BYTES,
+    Baseline,
+    digest_of_container,
+    is_only_sampled,
+    sample_of,
+)
 from lmres.autoresume.variables.counted import CountedSource
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import (
@@ -30,21 +39,21 @@ from lmres.autoresume.variables.nodes import (
     encode,
     is_node,
 )
-from lmres.autoresume.variables.tensors import TensorCollector
-from lmres.autoresume.variables.values import Records
+from lmres.autoresume.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorCollector, ValueSource
 from lmres.errors import LmresError
 from lmres.system.collector import gc_paused
 
 MAX_SHORT_LENGTH = 64
 """Containers with more items than this are *long*. A long container from the setup is not walked until it changes."""
-MAX_ATOMS = 1 << 20
-"""Maximum length of a changed container of numbers and strings that is still walked."""
-MAX_ITEMS = 1 << 16
-"""Maximum length of a changed container of objects that is still walked, if its tensors fit in ``MAX_BYTES``."""
+MAX_BRIEF_ATOMS = 1 << 20
+"""Maximum length of a changed container of numbers and strings that a brief walk enters."""
+MAX_BRIEF_ITEMS = 1 << 16
+"""The same for a container of objects, if its tensors fit in ``MAX_BYTES``."""
 MAX_BYTES = 64 << 20
 MAX_LARGE_ITEMS = 4096
-"""A changed container up to this length is walked regardless of the size of its items."""
-MAX_NODES = 1 << 19
+"""A brief walk enters a changed container up to this length regardless of the size of its items."""
+MAX_NODES = 1 << 21
+"""Limits the memory of a walk. Numbers, short strings and the items in ``Records`` need no node."""
 _MIN_OBJECT_ID = 1 << 20
 _UNSHARED_REFCOUNT = 3
 """The reference count of an item that only its list holds: the list, a slice of it, and the ``getrefcount`` call."""
@@ -77,6 +86,7 @@ def walk(
     scratch: Iterable[torch.Tensor] = (),
     excluded: Iterable[object] = (),
     max_elements: int = 0,
+    is_brief: bool = False,
     guesses: list[DeviceAssumption] | None = None,
 ) -> WalkResult:
     """Build the object graph of everything that is reachable from the roots.
@@ -90,6 +100,7 @@ def walk(
         scratch: Tensors whose storage is not captured.
         excluded: Objects that are not walked.
         max_elements: Objects with more elements than this are not walked. 0 means no limit.
+        is_brief: Whether to summarize large containers even if they have changed, as for a data loader's worker.
         guesses: If given, the walk does not wait for a device, and appends its assumptions about device values to this
             list.
     """
@@ -125,7 +136,7 @@ def walk(
             elif len(graph) > MAX_NODES:
                 node = GraphNode(Kind.HIDDEN, label_of(type(value)))
             else:
-                node = _make_node(value, baseline, baseline_index, guesses)
+                node = _make_node(value, baseline, baseline_index, guesses, is_brief=is_brief)
 
             if node.kind not in IMMUTABLE:
                 node.first = baseline_index
@@ -159,6 +170,37 @@ def walk(
     return WalkResult(graph=graph, objects=objects, tensors=stored, parts=rows)
 
 
+def sampled_objects(walked: WalkResult) -> Iterator[object]:
+    """Yield the objects of a baseline walk whose changes only ``full_checks`` can find for certain."""
+    for node, value in zip(walked.graph, walked.objects, strict=True):
+        if node.kind is Kind.LONG:
+            is_sampled = is_only_sampled(value)
+        elif node.kind is Kind.TENSOR:
+            is_sampled = node.data[SOURCE_FIELD] == ValueSource.CONSTANT and not value.is_cuda
+            is_sampled = is_sampled and math.prod(node.data[SHAPE_FIELD]) > MAX_SIGNATURE_ELEMENTS
+        elif node.kind is Kind.ARRAY:
+            is_sampled = (value.nbytes if node.label == views.ARRAY else memoryview(value).nbytes) > MAX_HASHED_BYTES
+        else:
+            is_sampled = node.label == views.ARRAY or (node.kind is Kind.UNKNOWN and values.is_dataframe(node))
+        if is_sampled:
+            yield value
+
+
+def reachable_view(root: object) -> Iterator[tuple[object, GraphNode]]:
+    """Yield the objects that are reachable from one object, each with its view. Long containers are sampled."""
+    found = [root]
+    seen = {id(root)}
+    for value in found:  # the list grows during the iteration
+        node = views.to_node(value)
+        node.items = node.items[:MAX_SHORT_LENGTH]
+        node.keys = node.keys and node.keys[:MAX_SHORT_LENGTH]
+        yield value, node
+        for child in (*node.values, *node.items, *(node.keys or ())):
+            if type(child) not in ATOMS and id(child) not in seen:
+                seen.add(id(child))
+                found.append(child)
+
+
 def _drop_loop_state(node: GraphNode) -> None:
     """Remove what the first iteration created from the baseline's node of a scope or an iterator."""
     if node.kind is Kind.ITERATOR:
@@ -175,7 +217,12 @@ def _drop_loop_state(node: GraphNode) -> None:
 
 
 def _make_node(
-    value: object, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
+    value: Any,
+    baseline: Baseline,
+    baseline_index: int | None,
+    guesses: list[DeviceAssumption] | None,
+    *,
+    is_brief: bool,
 ) -> GraphNode:
     """Build the node of one object.
 
@@ -187,15 +234,17 @@ def _make_node(
         baseline: The baseline of the walk.
         baseline_index: The index of the object's node in the baseline, if any.
         guesses: Collects assumptions about device values, as in ``walk``.
+        is_brief: As in ``walk``.
     """
     try:
         if issubclass(type(value), _SIZED) and _length(value) > MAX_SHORT_LENGTH:
-            node = _long_container_node(value, baseline, baseline_index, guesses)
-            if node is None:
-                node = _record_list_node(value)
-            if node is not None:
-                return node
-        return views.to_node(value)
+            node = _constant_container_node(value, baseline, baseline_index, guesses)
+            return node or _changed_container_node(value, is_from_setup=baseline_index is not None, is_brief=is_brief)
+        node = views.to_node(value)
+        is_large_frame = node.kind is Kind.UNKNOWN and values.is_dataframe(node)
+        if is_large_frame and baseline_index is not None and baseline.has_changed(value):
+            return values.dataframe_node(value, has_changed=True)
+        return node
     except LmresError:
         raise
     except Exception as error:  # reading an object of an unknown class can raise any exception
@@ -272,10 +321,10 @@ def _element_count(value: Any) -> int:
     return 0
 
 
-def _long_container_node(
+def _constant_container_node(
     value: Any, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
 ) -> GraphNode | None:
-    """Summarize a long container that is unchanged since the setup or too large to walk.
+    """Summarize a long container that is unchanged since the setup.
 
     Args:
         value: The container.
@@ -296,34 +345,56 @@ def _long_container_node(
         return GraphNode(Kind.LONG, label, data=digest_of_container(value))
     if baseline_index is not None and baseline.is_constant_container(value, guesses):
         return GraphNode(Kind.LONG, label, data=baseline.graph[baseline_index].data)
+    return None
 
-    if set(map(type, sample)) <= ATOMS:
-        fits = count <= MAX_ATOMS
+
+def _changed_container_node(value: Any, *, is_from_setup: bool, is_brief: bool) -> GraphNode:
+    """Build the node of a long container that the training loop has changed or created."""
+    label = label_of(type(value))
+    count = len(value)
+    has_objects = not set(map(type, sample_of(value))) <= ATOMS
+    if has_objects:
+        is_large = count > MAX_LARGE_ITEMS and (count > MAX_BRIEF_ITEMS or _estimate_bytes(value) > MAX_BYTES)
     else:
-        fits = count <= MAX_LARGE_ITEMS or (count <= MAX_ITEMS and _estimate_bytes(value) <= MAX_BYTES)
-    if fits:
-        return None
-    return GraphNode(Kind.LONG, label, data=digest_of_container(value))
+        is_large = count > MAX_BRIEF_ATOMS
+
+    if not (is_brief and is_large):
+        node = _record_list_node(value)
+        if node is not None:
+            return node
+        if count <= MAX_NODES or not has_objects:
+            return views.to_node(value)
+        if is_from_setup:
+            return GraphNode(Kind.HIDDEN, label)
+    return GraphNode(Kind.LONG, label, data=digest_of_container(value))  # a resume may create it again
 
 
 def _record_list_node(value: Any) -> GraphNode | None:
-    """Build a compact node for a list that starts with many unshared dicts of atoms. Return None for other values."""
-    if type(value) is not list or type(value[0]) is not dict:
+    """Build a compact node for a list or deque that starts with many tuples, or unshared dicts, of atoms.
+
+    Returns:
+        None for other values.
+    """
+    if type(value) not in (list, deque) or type(value[0]) not in (dict, tuple):
         return None
 
-    # Stop at the first item that something else references. A log can be very long, so all loops here run in C.
-    older = value[:-MAX_SHORT_LENGTH]
-    refcounts = map(sys.getrefcount, older)
-    unshared_count = len(list(itertools.takewhile(_UNSHARED_REFCOUNT.__ge__, refcounts)))
-    del older[unshared_count:]
-    if len(older) < 4 * MAX_SHORT_LENGTH or set(map(type, older)) != {dict}:
+    # A log can be very long, so all loops here run in C.
+    record_type = type(value[0])
+    older = list(itertools.islice(value, len(value) - MAX_SHORT_LENGTH))
+    if record_type is dict:  # stop at the first item that something else references
+        refcounts = map(sys.getrefcount, older)
+        unshared_count = len(list(itertools.takewhile(_UNSHARED_REFCOUNT.__ge__, refcounts)))
+        del older[unshared_count:]
+    if len(older) < 4 * MAX_SHORT_LENGTH or set(map(type, older)) != {record_type}:
         return None
 
-    keys = set().union(*older)
-    values = itertools.chain.from_iterable(map(dict.values, older))
-    if not set(map(type, itertools.chain(keys, values))) <= ATOMS:
+    fields: Iterable[object] = itertools.chain.from_iterable(older)
+    if record_type is dict:
+        fields = itertools.chain(set().union(*older), itertools.chain.from_iterable(map(dict.values, older)))
+    if not set(map(type, fields)) <= ATOMS:
         return None
-    return GraphNode(Kind.OBJECT, "builtins:list", items=[Records(encode(older)), *value[len(older) :]])
+    items = [values.Records(encode(older)), *itertools.islice(value, len(older), None)]
+    return GraphNode(Kind.OBJECT, label_of(type(value)), items=items, data=getattr(value, "maxlen", None))
 
 
 def _estimate_bytes(container: Any) -> int:

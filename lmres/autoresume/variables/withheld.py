@@ -25,6 +25,7 @@ from typing import Any
 
 from lmres.autoresume.variables import nodes
 from lmres.autoresume.variables.nodes import IMMUTABLE, Graph, GraphNode, Kind, is_node
+from lmres.autoresume.variables.values import RecordList
 from lmres.autoresume.variables.views import MEMBER_PREFIXES
 
 MIN_CHARS = 8
@@ -220,6 +221,11 @@ def _map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
             return parts
         return [convert(part) if type(part) is str else part for part in parts]
 
+    def converted_record(record: Any) -> object:
+        if type(record) is tuple:
+            return converted(record)
+        return dict(zip(record, converted([*record.values()]), strict=True))
+
     node.values = converted(node.values)
     node.items = converted(node.items)
     if node.keys:
@@ -231,8 +237,7 @@ def _map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
     elif node.label == "bytes":
         node.data = convert(node.data.decode(_BYTES_ENCODING)).encode(_BYTES_ENCODING, errors="replace")
     elif node.label == "Records":
-        records = nodes.decode(node.data, list[dict[Any, Any]])
-        node.data = nodes.encode([dict(zip(record, converted([*record.values()]), strict=True)) for record in records])
+        node.data = nodes.encode(list(map(converted_record, nodes.decode(node.data, RecordList))))
 
 
 def has_placeholders(graph: Graph) -> bool:

@@ -17,10 +17,11 @@ import copy
 import enum
 import functools
 import inspect
+import sys
 import threading
 import types
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -430,6 +431,14 @@ class GraphWriter:
         """Return whether the most recent write used this object to restore a captured node."""
         return id(value) in self._used_ids
 
+    def stored_objects(self) -> Iterator[object]:
+        """Yield the objects to which the most recent write gave contents from the snapshot."""
+        for index, value in self._restored.items():
+            node = self._graph[index]
+            is_stored = node.kind in (Kind.TENSOR, Kind.ARRAY) and node.data[SOURCE_FIELD] == ValueSource.STORED
+            if is_stored or node.kind in (Kind.OBJECT, Kind.STATE):
+                yield value
+
     def make(self, part: Part) -> Any:
         """Restore a single part that has no live counterpart, and return the object."""
         self._restored = {}
@@ -609,7 +618,9 @@ class GraphWriter:
                 return text.replace(old, new)
         return text
 
-    def _renamed_record(self, record: dict[Any, Any]) -> dict[Any, Any]:
+    def _renamed_record(self, record: Any) -> Any:
+        if type(record) is tuple:
+            return tuple(self._renamed(field) if type(field) is str else field for field in record)
         pairs = ((self._restore_part(key, MISSING), self._restore_part(item, MISSING)) for key, item in record.items())
         return {key: item for key, item in pairs if item is not MISSING}
 
@@ -655,6 +666,8 @@ class GraphWriter:
         node = self._graph[index]
         target = live if _matching_node(live, node, with_parts=False) is not None else MISSING
         match node.kind:
+            case Kind.OBJECT if node.label == views.ARRAY:
+                return self._restore_object_array(node, target, is_from_setup=baseline.old is not None)
             case Kind.OBJECT:
                 return self._restore_object(index, target, template, baseline)
             case Kind.TENSOR | Kind.ARRAY:
@@ -739,6 +752,22 @@ class GraphWriter:
             self._deferred.append(lambda: self._fill(node, live, template, baseline))
         return live
 
+    def _restore_object_array(self, node: GraphNode, live: Any, *, is_from_setup: bool) -> object:
+        """Find or create a NumPy array of Python objects, and defer filling it."""
+        fits = live is not MISSING and live.dtype == object and list(live.shape) == node.data
+        live_items = list(live.flat) if fits else [MISSING] * len(node.items)
+        in_place = fits and live.flags.writeable and (is_from_setup or id(live) in self._rules.in_place)
+        array = live if in_place else sys.modules["numpy"].empty(node.data, dtype=object)
+
+        def fill() -> None:
+            for position, (part, live_item) in enumerate(zip(node.items, live_items, strict=True)):
+                item = self._restore_part(part, live_item)
+                if item is not MISSING:
+                    array[sys.modules["numpy"].unravel_index(position, node.data)] = item
+
+        self._deferred.append(fill)
+        return array
+
     def _is_library_object(self, node: GraphNode) -> bool:
         return not is_user_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
 
@@ -770,7 +799,7 @@ class GraphWriter:
 
         keys, items = self._restore_items(node, view, baseline)
         if items and type(items[0]) is values.Records:
-            records = decode(items[0], list[dict[Any, Any]])
+            records = decode(items[0], values.RecordList)
             if self._changes_strings:
                 records = [self._renamed_record(record) for record in records]
             items[:1] = records
@@ -965,7 +994,8 @@ class GraphWriter:
         if is_from_setup and baseline.old is not None and baseline.new is not None and baseline.new.data is not None:
             keeps_shape = baseline.old.data[SHAPE_FIELD] == info.shape != baseline.new.data[SHAPE_FIELD]
         if node.kind is Kind.ARRAY:
-            return self._tensors.restore_array(node, live, in_place=is_from_setup, keeps_shape=keeps_shape)
+            in_place = is_from_setup or id(live) in self._rules.in_place
+            return self._tensors.restore_array(node, live, in_place=in_place, keeps_shape=keeps_shape)
 
         is_from_warmup = id(live) in self._rules.in_place and not info.grad
         in_place = live is not MISSING and (

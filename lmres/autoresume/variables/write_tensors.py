@@ -1,6 +1,7 @@
 """Restores the tensors, arrays and open files of an object graph, on behalf of ``GraphWriter``."""
 
 import array
+import ast
 import contextlib
 import os
 import sys
@@ -74,7 +75,7 @@ class TensorWriter:
         if info.raw is None:
             return MISSING
         if baseline_node.kind is Kind.ARRAY:
-            return sys.modules["numpy"].frombuffer(info.raw, dtype=info.dtype).reshape(info.shape).copy()
+            return sys.modules["numpy"].frombuffer(info.raw, dtype=_numpy_dtype(info)).reshape(info.shape).copy()
         if info.raw:
             raw = torch.frombuffer(bytearray(info.raw), dtype=torch.uint8)
         else:
@@ -201,13 +202,20 @@ class TensorWriter:
             live[:] = restored
             return live
 
-        values = sys.modules["numpy"].frombuffer(raw, dtype=info.dtype).reshape(info.shape)
+        values = sys.modules["numpy"].frombuffer(raw, dtype=_numpy_dtype(info)).reshape(info.shape)
         is_compatible = in_place and live.dtype == values.dtype and live.flags.writeable
         if is_compatible and (live.shape == values.shape or keeps_shape):
             overlap = _overlap(live.shape, values.shape)
             live[overlap] = values[overlap]
             return live
         return values.copy()
+
+
+def _numpy_dtype(info: TensorNodeData) -> object:
+    """Return the type of an array's elements. A structured type is stored as the list of its fields."""
+    if info.dtype.startswith("["):
+        return sys.modules["numpy"].lib.format.descr_to_dtype(ast.literal_eval(info.dtype))
+    return info.dtype
 
 
 def _allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int, device: torch.device) -> torch.Tensor:

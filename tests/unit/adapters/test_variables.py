@@ -493,7 +493,7 @@ LOST: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "a queue of batches": (queue.Queue, lambda held: held.put(torch.ones(1))),
     "a union of flags": (dict, lambda held: held.update(new=Parts.HEAD | Parts.BODY)),
     "a function without a name": (dict, lambda held: held.update(new=eval("lambda: 1", {}))),
-    "an array of objects": (dict, lambda held: held.update(new=np.array([None]))),
+    "records with objects": (lambda: np.zeros(2, [("name", object)]), lambda held: held.put(0, ("a",))),
 }
 
 

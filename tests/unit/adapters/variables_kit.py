@@ -9,7 +9,7 @@ from lmres.autoresume.variables import compare, nodes
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.nodes import Graph
 from lmres.autoresume.variables.scopes import Scope
-from lmres.autoresume.variables.walk import walk
+from lmres.autoresume.variables.walk import sampled_objects, walk
 from lmres.autoresume.variables.write import GraphWriter, WriteRules
 from lmres.autoresume.variables.write_tensors import TensorWriter
 
@@ -22,6 +22,7 @@ class Program:
         self.roots = {"__main__": Scope(None, self.names)}
         self.baseline = Baseline()
         self.set_up = walk(self.roots, self.baseline)
+        self.baseline.full_checks.watch(sampled_objects(self.set_up))
 
     @property
     def held(self) -> Any:
@@ -29,7 +30,8 @@ class Program:
 
     def capture(self) -> Capture:
         """Return a state that shares no memory with the program."""
-        found = walk(self.roots, self.baseline)
+        with self.baseline.full_checks.for_snapshot():
+            found = walk(self.roots, self.baseline)
         graph, first = (nodes.decode(nodes.encode(each), Graph) for each in (found.graph, self.baseline.graph))
         return Capture(graph, first, {name: each.detach().clone() for name, each in found.tensors.items()})
 
@@ -38,6 +40,8 @@ class Program:
         graph, first, tensors = capture
         writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(**rules), first, self.set_up)
         writer.write(self.roots)
+        for value in writer.stored_objects():
+            self.baseline.mark_changed(value)
         now = walk(self.roots, self.baseline).graph
         return list(compare.differences(graph, first, now, lost=writer.lost))
 
