@@ -2,18 +2,20 @@
 
 import os
 import sys
+from collections.abc import Sequence
 
 import torch
 
 from lmres.adapters.attachment import Attachment, WorkerContext
 from lmres.adapters.declared.resumer import DeclaredResumer, read_snapshot
+from lmres.adapters.steps.guard import Activity
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.loaders.passes import LoaderTracker
 from lmres.autoresume.program.outputs import tensorboard
 from lmres.autoresume.program.outputs.trackers import ExperimentTrackers
-from lmres.autoresume.resume import hiding
+from lmres.autoresume.resume import hiding, newer_checkpoint
 from lmres.autoresume.resume.resumer import Resumer
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.program_source import DataSourceCounting, ProgramSource
@@ -39,7 +41,7 @@ class ProgramAttachment(Attachment):
         contents = ProgramContents(engine, LoaderTracker(engine))
         super().__init__(context, engine, contents)
 
-        self.user_checkpoints.read_scalars = _read_scalars
+        self.user_checkpoints.read_scalars = self._before_first_load
         if settings.check_identity and (ranks.env_rank() == 0 or settings.is_of_replica):
             self.user_checkpoints.on_load = contents.inputs.record_load
             contents.inputs.start()
@@ -48,6 +50,7 @@ class ProgramAttachment(Attachment):
         self._source = ProgramSource(engine, self.guard, contents, self.hashes, handlers)
         self.user_checkpoints.register_save_hook(self._source.background.on_save)
         self._protect(self._source, DataSourceCounting(engine, self.guard, contents))
+        self.user_checkpoints.on_saved_contents = self._on_saved_contents
         if not settings.is_of_replica:
             engine.watch_other_forwards(self._on_other_forward)
         if self.signals is not None:
@@ -89,6 +92,22 @@ class ProgramAttachment(Attachment):
         self.engine.allow_capture_at_forward(True)
         super().start_at_step()
 
+    def _before_first_load(self) -> set[tuple[str, object]]:
+        """Record the packages' globals, and return the names and values of the program's scalar variables."""
+        program = scopes(sys._getframe())
+        self.contents.packages.watch(program)
+        variables = [item for scope in program.values() for item in scope.variables().items()]
+        return {(name, value) for name, value in variables if type(value) in (int, float, bool)}
+
+    def _on_saved_contents(self, contents: Sequence[object]) -> None:
+        engine = self.engine
+        self.numerics.record_saved_contents(contents)
+        if engine.phase != "live":
+            return
+        newer_checkpoint.record_save(self.context.settings, engine, engine.steps)
+        if engine.is_protected and engine.outside():
+            self.guard.run(lambda: self.contents.on_user_save(contents), Activity.SNAPSHOTS)
+
     def _on_other_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
         """Handle a module call that is not a training forward, on a rank that may be passive."""
         if self.context.settings.steps_made:
@@ -97,9 +116,3 @@ class ProgramAttachment(Attachment):
 
     def _end_training(self) -> bool:
         return self.training_end.has_completed_loop
-
-
-def _read_scalars() -> set[tuple[str, object]]:
-    """Return the names and values of the program's scalar variables."""
-    variables = [item for scope in scopes(sys._getframe()).values() for item in scope.variables().items()]
-    return {(name, value) for name, value in variables if type(value) in (int, float, bool)}

@@ -14,6 +14,8 @@ Acceptance = Literal["equivalent", "exact", "any"]
 
 USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
 """A reason for a failed verification. After it, all ranks run their next setup with the user checkpoint hidden."""
+USER_CHECKPOINT_IS_AHEAD = "the program's own checkpoint has changed more than the snapshot can undo"
+"""A reason for a failed resume, with the same consequence."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +44,8 @@ class ResumeSettings:
     """The time between two checkpoints."""
     files_steps: int | None = None
     """The number of steps between two checkpoints."""
+    run_folder: str = ""
+    """The run's folder in the checkpoint directory, if that is a local path."""
     run_s: float = 0.0
     """The duration of the run before this worker started."""
     run_failures: int = 0

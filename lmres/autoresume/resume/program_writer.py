@@ -12,6 +12,7 @@ import functools
 import itertools
 import operator
 import os
+import sys
 import types
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -53,7 +54,7 @@ from lmres.autoresume.snapshots.contents import (
     ProgramContents,
     optimizer_state_tensors,
 )
-from lmres.autoresume.variables import compare, frames, nodes, opaque, shared_values, views, withheld
+from lmres.autoresume.variables import compare, frames, nodes, opaque, package_state, shared_values, views, withheld
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.nodes import ATOMS, GraphNode, Kind
 from lmres.autoresume.variables.opaque import has_opaque_source
@@ -145,8 +146,10 @@ class ProgramWriter(VariableWriter):
             renamed = [diff for diff in names if diff.saved in self.renames]
             write_log_line(f"lmres: this job continues with different output names: {join_findings(renamed)}")
 
+        self._package_objects = {id(obj): obj for obj in package_state.adopt(captured.graph)}
         self._rules = WriteRules(
             renames=self.renames,
+            in_place=self._package_objects,
             changed_settings=[*changes.process_id_pairs, *((diff.saved, diff.live) for diff in settings)],
             process_ids=changes.process_id_pairs,
             forces_write=changes.is_from_user_checkpoint,
@@ -241,6 +244,18 @@ class ProgramWriter(VariableWriter):
             for source in to_reread
         )
 
+    def can_undo_load(self) -> bool:
+        """Return whether the snapshot can overwrite all that a newer user checkpoint has changed in this setup.
+
+        It lacks the values that had not changed yet, and cannot move a data source back that must be reread.
+        """
+        captured_globals = package_state.captured_globals(self._captured.graph)
+        if any(name not in captured_globals.get(module, ()) for module, name in self._contents.loaded_globals):
+            return False
+        data_changes = self._changes.data_changes(self.setup_differences, 0.0, self._parameter_names())
+        has_other_constants = any(isinstance(diff.saved, compare.Description) for diff in data_changes)
+        return not has_other_constants and not any(map(self._must_reread, self._source_counts))
+
     def for_warmup(self, earlier: SnapshotReader) -> ProgramWriter:
         """Return a writer that sets the counters and loop positions for the start of a warm-up range.
 
@@ -298,7 +313,7 @@ class ProgramWriter(VariableWriter):
 
     def fill_in_place(self, objects: Sequence[object]) -> None:
         """Mark objects that the write must update in place instead of replacing them."""
-        self._rules.in_place = {id(obj): obj for obj in objects}
+        self._rules.in_place = self._package_objects | {id(obj): obj for obj in objects}
 
     def record_first_forward(self) -> None:
         self._writer.on_first_forward()
@@ -531,6 +546,8 @@ class ProgramWriter(VariableWriter):
         matches = self._adapt_to(walk, frame, move_iterators=move_iterators)
         flags = loop_position.flags_of_iteration(frame) if arguments is not None and move_iterators else []
         self.written = self._writer.write(self._roots(frame, arguments))
+        for obj in self._writer.stored_objects():
+            self._contents.baseline.mark_changed(obj)
         for scope, variable, value in flags if self._captured.call_path.running else ():
             scope.assign(variable, value)
         if self._is_for_restore_point and self._donor_rules is None:
@@ -664,6 +681,7 @@ class ProgramWriter(VariableWriter):
             data_changes = self._changes.data_changes(differences, 0, self._parameter_names())
             self._findings.data = setup_data.report(captured, self._contents.list_orders, data_changes, self._changes)
         self._check_loaders()
+        self._check_packages()
         self._check_variables(differences, move_iterators=move_iterators)
 
         self.has_reread_data |= self.mover.has_reread
@@ -746,6 +764,12 @@ class ProgramWriter(VariableWriter):
         findings.faults.extend(mover.faults)
         findings.unverified.extend(mover.warnings)
         findings.unverified.extend(problem for problem in mover.differences if problem not in certain)
+
+    def _check_packages(self) -> None:
+        """Report the captured globals of modules that this process has not imported, unless an edit explains that."""
+        for module, names in package_state.captured_globals(self._captured.graph).items():
+            if module not in sys.modules and self._changes.new_inputs is None:
+                self._findings.differences.append(f"{module}.{min(names)} could not be restored: it is not imported")
 
     def _check_variables(self, differences: Sequence[compare.VariableDifference], *, move_iterators: bool) -> None:
         """Report the variables that the training loop had changed and that were not restored."""

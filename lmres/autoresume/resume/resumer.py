@@ -45,7 +45,7 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume import hiding, restore, setup_data, stateful_files, warmup
+from lmres.autoresume.resume import hiding, newer_checkpoint, restore, setup_data, stateful_files, warmup
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.host_change import describe_host_change
@@ -67,7 +67,7 @@ from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
 from lmres.errors import ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
-from lmres.link.settings import ResumeSettings
+from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, ResumeSettings
 from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
@@ -155,6 +155,10 @@ class Resumer(ResumeListener):
         self._on_failure = fail
         self._move_iterators = settings.resume != "env"
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
+        self._undoes_load = False
+        """Whether the snapshot is restored even if the loaded user checkpoint is newer. See ``newer_checkpoint``."""
+        self._may_hide_checkpoint = False
+        """Whether a next attempt can run without that checkpoint, if this attempt cannot undo its effects."""
 
         reporter.report_state_loaded(restored.bytes)
         captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
@@ -398,6 +402,8 @@ class Resumer(ResumeListener):
         with self._fail_on_error():
             state = self._seeking
             was_loop_empty = state.writer is not None and not state.writer.written and not state.warmup_steps
+            if was_loop_empty and self._undoes_load:
+                self._give_up_undoing()
             if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
                 if self._engine.end_listener is not None:
                     self._engine.end_listener.notify_empty_loop()
@@ -512,9 +518,7 @@ class Resumer(ResumeListener):
         setup_walk = setup_data.restore_orders(attempt, frame, setup_walk)
         schedules = HyperparameterUpdater(engine.objects, setup_walk.objects)
 
-        rank0_step = 0
-        if attempt.follows_rank0:
-            rank0_step = ranks.wait_for_start_step()
+        rank0_step = ranks.wait_for_start_step() if attempt.follows_rank0 else 0
         if rank0_step:
             attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
@@ -527,6 +531,9 @@ class Resumer(ResumeListener):
         step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
         user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
         self._record_changes(writer, changes, user_checkpoint_step)
+        if self._agree_to_undo_load(step, writer, changes):
+            step = min(step, self._step)
+            user_checkpoint_step = min(user_checkpoint_step, self._step)
         update = None
         if self._settings.is_update and writer is not None:
             update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint_step)
@@ -543,12 +550,11 @@ class Resumer(ResumeListener):
                     may_link=changes.new_inputs is None,
                 )
 
-        use_user_checkpoint = self._prefers_user_checkpoint(step, writer)
         if attempt.captured.has_graph and writer is not None:
             files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
             self._sandbox.register_open_files(setup_walk.objects, files)
 
-        if use_user_checkpoint:
+        if self._prefers_user_checkpoint(step, writer):
             self._use_user_checkpoint(step)
         elif self._settings.failures >= LAST_ATTEMPT and self._can_use_user_checkpoint:
             self._use_user_checkpoint(step, "the position in the training loop cannot be restored")
@@ -573,6 +579,53 @@ class Resumer(ResumeListener):
         findings.is_edited = (
             self._settings.is_update or has_new_settings or attempt.contents.has_edited_source(changes.old_setup)
         )
+
+    def _agree_to_undo_load(self, step: int, writer: VariableWriter | None, changes: SetupChanges) -> bool:
+        """Decide with all ranks whether to repeat the steps up to a user checkpoint that is, or may be, newer.
+
+        Raises:
+            ResumeError: If that needs a setup without the checkpoint.
+        """
+        attempt = self._attempt
+        settings = self._settings
+        is_newer = step > self._step
+        is_chosen = attempt.must_use_snapshot or not self._move_iterators or attempt.resharding is not None
+        if is_chosen or settings.failures >= LAST_ATTEMPT or not (is_newer or step == 1):
+            return False
+
+        loaded_paths = attempt.user_checkpoints.loaded_paths
+        is_foreign = ranks.is_primary() and not newer_checkpoint.is_saved_by_run(
+            settings, self._step, max(step, self._step + 1), loaded_paths
+        )
+        can_seek = self._seeker.has_call_path and not attempt.captured.call_path.exit
+        can_undo = isinstance(writer, ProgramWriter) and writer.can_undo_load()
+        any_needs_checkpoint, any_cannot_undo, any_had_loaded = ranks.reduce_any(
+            [is_foreign or not can_seek, not can_undo, changes.old_setup.has_loaded], "newer checkpoint"
+        )
+        if any_needs_checkpoint:
+            return False
+
+        # Without the checkpoint, the setup would also lack what the captured setup had loaded.
+        self._may_hide_checkpoint = not (any_had_loaded or settings.failures or self._strategy.hides_checkpoints)
+        if any_cannot_undo:
+            if is_newer:
+                self._give_up_undoing()
+            return False
+        self._undoes_load = True
+        if is_newer and writer is not None:
+            changes.undo_loaded_numbers(writer.setup_differences)
+        if is_newer and ranks.is_primary():
+            write_log_line(
+                f"lmres: repeating the steps from the snapshot of step {self._step}, because the program's own"
+                f" checkpoint of step {step} may hold less state"
+            )
+        return True
+
+    def _give_up_undoing(self) -> None:
+        """Ask for an attempt without the newer user checkpoint if that can help, and otherwise allow its use."""
+        self._undoes_load = False
+        if self._may_hide_checkpoint:
+            raise ResumeError(f"{USER_CHECKPOINT_IS_AHEAD}, so the setup must run again without it")
 
     def _prefers_user_checkpoint(self, step: int, writer: VariableWriter | None) -> bool:
         """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
@@ -684,7 +737,7 @@ class Resumer(ResumeListener):
         is_ahead = (
             iterations > 0
             and self._attempt.user_checkpoints.variables_before_load is not None
-            and not self._attempt.must_use_snapshot
+            and not (self._attempt.must_use_snapshot or self._undoes_load)
         )
         if is_ahead:
             self._use_user_checkpoint(self._step + iterations)
@@ -694,6 +747,8 @@ class Resumer(ResumeListener):
         """End the resume without restoring the snapshot, and train from the user checkpoint of ``step``."""
         self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
         self._engine.learned[NO_REPEATED_STEPS_KEY] = True
+        self._engine.learned[newer_checkpoint.ADOPTED_STEP_KEY] = step
+        newer_checkpoint.record_save(self._settings, self._engine, step)
         self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
         self._start_training(step, [])
 

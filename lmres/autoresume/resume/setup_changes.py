@@ -64,6 +64,7 @@ class SetupChanges:
         edit: What ``lmres update`` has changed, or None if this resume is no update.
         new_inputs: The program's inputs if they may differ from those of the captured process, otherwise None.
         varying: The locations that are known to vary between starts.
+        undone: The (old, new) values that stem from a newer user checkpoint whose steps are repeated.
     """
 
     old_setup: SetupMetadata
@@ -73,6 +74,7 @@ class SetupChanges:
     edit: Edit | None = None
     new_inputs: ProgramText | None = None
     varying: set[str] = field(default_factory=set)
+    undone: set[tuple[object, object]] = field(default_factory=set)
 
     @property
     def expects_new_settings(self) -> bool:
@@ -222,6 +224,13 @@ class SetupChanges:
             and self.is_from_user_checkpoint(diff.path, diff.saved, diff.live)
         ]
 
+    def undo_loaded_numbers(self, differences: Iterable[VariableDifference]) -> None:
+        """Let the snapshot overwrite the numbers that a user checkpoint explains, also in a new job."""
+        for diff in self.select(differences, "loaded"):
+            is_number = type(diff.saved) in (int, float, bool) and type(diff.live) in (int, float, bool)
+            if is_number and not self._is_written(diff.live):
+                self.undone.add((diff.saved, diff.live))
+
     def data_changes(
         self, differences: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
     ) -> list[VariableDifference]:
@@ -321,7 +330,7 @@ class SetupChanges:
             return False
         if type(new) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
-        return not self.expects_new_settings or old in _INITIAL_VALUES
+        return not self.expects_new_settings or old in _INITIAL_VALUES or (is_number and (old, new) in self.undone)
 
 
 def _timestamp_tensors(walk: WalkResult) -> set[str]:

@@ -57,9 +57,10 @@ from lmres.autoresume.snapshots.handovers import Handovers
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, encode, reachable_nodes
 from lmres.autoresume.variables.orders import ListOrders
+from lmres.autoresume.variables.package_state import PackageState, saved_objects
 from lmres.autoresume.variables.scopes import scopes
 from lmres.autoresume.variables.tensors import ValueSource
-from lmres.autoresume.variables.walk import WalkResult, walk
+from lmres.autoresume.variables.walk import WalkResult, sampled_objects, walk
 from lmres.link.modules import InstallLocations
 
 ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
@@ -95,6 +96,9 @@ class ProgramContents(StateContents):
         super().__init__(engine)
         self.passes = passes
         self.baseline = Baseline()
+        self.packages = PackageState()
+        self.loaded_globals: list[tuple[str, str]] = []
+        """The packages' globals that a restarted setup has changed since its first load, as (module, name)."""
         self.inputs = SetupInputs()
         self.paths = SetupRecorder(engine)
         self.text = ProgramText()
@@ -131,6 +135,11 @@ class ProgramContents(StateContents):
         walked = self.walk(scopes(frame, setup_only=True) | self.registered_roots())
         self._encoded_baseline = self.baseline.encode()
         self.list_orders = ListOrders.of(walked)
+        self.baseline.full_checks.watch(sampled_objects(walked))
+        for other in self._baselines_by_depth.values():
+            other.full_checks = self.baseline.full_checks
+        self.loaded_globals += self.packages.find_changes()
+        self.packages.watch(scopes(frame))
         self.handovers.watch(walked.objects)
         self._setup_settings = process.read_settings()
         self._expected_folders = places.find_pending_dirs(walked.graph)
@@ -155,6 +164,12 @@ class ProgramContents(StateContents):
             machine=machine.signature(),
         )
         return walked
+
+    def on_user_save(self, contents: Sequence[object]) -> None:
+        """Treat what the program passes to a user checkpoint as training state."""
+        saved = saved_objects(contents)
+        self.baseline.full_checks.on_save(saved)
+        self.packages.on_save(saved)
 
     def has_changed_inputs(self, earlier: SetupMetadata) -> bool:
         """Return whether the source, the arguments or the configuration may differ from those of ``earlier``."""
@@ -270,11 +285,13 @@ class ProgramContents(StateContents):
         self._select_baseline()
         objects.drop_drafts()
 
+        self.packages.capture_changes()
         roots = scopes(frame) | self.registered_roots()
         roots |= {ENDED_LOOPS_ROOT: ended_loop_values, ARGUMENTS_ROOT: arguments}
         if replies := self.handovers.replies():
             roots[REPLIES_ROOT] = replies
-        walked = self.walk(roots, assumptions)
+        with self.baseline.full_checks.for_snapshot():
+            walked = self.walk(roots, assumptions)
         edit_graph(walked)
         source_counts = self.sources.counts(walked)
         encoded_graph = self.baseline.strings.encode(walked.graph)

@@ -110,10 +110,13 @@ class SignalChangeTracker:
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
         """Run one of the program's signal handlers and record which variables it changes."""
         self.on_signal(frame)
+        packages = self._contents.packages
+        self._engine.run_or_give_up(_READ_FAILED, packages.capture_changes)
         before = self._walk(frame)
         try:
             call()
         finally:
+            self._engine.run_or_give_up(_READ_FAILED, packages.find_changes)  # these are no training state
             if before is not None:
                 after = self._walk(frame)
                 if after is not None:

@@ -27,6 +27,9 @@ The next process compiles again, and compilation fails if one of the generated n
 Calls = tuple[tuple[CodeType, int], ...]
 """The code and the line of each frame of a stack, outermost first."""
 _setup_calls: Calls = ()
+package_globals: dict[str, set[str]] = {}
+"""The globals of other modules that hold training state, by module. ``package_state`` finds them."""
+PACKAGE_SUFFIX = ":globals"
 
 
 @functools.lru_cache(maxsize=1 << 16)
@@ -146,6 +149,9 @@ def scopes(frame: FrameType | None, *, setup_only: bool = False, setup_calls: Ca
     for module, names in _assigned_numbers(running):
         earlier = by_name.get(f"{module.__name__}:assigned", Scope(None, only=names))
         by_name[f"{module.__name__}:assigned"] = Scope(None, vars(module), only=names | (earlier.only or names))
+    for name, variables in () if setup_only else package_globals.items():
+        if name in sys.modules:
+            by_name[name + PACKAGE_SUFFIX] = Scope(None, vars(sys.modules[name]), only=frozenset(variables))
     return by_name
 
 

@@ -1,0 +1,82 @@
+"""Decide between the snapshot and a newer user checkpoint that the restarted setup has loaded.
+
+A user checkpoint may lack state that the snapshot has, such as the random generators or the position in the data. If
+this run has saved it, the snapshot is therefore restored, and the steps in between are repeated. Any other checkpoint
+is used: the program has trained on without lmres, or the user has supplied it.
+
+To tell the two apart in the next job, each save is recorded in a hidden file in the run's checkpoint directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+
+from lmres.adapters.spi.engine import Memory
+from lmres.adapters.verification import ranks
+from lmres.gemini.files import mount
+from lmres.link.settings import ResumeSettings
+
+log = logging.getLogger("lmres")
+
+RECORD_NAME = ".saved-by-program"
+ADOPTED_STEP_KEY = "the step of the user checkpoint from which the run has continued"
+"""Key in ``learned``. The snapshots before that step do not lead to the program's later checkpoints."""
+MAX_UNRECORDED_STEPS = 4
+"""A checkpoint that is at most this far ahead needs no record. It is typically the program's response to a signal."""
+
+
+class _Record(msgspec.Struct, frozen=True):
+    """The run has trained from ``adopted_step`` on, and its program has last saved at ``saved_step``."""
+
+    adopted_step: int = 0
+    saved_step: int = 0
+
+
+def record_save(settings: ResumeSettings, engine: Memory, step: int) -> None:
+    """Record that this run's program has a checkpoint of ``step``, if the run has checkpoints in a local directory."""
+    if not (settings.run_folder and ranks.is_primary()):
+        return
+    path = Path(settings.run_folder, RECORD_NAME)
+    draft = path.with_name(f"{RECORD_NAME}.draft")
+    try:
+        draft.unlink(missing_ok=True)
+        mount.create_file(draft, msgspec.json.encode(_Record(engine.learned.get(ADOPTED_STEP_KEY, 0), step)))
+        draft.replace(path)
+    except FileNotFoundError:  # the run has no checkpoint yet, so the next job has nothing to choose
+        pass
+    except OSError as error:  # the vault reports a directory that cannot be written
+        log.debug("failed to record the program's checkpoint in %s: %s", path, error)
+
+
+def is_saved_by_run(settings: ResumeSettings, snapshot_step: int, step: int, loaded_paths: Collection[str]) -> bool:
+    """Return whether the training that the snapshot holds has led to the loaded user checkpoint.
+
+    Args:
+        settings: This worker's resume settings.
+        snapshot_step: The step of the snapshot.
+        step: The step of the user checkpoint.
+        loaded_paths: The local paths from which the setup has loaded.
+    """
+    record = _Record()
+    if settings.run_folder:
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            record = msgspec.json.decode(Path(settings.run_folder, RECORD_NAME).read_bytes(), type=_Record)
+    if record.adopted_step > snapshot_step:
+        return False
+    if settings.is_new_job:
+        return step <= max(record.saved_step, snapshot_step) + MAX_UNRECORDED_STEPS
+    is_from_this_job = not loaded_paths or any(_modified_s(path) >= settings.job_began_s for path in loaded_paths)
+    return step <= record.saved_step or (settings.reached_step > 0 and is_from_this_job)
+
+
+def _modified_s(path: str) -> float:
+    try:
+        return os.stat(path).st_mtime  # noqa: PTH116
+    except OSError:
+        return 0.0

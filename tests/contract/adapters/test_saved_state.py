@@ -1,0 +1,77 @@
+"""What the program saves is in the snapshots too. Its newer checkpoint replaces a snapshot only if it is foreign."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.autoresume.resume.newer_checkpoint import RECORD_NAME
+from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD
+from tests.contract.resume_kit import Life, Start, Trial
+
+STATE = ("package", "table", "buffer")
+SAME_JOB = {"reached_step": 12}
+NEW_JOB = {"is_new_job": True}
+
+
+def assert_exact(resumed: Life, clean: Life) -> None:
+    assert resumed.level == ("exact", ""), resumed.err
+    assert resumed.last_words == clean.last_words
+
+
+@pytest.mark.parametrize("saves", ["saved", "unsaved"])
+def test_globals_of_a_package_a_table_and_a_buffer_are_restored(program: Start, saves: str) -> None:
+    """Before the first save, over an older checkpoint, and in the next job."""
+    trial = program("saved_state.py", *STATE, saves)
+    clean = trial.clean()
+    assert not any(note[1] for note in trial.recorded(2, 6, 10).noted("unsought"))
+    for step, settings in ((2, {}), (6, {}), (10, NEW_JOB)):
+        assert_exact(trial.resumed(step, settings=settings), clean)
+
+
+def test_a_global_of_a_framework_is_restored_once_the_program_has_saved_a_copy(program: Start) -> None:
+    trial = program("saved_state.py", "framework")
+    clean = trial.recorded(6)
+    assert_exact(trial.resumed(6), clean)
+
+
+@pytest.mark.parametrize("settings", [SAME_JOB, NEW_JOB], ids=["same job", "new job"])
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_newer_checkpoint_of_the_run_does_not_replace_the_snapshot(
+    program: Start, settings: dict[str, Any], ranks: int
+) -> None:
+    trial = program("saved_state.py", "forgets", "package", ranks=ranks)
+    clean = trial.recorded(7, 9)
+    assert_exact(trial.resumed(7, files=9, settings=settings), clean)
+
+
+@pytest.mark.parametrize(("kind", "step", "files"), [("level", 3, 5), ("weights", 3, 5), ("last", 11, 12)])
+def test_a_newer_checkpoint_is_hidden_if_the_snapshot_cannot_undo_it(
+    program: Start, tmp_path: Path, kind: str, step: int, files: int
+) -> None:
+    """It has the first change of a value, or leaves the loop without an iteration."""
+    trial = program("saved_state.py", "forgets", kind)
+    clean = trial.recorded(step, files)
+    ((_, message, _),) = trial.resumed(step, files=files, settings=SAME_JOB).noted("failure")
+    assert USER_CHECKPOINT_IS_AHEAD in message
+
+    (tmp_path / f"resume{step}").rename(tmp_path / "first attempt")
+    settings = SAME_JOB | {"failures": 1, "hides_own_checkpoints": True}
+    assert_exact(trial.resumed(step, files=files, settings=settings), clean)
+
+
+def test_the_next_job_repeats_many_steps_only_if_the_run_has_made_them(program: Start, tmp_path: Path) -> None:
+    def next_job(trial: Trial, name: str) -> Life:
+        life = trial.resumed(2, files=9, settings=NEW_JOB | settings)
+        (tmp_path / "resume2").rename(tmp_path / name)
+        return life
+
+    (tmp_path / "run").mkdir()
+    settings = {"run_folder": str(tmp_path / "run")}
+    trial = program("saved_state.py", "forgets", "package")
+    clean = trial.recorded(2, 9, settings=settings)
+    assert_exact(next_job(trial, "repeats"), clean)
+
+    (tmp_path / "run" / RECORD_NAME).unlink()  # as if the program had trained on without lmres
+    for name in ("adopts", "does not go back later"):
+        assert next_job(trial, name).noted("returned")[0][1:3] == ["own_checkpoint", 8]
