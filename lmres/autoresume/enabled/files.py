@@ -24,7 +24,6 @@ import math
 import os
 import secrets
 import sys
-import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -315,14 +314,6 @@ class CheckpointFiles:
         self._deduplicator = SharedPartDeduplicator(directory, ranks.rank, ())
 
         self._check_directory()
-        if isinstance(directory, Url):
-            # Object store clients need thread pools, which Python shuts down before it waits for the last write. Only
-            # this hook runs early enough.
-            threading._register_atexit(self._wait_at_exit, os.getpid())  # type: ignore[attr-defined]
-
-    def _wait_at_exit(self, pid: int) -> None:
-        if os.getpid() == pid:  # a forked child has no writer thread
-            self.wait()
 
     def _check_directory(self) -> None:
         """Claim the directory for this program, and check that all ranks see the same directory."""
@@ -571,6 +562,17 @@ class CheckpointFiles:
         self._deduplicator = SharedPartDeduplicator(
             self._directory, self.ranks.rank, self.ranks.all_gather(replica_key)
         )
+
+    @property
+    def token(self) -> str:
+        """A text that identifies this start of the program on all ranks. Empty if the directory was full."""
+        return self._owner_token
+
+    def finish(self) -> None:
+        """Wait for the pending write, and say where the newest checkpoint of this process is."""
+        self.wait()
+        if self.ranks.rank == 0 and self._last_written_step >= 0 and not self._last_error:
+            log_once(f"the checkpoint of step {self._last_written_step} is in {self._directory}")
 
     @property
     def is_writing(self) -> bool:

@@ -3,11 +3,15 @@
 A capture starts at the end of a loop iteration, and the copy overlaps with the next forward and backward pass. The
 program waits for the rest of the copy before its next optimizer step. A thread then writes the copy to files
 (``files``). If any of this fails, training continues without the checkpoint.
+
+The last step is captured when the program leaves its loop (``iterations``), or at SIGTERM (``termination``). After an
+exception, it is saved from a ``bookmark``, because a state from the middle of an iteration would change the training.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -30,6 +34,7 @@ from lmres.adapters.numbers.inspection import has_nan
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.session import Session, register_state
+from lmres.autoresume.enabled.bookmark import Bookmarks
 from lmres.autoresume.enabled.files import (
     CheckpointFiles,
     RankCheckpoint,
@@ -37,6 +42,8 @@ from lmres.autoresume.enabled.files import (
     checkpoint_interval,
     log_once,
 )
+from lmres.autoresume.enabled.iterations import IterationTracker, Place
+from lmres.autoresume.enabled.termination import DeferredTermination
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
 from lmres.errors import CaptureError
 from lmres.gemini.files.storage_path import to_storage_path
@@ -72,6 +79,8 @@ def enable(
     session = EnabledSession(models, optimizers, CheckpointFiles(location, RankCollectives(device)))
     Session.enabled = session
     os.register_at_fork(after_in_child=session.detach)
+    # Writing needs thread pools, which Python shuts down before ``atexit``. Only this hook runs early enough.
+    threading._register_atexit(session.on_exit)  # type: ignore[attr-defined]
     return session
 
 
@@ -104,7 +113,9 @@ def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> Collect
     return replace(snapshot, shared=(*snapshot.shared, *gradients), own=rank_local)
 
 
-def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) -> None:
+def trace_iteration_end(
+    tracing: Tracing, on_iteration_end: Callable[[], None], on_stop: Callable[[], object] = tuple
+) -> None:
     """Trace the calling frames, and call ``on_iteration_end`` when the current loop iteration ends.
 
     A checkpoint is exact only if it is captured between two iterations. Any earlier, a scheduler may not have stepped
@@ -118,7 +129,8 @@ def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) 
 
     If an iteration of an outer loop (an epoch) ends too, the callback runs again, because the program may have changed
     more state. Python evaluates the condition of a ``while`` loop before it jumps back, so there the callback runs
-    after the condition, and not at all for the last iteration. It does not run after ``break`` either.
+    after the condition, and not at all for the last iteration. It does not run after ``break`` either. ``on_stop`` is
+    called when tracing has stopped.
     """
 
     def trace_frame(frame: FrameType) -> tuple[TraceHandler, bool] | None:
@@ -140,6 +152,7 @@ def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) 
                 on_iteration_end()
             else:
                 tracing.stop()
+                on_stop()
 
         return on_event, False
 
@@ -189,6 +202,15 @@ class EnabledSession(Session):
         self._last_capture_step = self._step
         self._last_capture_s = time.monotonic()
         self._is_enabled = True
+        self._is_busy = False
+        self._is_stopping = False
+        self._is_detached = False
+        self._thread = threading.current_thread()
+        self._iterations = IterationTracker(self)
+        self._bookmarks = Bookmarks(models, optimizers)
+        self._termination = DeferredTermination(
+            files.ranks.world_size, files.token, may_defer=self._may_defer_signal, on_overdue=self._on_overdue_signal
+        )
         self._install_hooks(optimizers)
 
     def _restore(self) -> int:
@@ -297,8 +319,87 @@ class EnabledSession(Session):
     def detach(self) -> None:
         """Disable checkpointing in a forked child process, which does not train."""
         self._is_enabled = False
+        self._is_detached = True
         Session.enabled = None
         self._tracing.stop()
+        self._iterations.stop()
+        self._termination.uninstall()
+
+    # -- the last step
+
+    def on_iteration_end(self) -> None:
+        self._run_guarded(self._end_iteration)
+
+    def _end_iteration(self) -> None:
+        self._is_stopping = self._termination.is_due(self._step)
+        if self._is_stopping:
+            self._save_now()
+        else:
+            self._bookmarks.set(lambda: self._collect(discard_gradients=True))
+
+    def on_iteration_start(self) -> None:
+        if self._is_stopping:
+            self._terminate()
+
+    def on_loop_exit(self, *, is_raising: bool) -> None:
+        self._run_guarded(lambda: self._save_last_step(is_interrupted=is_raising))
+        if self._termination.is_pending:
+            self._terminate()
+
+    def on_exit(self) -> None:
+        """Save what the program has left unsaved, and wait for the files. Python calls this at its exit."""
+        is_training_over = self._thread is threading.current_thread() or not self._thread.is_alive()
+        if not self._is_detached and is_training_over:  # a forked child has no writer thread
+            self._run_guarded(lambda: self._save_last_step(is_interrupted=True))
+            self._iterations.stop()
+            self._files.finish()
+
+    def _may_defer_signal(self) -> bool:
+        return self._is_busy or (self._is_enabled and self._iterations.place is not Place.OUTSIDE)
+
+    def _on_overdue_signal(self) -> None:
+        if not self._is_busy:  # otherwise the next event of the loop ends the process
+            self._run_guarded(lambda: self._save_last_step(is_interrupted=True))
+            self._terminate()
+
+    def _terminate(self) -> None:
+        self._is_busy = True
+        self._files.finish()
+        self._termination.terminate()
+        self._is_busy = False  # the first process of a container survives the default action
+        self._is_stopping = False
+
+    def _save_last_step(self, *, is_interrupted: bool) -> None:
+        """Save the latest step if the state at the end of its iteration is known. Write any pending capture.
+
+        Args:
+            is_interrupted: Whether an exception or a signal has ended the loop, instead of the program's own logic.
+        """
+        place = self._iterations.place
+        bookmark = self._bookmarks.get()
+        has_only_weights = not self._added_states
+        self._finish_capture(block=True)
+        if place is Place.TAIL:
+            is_idle = has_only_weights and self._bookmarks.is_tail_idle
+            if not is_interrupted or self._iterations.has_completed_body:
+                self._save_now()
+            elif is_idle:
+                self._save_now(self._collect(discard_gradients=True))
+        elif place is Place.OUTSIDE or self._last_capture_step == self._step:
+            return
+        elif place is Place.HEADER and not is_interrupted:
+            self._save_now()
+        elif bookmark is not None:
+            self._save_now(bookmark)
+        elif has_only_weights and not is_interrupted:  # the loop was left at the top of its body
+            self._save_now(self._collect(discard_gradients=True))
+
+    def _save_now(self, snapshot: CollectedState | None = None) -> None:
+        """Capture the current state or a given one, even if the previous write is slow, and start writing it."""
+        self._finish_capture(block=True)
+        self._files.wait()
+        self._capture(snapshot)
+        self._finish_capture(block=True)
 
     # -- capturing
 
@@ -306,17 +407,31 @@ class EnabledSession(Session):
         """Run internal code. If it raises, disable checkpointing and let training continue."""
         if not self._is_enabled:
             return
+        was_busy = self._is_busy
+        self._is_busy = True
         try:
             work()
         except Exception as error:
             reraise_if_from_signal(error)
             self._is_enabled = False
             self._tracing.stop()
+            self._iterations.stop()
             log_once(f"checkpointing failed: {error}; training continues, but no more checkpoints will be saved")
+        finally:
+            self._is_busy = was_busy
 
     def _after_step(self, *_: object) -> None:
         self._step += 1
-        self._run_guarded(self._trace_if_due)
+        self._run_guarded(self._follow_iteration)
+
+    def _follow_iteration(self) -> None:
+        if self._step == self._resume_step + 1:  # the setup has installed the program's handlers by now
+            self._thread = threading.current_thread()
+            self._termination.install()
+        self._bookmarks.on_step()
+        self._iterations.on_step()
+        self._trace_if_due()
+        self._iterations.rearm()
 
     def _trace_if_due(self) -> None:
         """Schedule a capture for the end of this iteration if a checkpoint was requested or the interval is reached."""
@@ -330,9 +445,13 @@ class EnabledSession(Session):
                 return
 
         self._has_iteration_ended = False
-        trace_iteration_end(self._tracing, lambda: self._run_guarded(self._capture))
+        trace_iteration_end(self._tracing, lambda: self._run_guarded(self._capture), self._iterations.rearm)
 
-    def _capture(self) -> None:
+    def _collect(self, *, discard_gradients: bool = False) -> CollectedState:
+        state = replace(self._state, states=self._added_states)
+        return self._collector.collect(state, discard_gradients=discard_gradients)
+
+    def _capture(self, snapshot: CollectedState | None = None) -> None:
         """Start copying the training state. A second call, at the end of an outer iteration, replaces the copy."""
         self._has_iteration_ended = True
         self._restored = None  # this capture overwrites the buffers of the restored checkpoint
@@ -343,8 +462,7 @@ class EnabledSession(Session):
             self._is_capture_requested = False
             return
 
-        snapshot = self._collector.collect(replace(self._state, states=self._added_states))
-        snapshot = _with_shared_gradients(snapshot, is_ddp=self._is_ddp)
+        snapshot = _with_shared_gradients(snapshot or self._collect(), is_ddp=self._is_ddp)
         layout = plan_layout(snapshot)
         memory = self._files.get_buffers(
             layout.shared_bytes, layout.own_bytes, before_growing=self._before_buffer_growth
@@ -368,6 +486,7 @@ class EnabledSession(Session):
 
     def _before_step(self, optimizer: object, *_: object) -> None:
         self._run_guarded(self._finish_capture)
+        self._bookmarks.drop()
         if optimizer is self._state.optimizers[-1] and self._tracing.is_active:
             self._tracing.stop()
             if not self._has_iteration_ended:

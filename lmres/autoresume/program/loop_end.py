@@ -175,7 +175,7 @@ class LoopExitWatcher:
                     watched.pending_exit = _header_exit(frame, loop)
             else:
                 loop_exit = watched.pending_exit or _stop_iteration_exit(frame, loop, line)
-                if loop_exit is not None and _is_raising(frame, line):
+                if loop_exit is not None and is_raising(frame, line):
                     loop_exit = None
                 self._handle_exit(frame, watched, loop_exit)
         return False
@@ -299,7 +299,7 @@ def _range_iterators(iterator: Any) -> list[object]:
     return ranges
 
 
-def _is_raising(frame: FrameType, line: int) -> bool:
+def is_raising(frame: FrameType, line: int) -> bool:
     """Return whether the frame has left its loop because of an exception."""
     flow = control_flow(frame.f_code)
     opname = flow.instructions[flow.index(frame.f_lasti)].opname
