@@ -15,6 +15,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy, resolve_webhook, unsupported_reason
 from lmres.policy.schema import Policy, diff_policies, policy_to_dict
+from lmres.prefix.launch_identity import current_launch
 from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.agent.secret import ObserverStore
@@ -63,7 +64,7 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
             option_names().endpoint,
         )
 
-    extensions = Extensions(start_metrics=partial(_start_metrics, options, policy or Policy()))
+    extensions = Extensions(start_metrics=partial(_start_metrics, options, policy or Policy()), launch=current_launch())
     if policy is not None:
         warn_of_unused_settings(policy)
         extensions = replace(extensions, notifier=_start_webhook(options, policy))

@@ -67,7 +67,7 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             "--discard",
             action="store_true",
-            help="if the run has no checkpoint directory, discard the training state instead of saving it to files",
+            help="do not wait for the end of an evaluation; without a checkpoint directory, discard the training state",
         )
     else:
         if name == "rollback":

@@ -257,10 +257,13 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
         observer: The connection to the run.
         reason: The operator's reason, shown in the status and in the logs.
         discard: Whether a run without a durable directory drops its training state instead of setting it aside.
+            Any run then stops without waiting for the end of an evaluation, even after an earlier request.
     """
 
     def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
-        if view.is_over or view.stop_request() is not None:
+        earlier = view.stop_request()
+        ends_wait = discard and earlier is not None and not earlier.discard and not earlier.store_host
+        if view.is_over or (earlier is not None and not ends_wait):
             return None
         return StopRequest(reason=reason, discard=discard or None), (view.keys.key(Finished),)
 

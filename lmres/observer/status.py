@@ -768,7 +768,7 @@ def total_loss_risks(policy: Policy | None, store_host: SinglePointOfFailure | N
     lines = []
     if policy is not None and Checkpointing.from_policy(policy).enabled and policy.checkpoint.durable.directory is None:
         lines.append(
-            f"the state is only in memory: it is lost if the job ends or all hosts fail "
+            f"the state is only in memory: it is lost if the job is killed or all hosts fail "
             f"({names.checkpoints} is not set)"
         )
     if store_host is not None:

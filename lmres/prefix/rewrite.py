@@ -28,9 +28,10 @@ from lmres.prefix.command import (
     split_endpoint,
 )
 from lmres.prefix.group import is_hosted_at_endpoint
+from lmres.prefix.launch_identity import record_launch
 from lmres.prefix.registration import Registration
 from lmres.prefix.reports import LocalRun, RunRequest, context_dirs, send_to_supervisor
-from lmres.prefix.run_ids import command_digest, command_inputs
+from lmres.prefix.run_ids import command_digest, command_inputs, explicit_id, runs_module
 from lmres.prefix.scheduler import RANK_VARIABLES, Job, detect_job
 from lmres.rendezvous.options import BACKEND, DEFAULT_PORT, STORE_KEYS
 from lmres.rendezvous.torch_agent import find_torchrun_args
@@ -60,12 +61,12 @@ def rewrite_launch(request: RunRequest, config: LaunchConfig, program: Sequence[
         SystemExit: If no rendezvous can be chosen. The code is 64 for a configuration error.
     """
     saved_env = {name: os.environ[name] for name in _RESTORED_VARIABLES if name in os.environ}
-    send_to_supervisor(request.socket, "launch")
+    is_first = send_to_supervisor(request.socket, "launch") != "again"
     record_lmres_run(os.environ, launcher_options(find_torchrun_args(), sys.argv[1:]))
     try:
         with contextlib.ExitStack() as stack:
             try:
-                rendezvous = _prepare(request, config, program, stack)
+                rendezvous = _prepare(request, config, program, stack, is_first=is_first)
             except LmresError as error:
                 _print_stderr(f"lmres: {error}")
                 raise SystemExit(int(error.exit_code)) from error
@@ -88,7 +89,7 @@ def _print_stderr(text: str) -> None:
 
 
 def _prepare(
-    request: RunRequest, config: LaunchConfig, program: Sequence[str], stack: contextlib.ExitStack
+    request: RunRequest, config: LaunchConfig, program: Sequence[str], stack: contextlib.ExitStack, *, is_first: bool
 ) -> RendezvousChoice:
     """Choose the final rendezvous settings, register the launch, and print a summary.
 
@@ -97,6 +98,7 @@ def _prepare(
         config: torch's original launch configuration.
         program: The worker's command line.
         stack: Keeps the launch registered until the caller closes this stack.
+        is_first: Whether the wrapped command has launched no training before.
     """
     command = read_command(request, config, program, find_torchrun_args(), sys.argv[1:])
     job = choice.effective_job(detect_job(os.environ), command)
@@ -107,6 +109,8 @@ def _prepare(
 
     rendezvous = _with_reachable_endpoint(choice.choose_rendezvous(request, command, job), command)
     rendezvous = stack.enter_context(Registration(request, command, job, rendezvous).running())
+    is_named = explicit_id(request, command) != ""
+    record_launch(command.program_args, is_module=runs_module(command), is_named=is_named, is_first=is_first)
 
     is_group_from_command = not request.is_worker and (command.nodes is not None or rendezvous.size.total == 1)
     if is_group_from_command and not request.run_id:

@@ -56,6 +56,8 @@ def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str 
             return legacy_id
         if _RANDOM_ID.fullmatch(name):
             name = "" if spans_jobs else job.name
+    elif job.name and not spans_jobs and _RANDOM_ID.fullmatch(name):  # a requeued job must find its state
+        name = job.name
 
     if not name:
         name = Path(args[0]).name.removesuffix(".py")
@@ -91,9 +93,18 @@ def command_inputs(command: LaunchCommand) -> dict[str, str]:
     The result is keyed by variable name, and includes the working directory as ``PWD``. No other inputs of a training
     run are known before its setup runs.
     """
-    args = command.program_args
+    return program_inputs(command.program_args, is_module=runs_module(command))
+
+
+def runs_module(command: LaunchCommand) -> bool:
+    """Return whether the worker's first argument is the name of a module, instead of a path."""
+    return "-m" in command.program[1:3]
+
+
+def program_inputs(args: Sequence[str], *, is_module: bool) -> dict[str, str]:
+    """Return the ``command_inputs`` for a worker's command without the interpreter."""
     files = [_option_value(arg) for arg in args if arg.endswith((".py", ".sh", *CONFIG_SUFFIXES))]
-    if "-m" in command.program[1:3]:
+    if is_module:
         module_parts = args[0].split(".")
         folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
         files += [f"{Path(folder, *module_parts)}.py" for folder in folders]

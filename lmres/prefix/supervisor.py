@@ -168,6 +168,7 @@ class Supervisor:
             case "launch" if sender is not None:
                 self._agents = [*self._agents, sender]
                 self._agent_exit_code = None
+                return "again" if len(self._agents) > 1 else ""
             case "training":
                 path, run_id, outcome = json.loads(text)
                 outcomes = self._outcomes.setdefault(path, {})

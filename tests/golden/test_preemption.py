@@ -69,7 +69,9 @@ def test_the_whole_job_while_one_node_is_lost(golden: Golden) -> None:
 
 
 def test_the_whole_job_without_a_directory(golden: Golden) -> None:
-    golden(started(checkpointing=True)).told_to_end("a", "b").commits(step=7)
+    story = golden(started(checkpointing=True))
+    story.told_to_end("a", "b").waits(step=7)
+    story.stands("a", 8).stands("b", 8).holds("a", "0@8/1").holds("b", "1@8/1").commits(step=8)
 
 
 def test_the_whole_job_and_standbys_are_told_later(golden: Golden) -> None:

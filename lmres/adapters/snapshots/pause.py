@@ -85,8 +85,11 @@ class WorkerPause:
                 self._rehearsal_saved_step = 0
                 if is_past:
                     reporter.report_paused(step, not_before=step + 1)
-                elif has_reported:
+                    return
+                if has_reported:
                     reporter.report_pause_timeout(step)
+                if requested_step == step and not reporter.extra_steps_before_pause():
+                    reporter.report_paused(step, not_before=step + 1)  # another rank may still be evaluating
                 return
 
             if is_rehearsal and not has_reported:

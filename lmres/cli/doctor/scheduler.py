@@ -79,7 +79,7 @@ def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
 def _check_persistence(summary: str, policy: Policy | None) -> CheckResult:
     """Return ``summary`` as a passed check, or as a warning if the policy has no checkpoint directory."""
     if policy is not None and policy.checkpoint.durable.directory is None:
-        summary = f"{summary}; the state is lost when the job ends, because it is only in memory"
+        summary = f"{summary}; the state is lost if the job is killed, because it is only in memory"
         advice = "set checkpoint.durable.directory in the policy to a folder that all hosts share"
         return CheckResult("warn", summary, advice)
     return CheckResult("ok", summary)

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.event_log import EventLog
+from lmres.rendezvous.agent.set_aside import Launch
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.plan import Cause, Plan
@@ -78,11 +79,13 @@ class Extensions:
         replica_env: In quorum mode, returns the environment variables that make the local workers part of a replica
             group, given the store, the host's address, the group's sub-plan and the host's further addresses.
         notifier: The webhook notifier, if any.
+        launch: Describes the agent's command and the scheduler's job.
     """
 
     start_metrics: Callable[[str, str], MetricsSink | None] = lambda node_id, address: None
     replica_env: Callable[[StoreAddress, str, Plan, tuple[str, ...]], Mapping[str, str]] = lambda *_: {}
     notifier: Notifier | None = None
+    launch: Launch = field(default_factory=Launch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +100,7 @@ class AgentContext:
         ports: The range from which listening ports are chosen.
         is_from_lmres_run: Whether ``lmres run`` launched this agent.
         check_identity: Whether workers refuse this run id's checkpoints if the program sets up a different training.
+        launch: Describes the agent's command and the scheduler's job.
         start_time_s: When this agent started, in Unix seconds.
     """
 
@@ -114,6 +118,7 @@ class AgentContext:
     ports: PortRange = ANY_PORT
     is_from_lmres_run: bool = False
     check_identity: bool = False
+    launch: Launch = field(default_factory=Launch)
     start_time_s: float = field(default_factory=time.time)
 
     @property

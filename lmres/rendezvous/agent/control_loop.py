@@ -43,6 +43,7 @@ from lmres.rendezvous.agent.readiness import Readiness
 from lmres.rendezvous.agent.recovery_notice import announce_recovery
 from lmres.rendezvous.agent.registration import make_settings, process_is_dead
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
+from lmres.rendezvous.agent.set_aside import Launch
 from lmres.rendezvous.agent.site.check import SiteCheck
 from lmres.rendezvous.agent.slowdown_memory import SlowdownMemory
 from lmres.rendezvous.agent.trial_monitor import TrialMonitor
@@ -59,7 +60,13 @@ from lmres.rendezvous.protocol.leases import with_losses, with_progress_point
 from lmres.rendezvous.protocol.peer_loss import is_undisturbed
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner import signals
-from lmres.rendezvous.protocol.planner.preemption import STORE_HOST_LINGER_MS, WRITE_SHARE, Notice
+from lmres.rendezvous.protocol.planner.preemption import (
+    INTERRUPT_REASON,
+    STORE_HOST_LINGER_MS,
+    WRITE_SHARE,
+    Notice,
+    has_stopped_itself,
+)
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, next_suspect_ranges
 from lmres.rendezvous.protocol.records import Evidence, Lease, LossCurve, ProgressPoint, SignalDelivery
 from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_vault_plan
@@ -75,6 +82,7 @@ CUT_OFF_PROBE_MS = 1_500
 CLOSE_TIMEOUT_S = 8.0
 POLL_TIMEOUT_S = 2.0
 """Maximum time for which a poll by torch blocks while there is nothing to act on."""
+_EARLY_EXIT = "this agent exits before the run has ended"
 AT_EXIT = "exit"
 """The ``torch_state`` that is used if the interpreter exits before torch has shut the agent down."""
 
@@ -93,6 +101,7 @@ class ControlLoop:
         state_dir: The agent's private directory.
         events: The agent's event log.
         worker_spec: Describes the workers that torch will start.
+        launch: Describes the agent's command and the scheduler's job.
     """
 
     def __init__(
@@ -106,6 +115,7 @@ class ControlLoop:
         state_dir: Path,
         events: EventLog,
         worker_spec: WorkerSpec,
+        launch: Launch,
     ) -> None:
         self._options = options
         self._lifecycle = lifecycle
@@ -137,6 +147,7 @@ class ControlLoop:
             ports=options.ports,
             is_from_lmres_run=options.restarts_without_state is not None,
             check_identity=options.check_identity,
+            launch=launch,
         )
         self.context = context
 
@@ -324,12 +335,16 @@ class ControlLoop:
 
     def close(self, torch_state: str) -> None:
         """Leave the run and shut down all components. Finishes in bounded time and never raises."""
+        view = self.context.agent.view  # The last agent to leave deletes the run's records.
+        is_finished = view.finished is not None and view.finished.exit_code == 0 and not has_stopped_itself(view)
+        abandoned = self._abandoned_plan()
         run_cleanup_steps(
             self._stop_store_supervisor,
             lambda: self._finish_unmanaged_workers(torch_state),
             lambda: self._lifecycle.close(torch_state, is_run_over=self._is_run_over()),
             self.workers.stop,
             self._join_control_thread,
+            lambda: self._rescue(abandoned, may_use_fallbacks=self._wants_files, cause=_EARLY_EXIT),
             lambda: self.workers.join_stop(self.context.policy.workers.stop_grace_s + CLOSE_TIMEOUT_S),
             lambda: self._report_left(torch_state),
             self.workers.close,
@@ -337,7 +352,7 @@ class ControlLoop:
             self._code.close,
             self._detectors.close,
             self._peers.close,
-            self._close_vault,
+            lambda: self._close_vault(is_finished=is_finished),
             self.context.guardian.close,
             # Keep the heartbeats going until here, or the guardian would kill workers that still have time to save.
             self._guardian_closed.set,
@@ -360,12 +375,30 @@ class ControlLoop:
     def _is_run_over(self) -> bool:
         return self.outcome is not None and self.outcome.end is not None and self.outcome.end.run_over
 
-    def _close_vault(self) -> None:
+    def _close_vault(self, *, is_finished: bool) -> None:
         if self._vault is not None:
             grace_expired = (
                 self._lifecycle.preemption_notice is not None and self._lifecycle.preemption_notice.is_expired(now_ms())
             )
-            self._vault.close(urgent=grace_expired)
+            self._vault.close(urgent=grace_expired, is_finished=is_finished)
+
+    def _abandoned_plan(self) -> Plan | None:
+        """Return the current plan if this agent leaves a run whose state no other agent can be trusted to save."""
+        view = self.context.agent.view
+        plan = self.outcome.plan if self.outcome is not None else None
+        is_in_a_hurry = self._lifecycle.leave_request is not None  # after a second signal
+        if plan is None or view.is_over or is_in_a_hurry or not self._has_snapshot(plan):
+            return None
+        is_alone = all(member.node_id == self.context.me.node_id for member in view.live_members())
+        error = self._lifecycle.error
+        is_bug = error is not None and not isinstance(error, LmresError)  # it may end all agents at once
+        return plan if is_alone or is_bug else None
+
+    @property
+    def _wants_files(self) -> bool:
+        """Whether the state is to outlive this agent even without a checkpoint directory."""
+        notice = self._lifecycle.preemption_notice
+        return notice is None or notice.reason != INTERRUPT_REASON
 
     def _report_left(self, torch_state: str) -> None:
         agent = self.context.agent
@@ -418,7 +451,7 @@ class ControlLoop:
             read_timeout_s=self._options.read_timeout_s,
             heartbeat_interval_s=heartbeat.interval_for(self._options.min_nodes),
             heartbeat_timeout_s=heartbeat.timeout_s,
-            on_preempted_outage=self._rescue_snapshots,
+            on_preempted_outage=lambda: self._rescue_snapshots(may_use_fallbacks=self._wants_files),
             on_long_outage=self._on_long_outage,
             first_request_ms=type_of(self._options.store).first_request_ms,
             # Quorum mode needs no fence, because a partitioned replica cannot change the membership epoch.
@@ -581,7 +614,7 @@ class ControlLoop:
             self._action_needed.clear()
 
     def _leave_time_to_handlers(self, notice: Notice, *, has_snapshot: bool) -> None:
-        """If a signal ends the job and no state is saved, give the program's handlers the time that torchrun would."""
+        """If the next job may need the program's own checkpoint, give its handlers the time that torchrun would."""
         is_state_kept = has_snapshot and (durable_directory(self.context.policy) or not self.context.agent.view.is_over)
         if not is_state_kept and self._reporter.is_first_time((notice, "handlers")):
             if (
@@ -630,6 +663,10 @@ class ControlLoop:
             self._vault_plan = view.memoize(("vault", outcome.slot), build_plan)
             vault.update_plan(self._vault_plan)
             self._slowdowns.on_cycle(agent, outcome.plan, vault.summary)
+            files = agent.view.finished.files if agent.view.finished is not None else None
+            for plan in () if files is None else (files, *files.parts):
+                if plan.set_aside is not None and plan.group == outcome.plan.group:
+                    vault.set_aside_at_end(build_vault_plan(plan, outcome.slot, view))
 
     def _fence_workers(self, silent_s: float) -> None:
         """Stop the workers immediately after a network partition, because other nodes may be about to replace them."""
@@ -668,12 +705,14 @@ class ControlLoop:
         Args:
             may_use_fallbacks: Whether to write elsewhere if the checkpoint directory is missing or fails.
         """
-        if self._vault is None or self.outcome is None:
-            return
-        plan = self.outcome.plan
+        plan = self.outcome.plan if self.outcome is not None else None
         if plan is None or plan.action == "stop" or self.pending_exit() or self._lifecycle.leave_request:
             return
+        self._rescue(plan, may_use_fallbacks=may_use_fallbacks, cause="the store is not responding")
 
+    def _rescue(self, plan: Plan | None, *, may_use_fallbacks: bool, cause: str) -> None:
+        if self._vault is None or plan is None:
+            return
         self._detectors.process_corruption_events()
         agent = self.context.agent
         local_evidence = [
@@ -688,6 +727,7 @@ class ControlLoop:
             suspect_ranges,
             list_all_ranks=not agent.settings.config.is_large,
             may_use_fallbacks=may_use_fallbacks,
+            cause=cause,
         )
 
     def fail(self, error: BaseException) -> None:
@@ -705,7 +745,7 @@ class ControlLoop:
                 evidence=[{"reporter": self.context.me.node_id}],
                 detail=str(error),
             )
-            self._rescue_snapshots(may_use_fallbacks=self._lifecycle.preemption_notice is None)
+            self._rescue_snapshots(may_use_fallbacks=self._wants_files)
             self.workers.rule_out_recovery(NoRestore(is_final=True, has_dead_peer=True), self.workers.generation)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; stopping the workers and this agent", exc_info=error)

@@ -30,7 +30,7 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, StopWorkers
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.preemption import preempted_nodes
+from lmres.rendezvous.protocol.planner.preemption import has_stopped_itself, preempted_nodes
 from lmres.rendezvous.protocol.records import Formed
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.rendezvous.torch_agent import WorkerSpec, completed_barrier_store
@@ -103,12 +103,7 @@ class AgentNode:
     @property
     def has_stopped_early(self) -> bool:
         """Whether the program stopped itself well before its last step, so that the next job must resume it."""
-        if not self._lifecycle.has_loop:
-            return False
-        finished = self._loop.context.agent.view.finished
-        if finished is None or finished.files is None:
-            return False
-        return any(plan.has_stopped_itself for plan in (finished.files, *finished.files.parts))
+        return self._lifecycle.has_loop and has_stopped_itself(self._loop.context.agent.view)
 
     @property
     def _run_token(self) -> str:
@@ -172,6 +167,7 @@ class AgentNode:
             state_dir=state_dir,
             events=self.events,
             worker_spec=worker_spec,
+            launch=self._extensions.launch,
         )
         atexit.register(self.close, AT_EXIT)
         self._loop.start(self._on_cycle)

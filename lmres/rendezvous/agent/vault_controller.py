@@ -40,12 +40,12 @@ from lmres.gemini.protocol.slowdown import SlowdownEstimate
 from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA, ResumeMode, ResumeSettings
 from lmres.policy.schema import policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.set_aside import SetAsideStates
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,
     durable_directory,
     keep_every,
     replay_interval_steps,
-    set_aside_directories,
 )
 from lmres.rendezvous.protocol.control_cycle import SaveStep
 from lmres.rendezvous.protocol.copy_holders import copies_in_group
@@ -54,7 +54,6 @@ from lmres.rendezvous.protocol.records import SaveResult, VaultSummary
 from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_assignment, build_prepare, build_set_aside
 from lmres.scout.consensus import format_ranks
 from lmres.scout.failures import failure_traits
-from lmres.system.advice import option_names
 
 log = logging.getLogger("lmres")
 
@@ -87,7 +86,7 @@ class _RescueState:
 class VaultController:
     """The agent's asynchronous interface to its vault, which either accepts the snapshots of a plan or is frozen.
 
-    No public method blocks, except ``close``.
+    No public method blocks, except the constructor and ``close``.
 
     Args:
         context: The agent's shared state.
@@ -107,7 +106,11 @@ class VaultController:
         self._get_step = get_step
         self._context = context
         self._on_event = on_event
-        self._supervisor = VaultSupervisor(context, self._on_vault_event, check_oom_kill)
+        self._states = SetAsideStates(context.run_id, context.launch, durable_directory(context.policy))
+        self._states.find_earlier()
+        self._is_ending = False  # Whether the run has ended, so that a state that is set aside is its last.
+        self._last_words = ""  # Where that state is, if this was logged before the agent began to close.
+        self._supervisor = VaultSupervisor(context, self._on_vault_event, check_oom_kill, self._states.directory)
         self._inventory: SnapshotInventory | None = None
         self._inventory_vault: Vault | None = None
         self._had_state = False  # Whether any vault of this agent has ever held a snapshot.
@@ -203,6 +206,7 @@ class VaultController:
         if generation > self._newest_generation:
             was_member = self._newest_generation > 0 or generation == 1
             self._newest_generation = generation
+            self._is_ending = vault_plan.plan.action == "stop"
             if was_member and vault_plan.plan.set_aside is not None:
                 self._commands.put(lambda: self._set_aside(vault_plan))
             if vault_plan.plan.action != "stop":
@@ -220,6 +224,12 @@ class VaultController:
             and vault_plan.peer_addresses != previous_plan.peer_addresses
         ):
             self._commands.put(lambda: self._assign_if_running(vault_plan))
+
+    def set_aside_at_end(self, vault_plan: VaultPlan) -> None:
+        """Write the state of a program that has stopped itself, as ``Finished.files`` says. Repeats are ignored."""
+        if not self._is_ending:
+            self._is_ending = True
+            self._commands.put(lambda: self._set_aside(vault_plan))
 
     def begin_generation(self, vault_plan: VaultPlan) -> None:
         """Make the vault accept snapshots from the plan's workers. Called just before the workers start."""
@@ -279,6 +289,7 @@ class VaultController:
         *,
         list_all_ranks: bool,
         may_use_fallbacks: bool,
+        cause: str = "the store is not responding",
     ) -> None:
         """Freeze the vault and persist its newest snapshots, once per store outage.
 
@@ -289,30 +300,32 @@ class VaultController:
             generation: The generation to freeze.
             suspect_ranges: The steps whose state may be corrupted.
             list_all_ranks: Whether the inventory lists the checkpoint files of all ranks.
-            may_use_fallbacks: Whether any of ``set_aside_directories`` may be used, instead of only the durable one.
+            may_use_fallbacks: Whether ``lmres-set-aside`` may be used, instead of only the checkpoint directory.
+            cause: Why no plan can save the state, for the log.
         """
-        policy = self._context.policy
         vault = self._supervisor.vault
-        if vault is None or not (may_use_fallbacks or durable_directory(policy)):
+        if vault is None or not (may_use_fallbacks or self._states.directory):
             return
         earlier = self._rescue
         if earlier is not None and not (earlier.has_failed and may_use_fallbacks and not earlier.has_fallbacks):
             return
 
         self._rescue = _RescueState(has_fallbacks=may_use_fallbacks)
-        directory, *fallbacks = set_aside_directories(policy, f"{self._token[:8]}-last")
+        directory, *fallbacks = self._candidates("last")
         if not may_use_fallbacks:
             fallbacks = []
-        log.warning("the store is not responding; saving the newest snapshot to %s as a precaution", directory)
+        log.warning("%s; saving the newest snapshot to %s as a precaution", cause, directory)
         self.freeze(generation, list_all_ranks=list_all_ranks)
         self._commands.put(lambda: vault.set_aside(Rescue(directory, suspect_ranges, tuple(fallbacks))))
 
-    def close(self, *, urgent: bool = False) -> None:
+    def close(self, *, urgent: bool = False, is_finished: bool = False) -> None:
         """Shut the vault down, after it has written any snapshot that is being set aside.
 
         Args:
             urgent: Skip that wait and use short timeouts, because this agent is about to be killed.
+            is_finished: Whether the training has reached its end, so that no job continues from a state in files.
         """
+        last_words = self._last_words
         self._commands.put(None)
         if self._thread.is_alive():
             self._thread.join(URGENT_CLOSE_TIMEOUT_S if urgent else CLOSE_TIMEOUT_S)
@@ -323,10 +336,21 @@ class VaultController:
             self._supervisor.stop(SHUTDOWN_TIMEOUT_S)
         with contextlib.suppress(OSError):  # A killed vault leaves its socket file behind.
             (self._context.state_dir / SOCKET_NAME).unlink()
+        if is_finished:
+            self._states.remove_obsolete(self._folder_prefix)
+        elif last_words and last_words == self._last_words:  # The workers and the exit have been logged since.
+            log.warning("%s", last_words)
+
+    @property
+    def _folder_prefix(self) -> str:
+        return f"{self._token[:8] or 'run'}-"
+
+    def _candidates(self, name: str) -> tuple[str, ...]:
+        return self._states.candidates(self._folder_prefix + name)
 
     def _wait_for_rescue(self) -> None:
         start_s = time.monotonic()
-        num_directories = len(set_aside_directories(self._context.policy, ""))
+        num_directories = len(self._candidates(""))
         while True:
             status = self._supervisor.query_status()
             if status is None or not status["is_rescuing"]:
@@ -432,7 +456,7 @@ class VaultController:
             )
 
     def _freeze(self, frozen: _FreezeState) -> None:
-        has_files = durable_directory(self._context.policy) is not None
+        has_files = self._states.directory is not None
         lists_all = frozen.list_all_ranks
         inventory = replace(self._empty_inventory(frozen.generation), is_partial=has_files and not lists_all)
         try:
@@ -485,8 +509,7 @@ class VaultController:
     def _set_aside(self, vault_plan: VaultPlan) -> None:
         """Tell the vault to persist this node's share of the state that the plan sets aside instead of restoring."""
         context = self._context
-        run_prefix = self._token[:8] or "run"
-        directories = set_aside_directories(context.policy, f"{run_prefix}-g{vault_plan.plan.generation}")
+        directories = self._candidates(f"g{vault_plan.plan.generation}")
         local_world_size = context.local_world_size
         command = build_set_aside(
             vault_plan, context.me.node_id, local_world_size=local_world_size, directories=directories
@@ -516,24 +539,23 @@ class VaultController:
         rescue = self._rescue
         if rescue is not None and event.problem:
             rescue.has_failed = True
-        elif rescue is not None and isinstance(step_dir, Path) and directory != durable_directory(context.policy):
+        elif rescue is not None and isinstance(step_dir, Path) and directory != self._states.directory:
             self._rescued_folders[step_dir] = key.step
 
         subject = f"the state of step {key.step} ({format_ranks(event.ranks)})"
         if event.problem:
             log.error("%s could not be set aside in files: %s", subject, event.problem)
-        elif directory == durable_directory(context.policy):
+            return
+        if directory == durable_directory(context.policy):
             log.warning("%s is set aside in %s", subject, step_dir)
-        else:
-            log.warning(
-                "%s is set aside in %s (to resume from it, set %s to this path and start a job with %s=%s; first copy "
-                "the files here that other hosts wrote to a different path)",
-                subject,
-                directory,
-                option_names().checkpoints,
-                option_names().run_id,
-                context.run_id,
-            )
+            return
+
+        is_last = self._is_ending or rescue is not None or self._save_command is not None
+        message = f"{subject} is set aside in {directory} ({self._states.advice(directory, is_noted=is_last)})"
+        if is_last:
+            self._states.record_written(directory)
+            self._last_words = message
+        log.warning("%s", message)
 
     def _save(self, command: SaveStep) -> None:
         try:
@@ -543,7 +565,7 @@ class VaultController:
             key = SnapshotKey(command.step, command.origin)
             fallbacks: tuple[str, ...] = ()
             if command.is_final:
-                fallbacks = set_aside_directories(self._context.policy, f"{self._token[:8]}-final")[1:]
+                fallbacks = self._candidates("final")[1:]
             vault.save(
                 SaveSnapshots(key, command.ranks, command.sharing, command.shared_by, command.is_finished, fallbacks)
             )

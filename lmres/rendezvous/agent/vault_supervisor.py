@@ -5,18 +5,14 @@ A dead, stopped or misbehaving vault interrupts protection, but never training. 
 safe snapshot.
 """
 
-import contextlib
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from pathlib import Path
 from typing import Any, Literal
 
 from lmres.errors import VaultError
 from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SHUTDOWN_TIMEOUT_S, EventHandler, Vault
-from lmres.gemini.files.mount import SET_ASIDE_DIR_NAME
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy import paths
@@ -29,8 +25,6 @@ from lmres.system.user_secret import restore_user_secret
 
 LINGER_S = 30.0
 MIN_MEMORY_SCALE = 1 / 8
-SET_ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
-"""Environment variable for the parent directory of ``SET_ASIDE_DIR_NAME``. The default is the working directory."""
 COPY_NETWORK_WARNING = (
     "snapshots are replicated over the store's network instead of checkpoint.copy_network: {}. Check that setting and"
     " this host's network links"
@@ -57,6 +51,8 @@ class VaultSupervisor:
     """Receives the vault's events in the vault client's thread, including ``VaultDied`` for each vault that dies."""
     check_oom_kill: Callable[[int], str]
     """Given a pid, describes the OOM kill of that process, or returns an empty string."""
+    directory: str | None
+    """Where the vault finds and keeps the run's checkpoints (``SetAsideStates.directory``)."""
 
     def __post_init__(self) -> None:
         self._policy = self.context.policy
@@ -89,16 +85,16 @@ class VaultSupervisor:
                 return vault
             vault.disconnect()
 
-        directory = durable_directory(self._policy)
         self._backoff.record_start(now_ms())
-        options = self._build_options(directory)
+        options = self._build_options()
         restore_user_secret(self.context.secret_file, self.context.secret)
         vault = Vault.start(options, state_dir=self.context.state_dir, on_event=self._on_vault_event)
         self._vault = vault
         return vault
 
-    def _build_options(self, directory: str | None) -> VaultOptions:
+    def _build_options(self) -> VaultOptions:
         checkpoint = self._policy.checkpoint
+        is_periodic = checkpoint.durable.directory is not None
         copy_bytes_per_s = None
         if checkpoint.max_copy_gbps is not None:
             copy_bytes_per_s = checkpoint.max_copy_gbps * 1e9 / 8
@@ -113,9 +109,9 @@ class VaultSupervisor:
             address=self.context.me.address,
             memory_limit_fraction=self._memory_scale * checkpoint.memory_limit_fraction,
             linger_s=LINGER_S,
-            durable_directory=directory,
-            durable_every=checkpoint.durable.interval_steps if directory is not None else None,
-            durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
+            durable_directory=self.directory,
+            durable_every=checkpoint.durable.interval_steps if is_periodic else None,
+            durable_every_s=checkpoint.durable.interval_s if is_periodic else None,
             retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
             compare=self._compare_mode(),
             anchors=self._policy.keeps_older_snapshots,
@@ -223,26 +219,6 @@ def keep_every(policy: Policy) -> int:
     if durable.directory is None:
         return 0
     return durable.keep_every or 0
-
-
-def set_aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
-    """Return the candidate directories for setting a snapshot aside, in order of preference.
-
-    All candidates outlive the run, unlike the agent's state directory.
-
-    Args:
-        policy: The policy, whose durable directory is preferred.
-        name: The subdirectory for the fallback locations. Must be equal on all nodes and unique to the snapshot,
-            because unrelated runs may share a run id.
-    """
-    directory = durable_directory(policy)
-    candidates = []
-    if directory is not None:
-        candidates.append(directory)
-    with contextlib.suppress(OSError):  # The working directory may have been deleted.
-        candidates.append(str(Path(os.environ.get(SET_ASIDE_VARIABLE, ""), SET_ASIDE_DIR_NAME, name).absolute()))
-    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
-    return (*candidates, str(Path(home, SET_ASIDE_DIR_NAME, name)))
 
 
 def replay_interval_steps(policy: Policy) -> int:

@@ -14,6 +14,9 @@ a step to pause at, in two phases and without a leader:
 The pause has a timeout, which grows with the time that a snapshot takes to become safe. After the timeout, or as soon
 as a worker reports that it cannot pause, the plan is committed without the pause. If the reason for the plan is
 withdrawn, the workers continue and each agent withdraws its report.
+
+A restart repeats the steps that a failed pause has not saved, but a shutdown loses them. A shutdown therefore waits
+beyond the timeout for workers that are between two steps, as in an evaluation (``is_worth_waiting``).
 """
 
 from collections.abc import Iterable
@@ -31,6 +34,8 @@ MIN_PAUSE_TIMEOUT_MS = 5_000
 """
 PAUSE_TIMEOUT_STEPS = 3
 MAX_PAUSE_TIMEOUT_MS = 120_000
+MAX_SHUTDOWN_PAUSE_MS = 3_600_000
+"""How long a shutdown without a grace period waits for the end of an evaluation, in case no detector reports a hang."""
 REHEARSED_STEPS = 3
 """The number of steps that workers run after a rehearsal's snapshot. The resume repeats and verifies these steps."""
 REPLICATIONS_PER_PAUSE = 2
@@ -55,6 +60,19 @@ def pause_timeout_ms(
     stopping_ms = min(max(MIN_PAUSE_TIMEOUT_MS, PAUSE_TIMEOUT_STEPS * step_ms), MAX_PAUSE_TIMEOUT_MS)
     snapshot_ms = round(REPLICATIONS_PER_PAUSE * replication_s * 1000)
     return stopping_ms + extra_steps * step_ms + snapshot_ms
+
+
+def is_worth_waiting(paused_ms: int, step: int, step_at_timeout: int, summaries: Iterable[VaultSummary]) -> bool:
+    """Return whether a shutdown keeps waiting for a pause that has timed out.
+
+    Args:
+        paused_ms: How long ago the pause was requested.
+        step: The newest step that a worker has completed.
+        step_at_timeout: That step when the pause timed out. Workers that train on from there cannot pause.
+        summaries: The vault summaries of the active nodes.
+    """
+    has_unsaved_steps = any((summary.safe_step or 0) < step for summary in summaries)
+    return has_unsaved_steps and step <= step_at_timeout + PAUSE_TIMEOUT_STEPS and paused_ms < MAX_SHUTDOWN_PAUSE_MS
 
 
 def target_step(view: StoreView, plan: Plan) -> int:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from lmres.rendezvous.protocol.control_cycle import AgentSettings
 from lmres.rendezvous.protocol.exiting import is_exiting
 from lmres.rendezvous.protocol.groups import group_view
-from lmres.rendezvous.protocol.pausing import pause_timeout_ms
+from lmres.rendezvous.protocol.pausing import is_worth_waiting, pause_timeout_ms
 from lmres.rendezvous.protocol.plan import Outage, Plan
 from lmres.rendezvous.protocol.planner import elastic, growth, network, updates
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Wait
@@ -20,7 +20,7 @@ from lmres.rendezvous.protocol.planner.hang_reports import (
     min_report_revision,
     nodes_without_report,
 )
-from lmres.rendezvous.protocol.planner.preemption import Phase
+from lmres.rendezvous.protocol.planner.preemption import Phase, preempted_nodes
 from lmres.rendezvous.protocol.planner.resume import INVENTORY_TIMEOUT_MS, unreported_nodes
 from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
 from lmres.rendezvous.protocol.records import Epoch, Ready
@@ -51,6 +51,7 @@ class _GenerationTimers:
         proposed_ms: When the planner first proposed the next plan.
         no_standby_ms: When training began to wait for a standby.
         pause_requested_ms: When the workers were asked to pause.
+        step_at_pause_timeout: The newest step when that pause timed out.
         extra_steps: The number of steps that workers run between their snapshot and the requested pause.
         state_unknown_ms: When the planner began waiting to learn whether there is any state to restore.
         checkpoints_unknown_ms: Like ``state_unknown_ms``, but reset only by a steady decision (``Wait.is_steady``).
@@ -69,6 +70,7 @@ class _GenerationTimers:
     proposed_ms: int | None = None
     no_standby_ms: int | None = None
     pause_requested_ms: int | None = None
+    step_at_pause_timeout: int | None = None
     extra_steps: int = 0
     state_unknown_ms: int | None = None
     checkpoints_unknown_ms: int | None = None
@@ -196,7 +198,7 @@ class DecisionTimers:
             ),
             generation_ms=generation_ms,
             wait_over=timed_out(timers.no_standby_ms, settings.join_timeout_ms),
-            pause_overdue=self._is_pause_overdue(online_ms, generation_ms),
+            pause_overdue=self._is_pause_overdue(online_ms, generation_ms, preemption_phase),
             step=self._newest_step(),
             abandoned=abandoned,
             leaving=preemption_phase,
@@ -296,17 +298,34 @@ class DecisionTimers:
         ready = view.by_node(Ready, plan.generation)
         return frozenset(node.node_id for node in plan.active if node.node_id not in ready)
 
-    def _is_pause_overdue(self, online_ms: int, generation_ms: int) -> bool:
+    def _is_pause_overdue(self, online_ms: int, generation_ms: int, preemption_phase: Phase) -> bool:
         """Return whether the requested pause has timed out."""
         plan = self.view.newest_plan()
         if plan is None or self._timers.pause_requested_ms is None:
             return False
 
-        steps = self._newest_step() - plan.recovery_step
-        vault_summaries = self.cache.leases.vault_summaries(node.node_id for node in plan.active)
+        step = self._newest_step()
+        vault_summaries = list(self.cache.leases.vault_summaries(node.node_id for node in plan.active))
         paused_ms = online_ms - self._timers.pause_requested_ms
         training_ms = max(0, generation_ms - paused_ms)
-        return paused_ms >= pause_timeout_ms(training_ms, steps, vault_summaries, self._timers.extra_steps)
+        steps = step - plan.recovery_step
+        if paused_ms < pause_timeout_ms(training_ms, steps, vault_summaries, self._timers.extra_steps):
+            return False
+
+        if self._timers.step_at_pause_timeout is None:
+            self._timers.step_at_pause_timeout = step
+        may_wait = self._is_shutting_down() and preemption_phase in ("gather", "pause")
+        if not may_wait or first_alarm_revision(self.view, plan) is not None:
+            return True
+        return not is_worth_waiting(paused_ms, step, self._timers.step_at_pause_timeout, vault_summaries)
+
+    def _is_shutting_down(self) -> bool:
+        """Return whether nodes are preempted, or the operator stops the run and wants its state."""
+        view = self.cache.view
+        plan = view.newest_plan()
+        if (stop := view.stop_request()) is not None:
+            return not stop.discard
+        return plan is not None and bool(preempted_nodes(view, plan))
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
@@ -324,6 +343,7 @@ class DecisionTimers:
             self._timers.extra_steps = max(extra_steps, self._timers.extra_steps)
         else:
             self._timers.extra_steps = 0
+            self._timers.step_at_pause_timeout = None
         self._timers.pause_requested_ms = _update_start_time(
             self._timers.pause_requested_ms, requested, self.cache.leases.online_ms(now_ms)
         )

@@ -105,7 +105,7 @@ def test_a_large_state_may_wait_long_for_its_buffer_but_not_for_ever() -> None:
     agent = Agent((0, 7))
     agent.worker_pause = WorkerPause(agent, snapshot_timeout_s=lambda: 34.0)
     agent.boundary(7, lambda: agent.passed_s > 34)
-    assert agent.told == [(7, 0, "")] and agent.gone_on == [7]
+    assert agent.told == [(7, 0, ""), (7, 8, "")] and agent.gone_on == [7]
     assert agent.passed_s == pytest.approx(MAX_PAUSE_S + SNAPSHOTS_PER_PAUSE * 34, abs=0.1)
 
 
@@ -143,7 +143,7 @@ def test_a_request_for_a_past_step_is_reported_without_a_pause() -> None:
 def test_a_worker_that_continues_by_itself_reports_it() -> None:
     agent = Agent((0, 7))
     assert agent.boundary(7)
-    assert agent.told == [(7, 0, "")] and agent.gone_on == [7]
+    assert agent.told == [(7, 0, ""), (7, 8, "")] and agent.gone_on == [7], "it can pause again at the next step"
     let_go = Agent((0, 7), (1, 0))
     assert let_go.boundary(7)
     assert let_go.gone_on == []

@@ -226,9 +226,10 @@ def test_an_agent_without_a_slot_just_ends(engine: StoreEngine, registered: bool
     assert ends(a, b, late) == [None, None, 1]
 
 
-def test_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
+def test_after_ctrl_c_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
     a, b = running(engine, checkpointing=Checkpointing(enabled=True))
-    told(a, b)
+    for node in (a, b):
+        node.see(notice=Notice(reason="SIGINT received", at_ms=node.now_ms, within_ms=GRACE_MS))
     let(a, b, a, ms=500)
     assert ends(a, b) == [1, 1]
     assert mentions(head(a).reason, "8 completed steps", "lost") and "checkpoint.durable.directory" in head(a).reason

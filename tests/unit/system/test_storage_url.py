@@ -9,7 +9,7 @@ from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy, unsupported_reason
 from lmres.policy.paths import path_or_url, resolve_directory
-from lmres.rendezvous.agent.vault_supervisor import set_aside_directories
+from lmres.rendezvous.agent.vault_supervisor import durable_directory
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +30,7 @@ def policy_file(text: str) -> str:
 )
 def test_spellings_of_one_url(text: str) -> None:
     policy = load_policy(policy_file(text))
-    assert policy.checkpoint.durable.directory == set_aside_directories(policy, "x")[0] == "s3://b/ck"
+    assert policy.checkpoint.durable.directory == durable_directory(policy) == "s3://b/ck"
     assert resolve_directory(Path(text), what="x") == "s3://b/ck"
 
 

@@ -25,7 +25,7 @@ from lmres.rendezvous.agent.reporting.updates import UpdateReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome, PendingEvent
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
-from lmres.rendezvous.protocol.planner.preemption import slow_write_warning, was_stopped
+from lmres.rendezvous.protocol.planner.preemption import has_stopped_itself, slow_write_warning, was_stopped
 from lmres.rendezvous.protocol.quorum_history import count_final_steps
 from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.view import StoredRecord
@@ -319,6 +319,7 @@ class AgentReporter:
             fields["untrained_share"] = counts.untrained_share
         self._events.emit("run_finished", view.generation, **fields)
         has_details = self._context.is_quorum_mode or self._context.policy.checkpoint.durable.directory is not None
+        has_details = has_details or has_stopped_itself(view)
         if agent_exit.exit_code == 0 and has_details:  # The reason names missing replicas and the persisted step.
             log.info("the run has succeeded: %s", agent_exit.reason)
 

@@ -16,12 +16,15 @@ def plan_final_checkpoint(rules: PlannerContext, newest: Plan) -> Wait | Plan | 
     """Plan the checkpoint that is written after all workers have succeeded.
 
     The checkpoint is marked as finished only if it contains the last step and the program did not exit early.
+    Without a checkpoint directory, only the state of a program that has exited early is kept, and is set aside.
 
     Returns:
-        A plan that names the writers, a ``Wait`` for missing inventories, or None if there is no checkpoint directory
-        or no snapshot.
+        A plan that names the files, a ``Wait`` for missing inventories, or None if there is nothing to write.
     """
-    if rules.checkpointing.directory is None:
+    done_reports = rules.view.by_node(Done, newest.generation).values()
+    has_stopped_itself = any(done.has_stopped_itself for done in done_reports)
+    has_directory = rules.checkpointing.directory is not None
+    if not has_directory and not has_stopped_itself:
         return None
     if (wait := rules.wait_for_inventories(rules.observed.silent)) is not None:
         return wait
@@ -29,11 +32,14 @@ def plan_final_checkpoint(rules: PlannerContext, newest: Plan) -> Wait | Plan | 
     if state is None or not state.step:
         return None
 
-    done_reports = rules.view.by_node(Done, newest.generation).values()
     steps_made = max([state.step, *(done.step or 0 for done in done_reports)])
     plan = planning.stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED)
+    if not has_directory:
+        plan = replace(plan, reason="; the program exited before its last step", has_stopped_itself=True)
+        return with_state_preserved(rules, newest, plan, state, steps_made)
+
     plan = _with_checkpoint(rules, newest, plan, state, steps_made)
-    if any(done.has_stopped_itself for done in done_reports):
+    if has_stopped_itself:
         reason = f"{plan.reason}; the program exited before its last step, and the next job resumes it"
         return replace(plan, reason=reason, has_stopped_itself=True)
     has_last_step = plan.recovery_step == steps_made

@@ -55,6 +55,8 @@ STORE_HOST_LINGER_MS = 30_000
 """How long an agent whose exit would end the store waits for the other agents to leave a finished run."""
 WARNING_SIGNALS = frozenset({"SIGUSR1"})
 """Signals that a scheduler sends some time before the final one (``sbatch --signal``)."""
+INTERRUPT_REASON = "SIGINT received"
+"""The ``Notice.reason`` after Ctrl-C, whose user waits for the exit and has not asked for files."""
 DUPLICATE_SIGNAL_MS = 1_000
 """A second signal within this time is ignored, because launchers may forward a signal that the agent already got."""
 _MAX_PROBLEMS = 32
@@ -232,7 +234,7 @@ class Shutdown:
     stops_run: bool = False
     is_undecided: bool = False
     exit_code: ExitCode = ExitCode.TRAINING_FAILED
-    sets_aside: bool = False
+    sets_aside: bool = True
 
     def keeps_state(self, checkpointing: Checkpointing) -> bool:
         """Return whether the training state outlives the shutdown, in files or on the remaining nodes."""
@@ -255,11 +257,12 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
     stop = view.stop_request()
     if stop is not None and stop.store_host:
         if all(view.preemption_notice(m.node_id) for m in view.live_members()):
-            return Shutdown(f"the job was asked to terminate, and {stop.reason}", stops_run=True)
+            sets_aside = not _is_interrupted(view, [m.node_id for m in view.live_members()])
+            return Shutdown(f"the job was asked to terminate, and {stop.reason}", stops_run=True, sets_aside=sets_aside)
         if phase == "gather" and view.preemption_notice(stop.store_host) is not None:
             return Shutdown(f"{stop.reason}; waiting to see whether the whole job is terminating", is_undecided=True)
         reason = f"{stop.reason}, so the job must be restarted"
-        return Shutdown(reason, stops_run=True, exit_code=ExitCode.INFRASTRUCTURE_LOST, sets_aside=True)
+        return Shutdown(reason, stops_run=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
     if stop is not None:
         return Shutdown(f"stopped by the operator: {stop.reason}", stops_run=True, sets_aside=not stop.discard)
 
@@ -274,12 +277,20 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
     if len(nodes) <= spare:
         return None
     if all(n.node_id in preempted for n in newest.active if view.is_live(n.node_id, n.incarnation)):
-        return Shutdown(f"the job was asked to terminate ({details})", nodes=nodes, stops_run=True)
+        reason = f"the job was asked to terminate ({details})"
+        return Shutdown(reason, nodes=nodes, stops_run=True, sets_aside=not _is_interrupted(view, nodes))
     if not others_wait:
         return Shutdown(
             f"{details}; no standby is available and recovery.on_no_standby is fail", nodes=nodes, stops_run=True
         )
     return Shutdown(details, nodes=nodes)
+
+
+def _is_interrupted(view: StoreView, node_ids: Iterable[str]) -> bool:
+    """Return whether all these nodes leave because of Ctrl-C."""
+    return all(
+        notice is not None and notice.reason == INTERRUPT_REASON for notice in map(view.preemption_notice, node_ids)
+    )
 
 
 # -- the stop plan ----------------------------------------------------------------------------------------------------
@@ -413,6 +424,12 @@ def final_checkpoint_plan(view: StoreView) -> Plan | None:
     if view.finished is not None:
         return view.finished.files
     return view.newest_plan()
+
+
+def has_stopped_itself(view: StoreView) -> bool:
+    """Return whether the program has exited with code 0 before its last step, so that the next job must resume it."""
+    files = view.finished.files if view.finished is not None else None
+    return files is not None and any(plan.has_stopped_itself for plan in (files, *files.parts))
 
 
 def pending_writers(view: StoreView, newest: Plan) -> tuple[str, ...]:

@@ -366,5 +366,5 @@ def plan_group_shutdowns(run: RunRules, shutdown: preemption.Shutdown) -> dict[i
 
 def fail_run(run: RunRules, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
     """Stop the run with an error although no worker has failed, and write its newest snapshots to files."""
-    shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=code, sets_aside=True)
+    shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=code)
     return merge_decisions(run, plan_group_shutdowns(run, shutdown))

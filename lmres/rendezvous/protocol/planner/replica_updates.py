@@ -258,9 +258,7 @@ def decide_update_wait(run: RunRules, newest: Plan, awaited: AwaitingUpdate) -> 
         return _with_frozen_vaults(run, update_wait.keep_waiting(run, awaited))
 
     reason = f"{awaited.reason}; no update fixed this within {run.policy.wait_for_update_s:g} s"
-    shutdown = preemption.Shutdown(
-        reason=reason, stops_run=True, exit_code=ExitCode(awaited.exit_code), sets_aside=True
-    )
+    shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=ExitCode(awaited.exit_code))
     stops = plan_group_shutdowns(run, shutdown)
     for group, decision in stops.items():
         if isinstance(decision, Commit) and awaited.cause is not None:

@@ -7,7 +7,7 @@ from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.planning import with_plan_id, with_resume_point
 from lmres.rendezvous.protocol.planner.resume import ResumePoint
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
-from lmres.rendezvous.protocol.planner.start_errors import refuse_to_resume, startup_failure
+from lmres.rendezvous.protocol.planner.start_errors import files_location, refuse_to_resume, startup_failure
 from lmres.rendezvous.protocol.records import Member
 from lmres.system.formatting import pluralize
 
@@ -84,8 +84,11 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         checkpoints cannot be read or restored.
     """
     state = rules.resume_point(None, active)
-    if state is not None and rules.checkpointing.directory is not None:
-        decision = _check_checkpoint_files(rules, state, active, rules.checkpointing.directory)
+    reports = rules.reports
+    # Without a checkpoint directory, a vault has files if the job continues from a state that was set aside.
+    may_have_files = reports.index.has_files or any(each.unlisted or each.unreadable for each in reports.inventories)
+    if state is not None and (rules.checkpointing.directory is not None or may_have_files):
+        decision = _check_checkpoint_files(rules, state, active, files_location(rules))
         if decision is not None:
             return decision
 

@@ -9,8 +9,13 @@ def startup_failure(reason: str, code: ExitCode) -> Finished:
     return Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0)
 
 
+def files_location(rules: PlannerContext) -> str:
+    """Name the place from which a new job reads the state of an earlier one, for a message."""
+    return rules.checkpointing.directory or "lmres-set-aside"
+
+
 def fresh_start_advice(rules: PlannerContext) -> str:
-    directory = rules.checkpointing.directory
+    directory = files_location(rules)
     names = rules.config.option_names
     remedies = f"use another {names.run_id} or {names.checkpoints}, or move the run's directory out of {directory}"
     return f"to start from scratch or from the program's own checkpoint, {remedies}"
