@@ -161,7 +161,7 @@ class Attachment(abc.ABC):
             engine, guard, reporter, source, self.contents, self._collector, writer, settings.code_version
         )
         self.checkpointer = Checkpointer(engine, guard, reporter, schedule, source, collection, writer, self.verifier)
-        hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier)
+        hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier, writer)
 
         if settings.steps_made:
             engine.listeners.add(self.start_step)

@@ -8,6 +8,7 @@ import contextlib
 import functools
 import time
 from collections.abc import Sequence
+from types import FrameType
 
 import torch
 
@@ -21,7 +22,7 @@ from lmres.adapters.snapshots.source import SnapshotSource
 from lmres.adapters.snapshots.writer import POLL_S, SnapshotWriter, WriterState
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
-from lmres.adapters.steps.listeners import CapturePoint, StepListener
+from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments, StepListener
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import VaultAway, VaultError
@@ -113,6 +114,7 @@ class Checkpointer(StepListener):
         engine = self._engine
         if not engine.is_protected:
             return
+        self._forced.on_user_save()
         if not ranks.has_peers():
             self.capture_soon()
         elif not engine.is_followed:
@@ -161,6 +163,9 @@ class Checkpointer(StepListener):
 
         if self._engine.is_protected and self._pause.is_requested(step):
             self._forced.pause_at(step, capture_point, self._defer_reason)
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        self._forced.finish_pause(frame)
 
     def _finish_earlier_capture(self, step: int) -> WriterState:
         """Seal a capture whose copy has ended, or tell the group of a missed one. Return the writer's state."""
@@ -222,6 +227,7 @@ class Checkpointer(StepListener):
 
     def flush(self) -> None:
         """Wait up to ``FLUSH_TIMEOUT_S`` for a pending device copy and seal it. Call it after ``before_step``."""
+        self._writer.release()
         deadline_s = time.monotonic() + FLUSH_TIMEOUT_S
         while self._writer.state is WriterState.COPYING and time.monotonic() < deadline_s:
             time.sleep(POLL_S)

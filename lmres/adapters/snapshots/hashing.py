@@ -8,10 +8,11 @@ import torch
 
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.snapshots.state import StateContents
+from lmres.adapters.snapshots.writer import SnapshotWriter
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
-from lmres.adapters.verification.step_hashes import StepHashes, hash_batch
+from lmres.adapters.verification.step_hashes import StepHashes, has_activations, hash_batch
 from lmres.adapters.verification.verifier import ResumeVerifier
 
 
@@ -24,16 +25,24 @@ class StepHashing(StepListener):
         contents: Samples the weights.
         hashes: The log of step hashes, which knows up to which step they are needed.
         verifier: Stores the hashes, or compares them.
+        writer: Stores the hash of the batch that follows a snapshot in that snapshot.
     """
 
     def __init__(
-        self, engine: StepEngine, guard: Guard, contents: StateContents, hashes: StepHashes, verifier: ResumeVerifier
+        self,
+        engine: StepEngine,
+        guard: Guard,
+        contents: StateContents,
+        hashes: StepHashes,
+        verifier: ResumeVerifier,
+        writer: SnapshotWriter,
     ) -> None:
         self._engine = engine
         self._guard = guard
         self._contents = contents
         self._hashes = hashes
         self._verifier = verifier
+        self._writer = writer
 
     def next_due_step(self, step: int) -> float:
         is_idle = step >= self._hashes.hash_until_step and not self._hashes.has_pending and self._verifier.is_done
@@ -48,7 +57,12 @@ class StepHashing(StepListener):
             cuda_graphs.when_launched(functools.partial(self._record_batch, engine.steps + 1, arguments))
 
     def _record_batch(self, step: int, arguments: ForwardArguments) -> None:
-        self._guard.run(lambda: self._verifier.record_batch(step, hash_batch(arguments)), Activity.STEP_HASHES)
+        def record() -> None:
+            batch_hash = hash_batch(arguments)
+            self._verifier.record_batch(step, batch_hash)
+            self._writer.add_next_batch(step - 1, 0 if has_activations(arguments) else batch_hash)
+
+        self._guard.run(record, Activity.STEP_HASHES)
 
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
         if self._engine.steps < self._hashes.hash_until_step:

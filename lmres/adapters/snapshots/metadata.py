@@ -21,6 +21,9 @@ from lmres.adapters.capture.tensors import as_bytes
 from lmres.gemini.client.mapped import RestoredSnapshot
 
 INITIAL_RNG = "generators at the first start"
+NEXT_BATCH_HASH = "hash of the next batch"
+"""The blob that the writer fills in when it seals a snapshot (see ``held_seal``). It is 0 if no batch was seen."""
+HASH_BYTES = 8
 _Metadata = TypeVar("_Metadata", bound="StateMetadata")
 
 
@@ -137,6 +140,13 @@ class StateReader:
     @property
     def initial_rng(self) -> bytes:
         return self.read_blob(INITIAL_RNG)
+
+    @property
+    def next_batch_hash(self) -> int:
+        """The hash of the batch that followed the snapshot. 0 if none is known, as before format 15."""
+        if NEXT_BATCH_HASH not in self.item_names:
+            return 0
+        return int.from_bytes(self.read_blob(NEXT_BATCH_HASH), "little")
 
     def small_tensors(self, items: Sequence[str]) -> list[torch.Tensor]:
         """Return items that a resume needs before the restore. A subclass can provide them in advance."""

@@ -92,7 +92,7 @@ def restore_engine_state(
     engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
 
     if not is_resharded:
-        verifier.load_expected(notes.process)
+        verifier.load_expected(notes.process, 0 if is_shared else captured.next_batch_hash)
     if is_resharded or is_shared:  # the hash is not of this rank's data
         engine.learned.pop(FIRST_BATCH_KEY, None)
     if not is_shared:  # otherwise two ranks would draw the same random numbers

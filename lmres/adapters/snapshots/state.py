@@ -12,7 +12,7 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, ParameterSample
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.snapshots.metadata import INITIAL_RNG, SetupMetadata, StateMetadata
+from lmres.adapters.snapshots.metadata import HASH_BYTES, INITIAL_RNG, NEXT_BATCH_HASH, SetupMetadata, StateMetadata
 from lmres.adapters.spi.registry import exposed_state, managed_modules
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.registry import REGISTRY_NAMES
@@ -81,7 +81,7 @@ class StateContents:
             states: Objects to store in addition to the added states, or in place of those with the same name.
             device_rows: See ``TrainingState``.
         """
-        blobs = {**blobs, INITIAL_RNG: self.initial_rng}
+        blobs = {**blobs, INITIAL_RNG: self.initial_rng, NEXT_BATCH_HASH: bytes(HASH_BYTES)}
         return TrainingState(
             **{kind: tuple(getattr(self._engine.objects, kind)) for kind in REGISTRY_NAMES},
             extra_tensors={

@@ -6,6 +6,7 @@ require a blocking device read are assumed instead (``DeviceAssumption``), and t
 turns out to be wrong.
 """
 
+import functools
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -22,12 +23,14 @@ from lmres.adapters.numbers.monitor import NumericsMonitor
 from lmres.adapters.numbers.validation import SnapshotVerdict
 from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.held_seal import HeldSeal
+from lmres.adapters.snapshots.metadata import HASH_BYTES, NEXT_BATCH_HASH
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import PLAIN_PYTORCH, compatibility_warnings, framework_of
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.step_hashes import StepHashes
+from lmres.adapters.verification.step_hashes import HashValue, StepHashes, is_hash_ready, stored_form
 from lmres.gemini.client.mapped import Grant
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import Seal, StepNotFinite, Withdraw
@@ -73,6 +76,8 @@ class _PendingCapture:
         comparison_key: Equal on the ranks whose snapshots must match. Sent as ``Seal.layout``.
         blocked_s: How long the program was blocked before the copy started.
         changes: Returns the counts of the program's parameter writes at the time of the capture.
+        hash_offset: Where the hash of the next batch belongs in the rank-local part.
+        next_batch: That hash, or None until the program has reached its next forward pass.
         is_withdrawn: Whether the step has turned out not to be restorable.
     """
 
@@ -84,6 +89,8 @@ class _PendingCapture:
     blocked_s: float
     assumptions: list[Assumption]
     changes: Callable[[], ProgramChanges]
+    hash_offset: int
+    next_batch: HashValue | None = None
     is_withdrawn: bool = False
 
 
@@ -170,6 +177,9 @@ class SnapshotWriter:
         self._parts = parts
         self._reservation = _Reservation()
         self._capture: _PendingCapture | None = None
+        self._held: HeldSeal | None = None
+        self._has_hashable_batches = True
+        """False on a later stage of a pipeline, for example, whose forward pass also waits for other ranks."""
         self._sealed_steps: deque[int] = deque(maxlen=MAX_SEALED_HISTORY)
         self._compatibility_warnings = ""
 
@@ -185,6 +195,10 @@ class SnapshotWriter:
     def saved_step(self) -> int:
         """The newest step that this process has sealed, or -1 before the first snapshot."""
         return self._sealed_steps[-1] if self._sealed_steps else -1
+
+    def is_held(self, step: int) -> bool:
+        """Return whether the snapshot of ``step`` is complete, and only waits for the hash of the next batch."""
+        return self._held is not None and self._held.step == step and self._held.is_held
 
     # -- memory
 
@@ -223,14 +237,22 @@ class SnapshotWriter:
     # -- starting a capture
 
     def poll_forced(self, step: int, collect: CollectFn, *, wait_for_replication: bool) -> bool:
-        """Advance a forced snapshot of ``step``. Poll until it returns True; see ``WorkerVault.poll_forced``."""
+        """Advance a forced snapshot of ``step``. Poll until it returns True; see ``WorkerVault.poll_forced``.
+
+        Without ``wait_for_replication``, the program is expected to continue, and the snapshot may be held.
+        """
+        may_hold = not wait_for_replication and self._has_hashable_batches and not self._engine.is_passive
+        if may_hold and self.is_held(step):
+            return True
 
         def capture_and_seal() -> bool:
-            if not self.capture(step, collect):
+            if self._capture is None and not self.capture(step, collect):
                 return False
-            return self.seal(is_forced=True)
+            return self.seal(is_forced=True, may_hold=may_hold)
 
-        self.seal()
+        self.release()
+        if self._capture is not None and not (may_hold and self._capture.step == step):
+            self.seal()
         return self.vault.poll_forced(step, capture_and_seal, wait_for_replication=wait_for_replication)
 
     @gc_paused()
@@ -242,6 +264,7 @@ class SnapshotWriter:
             True if the copy started. False if no suitable buffer was free or ``collect`` returned None.
         """
         start_s = time.perf_counter()
+        self.release()
         grant = self.vault.poll_grant(step)
         if grant is None and self.state is not WriterState.UNSIZED:
             return False
@@ -281,8 +304,25 @@ class SnapshotWriter:
             wants_checksum=grant.wants_checksum,
         )
         conditions = [*assumptions, *self._assumptions_at(step)]
-        self._capture = _PendingCapture(grant, step, layout, comparison_key, copy, blocked_s, conditions, changes)
+        self._capture = _PendingCapture(
+            grant, step, layout, comparison_key, copy, blocked_s, conditions, changes, _hash_offset(state, layout)
+        )
         return True
+
+    def add_next_batch(self, step: int, batch_hash: HashValue) -> None:
+        """Store the hash of the batch that follows ``step`` in the snapshot of that step, if it is still open."""
+        self._has_hashable_batches = batch_hash != 0
+        capture = self._capture
+        if capture is not None and capture.step == step and capture.next_batch is None:
+            capture.next_batch = batch_hash
+        elif self._held is not None and self.is_held(step):
+            self._held.release(stored_form(batch_hash))
+
+    def release(self) -> None:
+        """Seal the held snapshot, if any, without the hash of its next batch."""
+        if self._held is not None:
+            self._held.release()
+            self._held = None
 
     def add_assumption(self, step: int, assumption: Assumption) -> bool:
         """Make the pending capture of ``step`` depend on an assumption. Return False if there is no such capture."""
@@ -327,18 +367,21 @@ class SnapshotWriter:
         capture = self._capture
         if (
             capture is not None
+            and capture.next_batch is not None
+            and is_hash_ready(capture.next_batch)
             and capture.copy.can_finish_early
             and all(assumption.is_ready for assumption in capture.assumptions)
         ):
             self.seal()
 
-    def seal(self, *, is_forced: bool = False) -> bool:
+    def seal(self, *, is_forced: bool = False, may_hold: bool = False) -> bool:
         """Finish the pending capture, if any, and hand it to the vault.
 
         The capture is discarded if it is torn, not finite, withdrawn, or based on a wrong assumption.
 
         Args:
             is_forced: Keep the snapshot even if it follows an unusually large update that may lead to NaN.
+            may_hold: Let the snapshot wait for the hash of the next batch; see ``held_seal``.
 
         Returns:
             Whether a snapshot was sealed.
@@ -376,7 +419,13 @@ class SnapshotWriter:
             checksum=copy_result.checksum,
             is_calm=numerics.is_loss_stable,
         )
-        self.vault.seal(capture.grant, seal_message)
+        send = functools.partial(self._send_seal, capture.grant, capture.hash_offset, seal_message)
+        if capture.next_batch is not None and is_hash_ready(capture.next_batch):
+            send(stored_form(capture.next_batch))
+        elif may_hold:
+            self._held = HeldSeal(capture.step, send)
+        else:
+            send(0)
 
         if not self._sealed_steps:
             frameworks = map(framework_of, self._engine.objects.roots)
@@ -387,6 +436,10 @@ class SnapshotWriter:
         self._schedule.on_sealed(blocking_s=blocking_ms / 1000, background_s=copy_result.background_cpu_s)
         self._reporter.report_snapshot(capture.step, capture.layout.total_bytes, blocking_ms)
         return True
+
+    def _send_seal(self, grant: Grant, hash_offset: int, message: Seal, next_batch: int) -> None:
+        grant.own[hash_offset : hash_offset + HASH_BYTES] = next_batch.to_bytes(HASH_BYTES, "little")
+        self.vault.seal(grant, message)
 
     def _record_rejection(self, capture: _PendingCapture, verdict: SnapshotVerdict) -> None:
         """Record that a snapshot failed numerical validation. No replacement is requested, since it would fail too."""
@@ -402,6 +455,7 @@ class SnapshotWriter:
 
     def withdraw(self, steps: Sequence[int]) -> None:
         """Invalidate the pending or sealed snapshots of ``steps``, so that they are never restored."""
+        self.release()
         if self._capture is not None and self._capture.step in steps:
             self._capture.is_withdrawn = True
         for step in set(steps).intersection(self._sealed_steps):
@@ -412,6 +466,13 @@ class SnapshotWriter:
         """Drop the pending capture without sealing it. The next capture reuses its buffer."""
         self.copier.abandon()
         self._capture = None
+
+
+def _hash_offset(state: CollectedState, layout: Layout) -> int:
+    """Return the offset of ``NEXT_BATCH_HASH`` in the rank-local part."""
+    name = next(item for blob, item in reversed(state.meta["extra_tensors"]) if blob == NEXT_BATCH_HASH)
+    items = zip(reversed(state.own), reversed(layout.own_offsets), strict=True)
+    return next(offset for item, offset in items if item.name == name)
 
 
 def verify_assumptions(assumptions: Sequence[Assumption]) -> bool:

@@ -1,11 +1,12 @@
 """Compare the steps that a resumed process repeats with the hashes from their first execution.
 
 On the CPU, a repeated step must be bitwise identical. GPU kernels may be nondeterministic, so there the loss only has
-to be close, and no tensor that originally changed may stay unchanged in two consecutive steps.
+to be close, and no tensor that originally changed may stay unchanged in two consecutive steps. Without such hashes, as
+in a new job or on another host, only the first batch is compared.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from lmres.adapters.capture.fingerprint import AsyncFingerprint
@@ -52,6 +53,8 @@ class StepComparison:
         self._hashes = hashes
         self._expected: dict[HashKind, dict[int, int]] = {}
         self._restored_weights = 0
+        self._next_batch = 0
+        self._may_differ = False
         self._stalled_masks: list[int] = []
         """For each repeated step, a bit mask of the tensors that changed before the restart but not after it."""
 
@@ -66,6 +69,11 @@ class StepComparison:
             recorded = self._hashes.read(process, kind)
             self._expected[kind] = {step: value for step, value in recorded.items() if step <= until}
 
+    def expect_next_batch(self, batch_hash: int, *, may_differ: bool) -> None:
+        """Compare the first batch with the snapshot's hash, if any. With ``may_differ``, only a match counts."""
+        self._may_differ = may_differ
+        self._next_batch = batch_hash
+
     def begin(self, step: int, weights: int) -> None:
         """Record the restored step and the hash of its weights."""
         self.restored_step = step
@@ -74,9 +82,10 @@ class StepComparison:
     def reset(self) -> None:
         """Discard the earlier process's hashes and the retry hints. On a GPU the two executions drift apart."""
         self._expected = {}
+        self._next_batch = 0
         self._hashes.reset()
 
-    def compare(self, step: int, hashes: Mapping[HashKind, HashValue], batches: Iterable[HashValue]) -> ComparedStep:
+    def compare(self, step: int, hashes: Mapping[HashKind, HashValue], batches: Collection[HashValue]) -> ComparedStep:
         """Compare a step with its first execution, and record a retry hint if it deviates.
 
         Args:
@@ -86,6 +95,9 @@ class StepComparison:
                 before the last batch.
         """
         expected = {kind: self._expected.get(kind, {}).get(step, 0) for kind in STEP_HASH_KINDS}
+        lacks_batch = step == self.restored_step + 1 and not expected["batches"]
+        if lacks_batch and (not self._may_differ or any(is_same_batch(batch, self._next_batch) for batch in batches)):
+            expected["batches"] = self._next_batch
         actual = dict.fromkeys(STEP_HASH_KINDS, 0)
         for kind in STEP_HASH_KINDS:
             if expected[kind]:

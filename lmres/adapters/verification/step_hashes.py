@@ -6,7 +6,7 @@ the parameters, the buffers and the variables that the loop updates in place. A 
 are hashed once they have reached the host.
 
 The hashes and the ``RetryHints`` of a failed attempt are stored in memory of the rank's vault, which outlives the
-worker. They are not part of a snapshot, and never leave the host.
+worker. They never leave the host. Only the hash of the first batch is also stored in the snapshot (``held_seal``).
 """
 
 import json
@@ -196,6 +196,23 @@ def sketch_of(batch_hash: HashValue) -> int:
     return 0
 
 
+def is_hash_ready(value: HashValue) -> bool:
+    """Return whether a hash can be resolved without waiting for a device."""
+    return isinstance(value, int) or value.is_ready
+
+
+def stored_form(value: HashValue) -> int:
+    """Return the number to store for a hash, which ``is_same_batch`` accepts. It may wait for the device."""
+    return sketch_of(value) or resolve_hash(value)
+
+
+def has_activations(arguments: tuple[Sequence[object], Mapping[str, object]]) -> bool:
+    """Return whether the inputs of a forward pass depend on the weights, as on the later stages of a pipeline."""
+    args, kwargs = arguments
+    leaves = nested_items((*args, *kwargs.values()), 3)
+    return any(isinstance(leaf, torch.Tensor) and leaf.requires_grad for leaf in leaves)
+
+
 def is_same_batch(batch_hash: HashValue, expected: int) -> bool:
     """Return whether a batch matches the hash or sketch that ``StepHashes`` recorded for an earlier batch."""
     return resolve_hash(batch_hash) == expected or sketches_match(sketch_of(batch_hash), expected)
@@ -284,13 +301,13 @@ class StepHashes:
         """Write the queued hashes that are ready, in order. With ``wait``, block until all are written."""
         while self._pending:
             value, _, _ = self._pending[0]
-            if not (isinstance(value, int) or wait or value.is_ready):
+            if not (wait or is_hash_ready(value)):
                 return
 
             value, kind, step = self._pending.popleft()
             process = _ANY_PROCESS if kind == "saved" else self.process_id
             entry = _ALL_HASH_KINDS.index(kind) * _ENTRIES_PER_KIND + step % _ENTRIES_PER_KIND
-            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, sketch_of(value) or resolve_hash(value))
+            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, stored_form(value))
 
     def read(self, process: int, kind: HashKind) -> dict[int, int]:
         """Return the hashes of one kind that the given process recorded, by step."""

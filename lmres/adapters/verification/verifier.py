@@ -20,8 +20,9 @@ cannot bias the training: a change by the user, a value that the setup computes 
 that is random by itself, as two attempts with different results show. ``host_data`` decides whether a new host has
 other data, and must be replaced.
 
-``recovery.accept: exact`` ends the run instead of any lower level. ``any`` continues after a difference, after any
-deviation of the data that no other attempt could avoid, and on a host with other data.
+If nothing could be compared, the level is ``state``, which every policy accepts then, since no difference is known.
+Otherwise ``recovery.accept: exact`` ends the run instead of any lower level. ``any`` continues after a difference,
+after any deviation of the data that no other attempt could avoid, and on a host with other data.
 
 The steps after ``lmres update`` are expected to differ, and are not compared. With ``--same`` they must all match.
 """
@@ -75,6 +76,8 @@ _NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
 """Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
 _OTHER_FIRST_BATCH = "its first batch differs: check that both hosts have the same data"
 _UNCOMPARED_BATCH = "its batch of that step cannot be compared: check that both hosts have the same data"
+_OTHER_BATCH = "it reads other batches at the restored position: check that both hosts have the same data"
+_NOTHING_COMPARED = "no difference is known, but nothing could be compared with the run before the restart"
 _NOT_EXACT_ADVICE = "To continue anyway, set recovery.accept: any"
 _INCOMPLETE_ADVICE = (
     "Register such state with lmres.session().add_state(NAME, OBJECT). To continue without it, set recovery.accept: any"
@@ -108,6 +111,10 @@ class ResumeFindings:
     """Which of the large objects of this rank's setup differ from those of the captured process."""
     has_same_first_batch: bool | None = None
     """Whether the warm-up iteration had the run's first batch. None if unknown."""
+    matched: Literal["weights", "batches", ""] = ""
+    """What the restore itself has found to be the same as in the captured process."""
+    has_other_last_batches: bool = False
+    """Whether a dataset has yielded other batches before its position than in the captured process."""
     machine_change: str = ""
     """How the processor or the libraries of the new host differ."""
     is_edited: bool = False
@@ -139,6 +146,9 @@ class _Vote(NamedTuple):
         other_first_batch: Names a rank that has moved, and whose first batch differs there.
         repeats_first_batch: Non-empty if a rank that has stayed had its first batch again. Otherwise the program may
             begin differently at each start, and ``other_first_batch`` says nothing about a host.
+        other_batch: Names a rank that has moved, and whose batches at the restored position differ there.
+        repeats_batch: Non-empty if a rank that has stayed had the same batches at that position.
+        matched: ``ResumeFindings.matched``.
         host_change: Names a rank that has moved, as the possible cause of a deviation.
         moved_data, stayed_data, redrawn_data, unchanged_data: See ``DataReport.encode``.
         explained: Non-empty if a deviation has a known cause, and so does not fail the attempt.
@@ -151,6 +161,9 @@ class _Vote(NamedTuple):
     host_differences: str
     other_first_batch: str
     repeats_first_batch: str
+    other_batch: str
+    repeats_batch: str
+    matched: str
     host_change: str
     moved_data: str
     stayed_data: str
@@ -167,12 +180,18 @@ class _Vote(NamedTuple):
     @property
     def has_other_data(self) -> bool:
         """Whether a rank has certainly read other data on its new host."""
-        return bool(self.other_first_batch and self.repeats_first_batch)
+        return bool(self._other_batches)
+
+    @property
+    def _other_batches(self) -> str:
+        if self.other_first_batch and self.repeats_first_batch:
+            return self.other_first_batch
+        return self.other_batch if self.repeats_batch else ""
 
     @property
     def host_evidence(self) -> str:
         """What suggests that a rank has other data on its new host, or an empty string."""
-        return self.host_differences or (self.other_first_batch if self.has_other_data else "")
+        return self.host_differences or self._other_batches
 
     @property
     def suspected_host(self) -> str:
@@ -262,10 +281,17 @@ class ResumeVerifier:
         """Schedule a callback to run once, after the next step."""
         self._step_callbacks.append(callback)
 
-    def load_expected(self, process: int) -> None:
-        """Load an earlier process's step hashes for comparison, except for steps that may have been corrupted."""
+    def load_expected(self, process: int, next_batch: int = 0) -> None:
+        """Load an earlier process's step hashes for comparison, except for steps that may have been corrupted.
+
+        Args:
+            process: The id of that process in this host's table, or 0.
+            next_batch: The hash of the next batch that the snapshot holds, or 0.
+        """
         settings = self._settings
         may_differ = settings.is_update and not settings.must_repeat_results
+        is_doubtful = may_differ or settings.distrusts_log or settings.reruns_numerical_fault
+        self._comparison.expect_next_batch(next_batch, may_differ=is_doubtful)
         if process and not (settings.distrusts_log or may_differ):
             last_step = settings.careful_since if settings.reruns_numerical_fault else math.inf
             self._comparison.load_expected(process, last_step)
@@ -428,6 +454,8 @@ class ResumeVerifier:
         if outcome.deviation:
             deviation = join_findings([outcome.deviation, *causes, *filter(None, [findings.deviation_advice])])
 
+        has_other_batch = findings.has_other_last_batches or (outcome.has_different_batch and not can_retry_data)
+        is_host_cause = has_other_batch and not (findings.is_edited or findings.environment_changes)
         return _Vote(
             differences=differences,
             possible_differences=join_findings(findings.possible_differences) if self._level is None else "",
@@ -436,6 +464,9 @@ class ResumeVerifier:
             host_differences=self._on_new_host(join_findings(findings.host_differences)),
             other_first_batch=self._on_new_host(_OTHER_FIRST_BATCH if findings.has_same_first_batch is False else ""),
             repeats_first_batch=encode_flag(bool(findings.has_same_first_batch) and not findings.host_change),
+            other_batch=self._on_new_host(_OTHER_BATCH if is_host_cause else ""),
+            repeats_batch=encode_flag(outcome.has_same_batch and not (has_other_batch or findings.host_change)),
+            matched=findings.matched,
             host_change=self._on_new_host(findings.machine_change or _UNCOMPARED_BATCH),
             **findings.data.encode(findings.host_change),
             explained=NONDETERMINISTIC if outcome.is_nondeterministic else encode_flag(is_explained),
@@ -461,7 +492,7 @@ class ResumeVerifier:
                 vote = _Vote(*ranks.first_nonempty(vote, f"level {self._engine.steps}"))
             except RuntimeError as error:  # a rank has died, which the agents handle
                 write_log_line(
-                    f"lmres: failed to verify the resume with the other ranks: {error}; using only this rank's result"
+                    f"lmres: failed to compare the resume on all ranks: {error}; using only this rank's result"
                 )
                 vote = vote._replace(has_next="", explained=encode_flag(True))
         self._apply_vote(verification, vote)
@@ -519,10 +550,10 @@ class ResumeVerifier:
         reasons = _reasons_against_exact(vote, verification)
         if vote.has_same_bits:
             verified = "weights"
-        elif vote.has_same_batch:
+        elif vote.has_same_batch or vote.is_equal:
             verified = "batches"
         else:
-            verified = "none"
+            verified = "none" if reasons else vote.matched or "none"
         if reasons or self._level == "state":
             if self._settings.must_repeat_results and vote.has_next:
                 self._verification = verification
@@ -530,6 +561,11 @@ class ResumeVerifier:
                 self._downgrade(reasons, verified)
             return
 
+        if self._level is None and verified == "none":
+            self._level = "state"
+            self._comparison.reset()
+            self._reporter.report_resume_level("state", step, _NOTHING_COMPARED, verified)
+            return
         if self._level is None:
             self._level = "exact"
             self._reporter.report_resume_level("exact", step, "", verified)
@@ -560,7 +596,7 @@ class ResumeVerifier:
 
     def _is_host_suspect(self, vote: _Vote) -> bool:
         """Return whether a new host explains a deviation. Without evidence, the other strategies are tried first."""
-        # Only a rank that has stayed can see another batch, which no new host explains.
+        # No new host explains another batch on a rank that has stayed. ``has_other_data`` covers a rank that has moved.
         if vote.host_evidence and not vote.has_different_batch:
             return True
         return self._settings.failures >= FAILURES_BEFORE_LAST_ATTEMPT and bool(vote.suspected_host)

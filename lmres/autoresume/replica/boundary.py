@@ -12,12 +12,15 @@ from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import writable_view
 from lmres.adapters.snapshots.metadata import INITIAL_RNG
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.program.call_path import CallPath
 from lmres.autoresume.replica.buckets import BucketOrders
 from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH
 from lmres.gemini.client.mapped import RestoredSnapshot
 
+DONOR_WEIGHTS_KEY = "fingerprint of the donor's weights"
+"""Key in ``learned``, only in a state that a donor sends. The healed replica compares its weights with it."""
 MAX_VARIABLE_BYTES = 1 << 20
 """Tensors in the program's variables that exceed this size are only sent with the complete state."""
 
@@ -82,7 +85,12 @@ class StepBoundary:
 
     def snapshot(self) -> LiveSnapshot:
         """Collect the training state at this boundary without copying its tensors."""
-        return LiveSnapshot(self._attachment.checkpointer.collection.collect((self.frame, self.arguments)))
+        attachment = self._attachment
+        attachment.engine.learned[DONOR_WEIGHTS_KEY] = resolve_hash(attachment.contents.fingerprint())
+        try:
+            return LiveSnapshot(attachment.checkpointer.collection.collect((self.frame, self.arguments)))
+        finally:
+            del attachment.engine.learned[DONOR_WEIGHTS_KEY]
 
 
 class DonorState(NamedTuple):

@@ -26,13 +26,14 @@ from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_st
 from lmres.adapters.spi.registry import incompatibilities, managed_modules
 from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.program.call_path import CallPath, LoopSite
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.replica import buckets
-from lmres.autoresume.replica.boundary import DonorState, StepBoundary
+from lmres.autoresume.replica.boundary import DONOR_WEIGHTS_KEY, DonorState, StepBoundary
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
 from lmres.autoresume.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
 from lmres.autoresume.resume import restore
@@ -483,7 +484,7 @@ class JoiningReplica(ResumeListener):
             )
         if is_last:
             engine.loops.restore_ended_loops(captured.call_path.ended, written[ENDED_LOOPS_ROOT])
-            differences += rules.mover.differences
+            differences += [*rules.mover.differences, *rules.mover.lost_data]
             with rng.preserve_rng():
                 self._restore_internals(captured, live_objects)
 
@@ -537,6 +538,11 @@ class JoiningReplica(ResumeListener):
 
         duration_ms = (time.perf_counter() - start_s) * 1000
         self._reporter.report_restored(captured.step, restored.source, restored.bytes, duration_ms)
+        donor_weights = captured.metadata.learned.get(DONOR_WEIGHTS_KEY)
+        if donor_weights and donor_weights == resolve_hash(contents.fingerprint()):
+            verifier.findings.matched = "weights"
+        if captured is self._local_snapshot:
+            verifier.load_expected(0, captured.next_batch_hash)
         verifier.on_restored(captured.step, contents.fingerprint(with_buffers=True))
         places.record_loop_start(engine)
         local = self._local_snapshot

@@ -131,6 +131,7 @@ class RestorePoint:
         else:
             rng_restorers = writer.save_rank_local_rng()
         self.save_stop_flags(frame)
+        writer.mover.is_same_program = not findings.is_edited
         device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
 
         findings.has_same_first_batch = attempt.contents.first_batch.is_unchanged()
@@ -277,6 +278,13 @@ class RestorePoint:
                 findings.machine_change = _describe_machine(
                     notes.set_up.machine, attempt.contents.setup_metadata.machine
                 )
+
+        mover = self.writer.mover
+        findings.misfits.extend(mover.lost_data)
+        findings.unverified.extend(mover.other_data)
+        findings.has_other_last_batches = bool(mover.other_data)
+        if mover.has_same_batches:
+            findings.matched = "batches"
 
         if attempt.sandbox.blocked_effects:
             write_log_line(

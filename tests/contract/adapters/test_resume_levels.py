@@ -140,7 +140,7 @@ def test_a_repeated_step_with_the_same_result_verifies_the_resume(program: Start
     ("kind", "later", "level", "verified"),
     [
         ("plain", 9, "exact", "weights"),
-        ("plain", 0, "exact", "none"),
+        ("plain", 0, "exact", "batches"),
         ("frozen", 9, "exact", "batches"),
         ("hidden_batch", 9, "state", "none"),
     ],

@@ -10,7 +10,7 @@ import torch
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, hash_batch
 from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
-from lmres.errors import Incomplete, NotExact, Unproved
+from lmres.errors import Incomplete, NotExact, OtherData, Unproved
 from lmres.link.settings import ResumeSettings
 from tests.support.messages import mentions
 
@@ -28,7 +28,9 @@ def fail(error: Exception) -> None:
 class Restarted:
     """A worker after its restore. ``left``: the hashes of the batch and of the weights, for each lost step."""
 
-    def __init__(self, *left: tuple[int, int], after: "Restarted | None" = None, **settings: Any) -> None:
+    def __init__(
+        self, *left: tuple[int, int], after: "Restarted | None" = None, next_batch: int = BATCH, **settings: Any
+    ) -> None:
         self.memory = memory = after.memory if after else log()
         earlier = StepHashes(memory)
         for step, (batch, weights) in enumerate(left, STEP + 1):
@@ -42,7 +44,7 @@ class Restarted:
         )
         self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
         self.proof = ResumeVerifier(self.engine, StepHashes(memory), given, report, fail)
-        self.proof.load_expected(earlier.process_id)
+        self.proof.load_expected(earlier.process_id, next_batch)
 
     def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
         """Return the level and what was verified, of each report."""
@@ -66,7 +68,7 @@ def on_device(number: int, *, is_ready: bool = False) -> Any:
         ((BATCH, WEIGHTS), (BATCH, WEIGHTS), ("exact", "weights"), "exact"),
         ((BATCH, RESTORED), (BATCH, RESTORED), ("exact", "batches"), "state"),
         ((BATCH, 0), (BATCH, WEIGHTS), ("exact", "batches"), "state"),
-        ((0, 0), (BATCH, WEIGHTS), ("exact", "none"), "state"),
+        ((0, 0), (BATCH, WEIGHTS), ("exact", "batches"), "state"),
         ((BATCH, WEIGHTS), (OTHER, OTHER), ("state", "none"), "state"),
     ],
     ids=["equal", "frozen", "died in it", "new step", "other batch"],
@@ -112,7 +114,27 @@ def test_a_later_step_lowers_the_level_once() -> None:
 
 
 def test_suspect_steps_are_not_used_for_verification() -> None:
-    assert Restarted((BATCH, WEIGHTS), distrusts_log=True).run((BATCH, OTHER)) == [("exact", "none")]
+    assert Restarted((BATCH, WEIGHTS), distrusts_log=True).run((BATCH, OTHER)) == [("exact", "batches")]
+
+
+def test_without_a_comparison_the_level_is_not_exact_but_every_policy_continues() -> None:
+    assert Restarted(next_batch=0, accept="exact").run((BATCH, WEIGHTS)) == [("state", "none")]
+
+
+def test_the_snapshots_hash_is_compared_if_no_step_is_repeated() -> None:
+    with pytest.raises(Unproved, match="different batch"):
+        Restarted().run((OTHER, OTHER))
+
+
+@pytest.mark.parametrize(("has_witness", "error"), [(True, OtherData), (False, Unproved)])
+def test_another_next_batch_blames_a_new_host_if_a_rank_that_stayed_has_its_own_again(
+    monkeypatch: pytest.MonkeyPatch, has_witness: bool, error: Any
+) -> None:
+    monkeypatch.setattr(ranks, "first_nonempty", lambda own, _: own._replace(repeats_batch="1" * has_witness))
+    worker = Restarted()
+    worker.proof.findings.host_change = "rank 1 has moved from a to b"
+    with pytest.raises(error):
+        worker.run((OTHER, OTHER))
 
 
 def test_the_policy_exact_fails_as_early_as_it_can() -> None:
@@ -152,7 +174,10 @@ def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkey
     monkeypatch.setattr(ranks, "first_nonempty", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
     together, alone = Restarted(), Restarted()
     alone.proof.verify_locally()
-    assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])
+    assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == (
+        [("state", "batches")],
+        [("exact", "batches")],
+    )
 
 
 def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:

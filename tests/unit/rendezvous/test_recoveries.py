@@ -232,7 +232,9 @@ def test_the_log_counts_a_recovery_from_the_failure_that_stopped_the_training(ca
 def test_the_log_calls_a_resume_exact_only_once_it_is_verified(kind, fields, result, caplog):
     caplog.set_level(logging.INFO, "lmres")
     agent = Agent().plan(made=30, restores=28).returns("exact", 28)
-    assert "still being compared" in caplog.text and "exact" not in caplog.text and agent.completed == [(True, "exact", 2)]
+    assert (
+        "still being compared" in caplog.text and "exact" not in caplog.text and agent.completed == [(True, "exact", 2)]
+    )
     agent.say(kind, step=28, **fields)
     (line,) = (line for line in caplog.messages if line.startswith("the comparison in"))
     assert f"ended: {result}" in line

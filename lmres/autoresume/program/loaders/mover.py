@@ -9,12 +9,14 @@ The method depends on the loader:
 * Loader or dataset of a registered kind: the kind sets the position; see ``kinds.base``.
 * Opaque iterable dataset without a state: the dataset is reread up to its position.
 
-An iterable dataset is also reread if its state omits its shuffle buffer, or if another method has turned out wrong.
+The saved state of an iterable dataset is tested before it is used (``state_check``). The dataset is also reread if its
+state omits its shuffle buffer, or if another method has turned out wrong.
 """
 
+import functools
 import time
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any
 
 import torch
@@ -36,6 +38,8 @@ from lmres.autoresume.program.loaders.passes import (
     is_stream,
     loader_length,
 )
+from lmres.autoresume.program.loaders.state_check import CheckResult, StateCheck
+from lmres.autoresume.program.loaders.trail import Trail
 from lmres.autoresume.program.loaders.workers import WorkerNote, skippable_batches
 from lmres.autoresume.variables import write
 from lmres.autoresume.variables.names import label_of
@@ -60,6 +64,7 @@ class LoaderRestorer:
         force_reread: Whether to ignore the saved states of datasets and loaders, and reread the data instead.
         has_user_checkpoint: Whether the program has loaded a user checkpoint, so that its iterable datasets may not
             start where they originally did.
+        is_same_program: Whether the source and the settings are those of the captured process.
         differences: The reasons why the data order differs from the captured order.
         faults: Messages about saved states that failed to load.
         warnings: The reasons why reread data may differ.
@@ -71,12 +76,19 @@ class LoaderRestorer:
     from_other_rank: bool = False
     force_reread: bool = False
     has_user_checkpoint: bool = False
+    is_same_program: bool = True
 
     def __post_init__(self) -> None:
         self.has_reread = False
         """Whether an iterable dataset was reread up to its position."""
         self.has_loaded_state = False
         """Whether a pass was restored from a saved state."""
+        self.has_same_batches = False
+        """Whether a pass has repeated the batches or the indices before its position."""
+        self.other_data: list[str] = []
+        """Messages about datasets that have a usable state, but yield other data than before."""
+        self.lost_data: list[str] = []
+        """Messages about datasets whose position cannot be reached without skipping data."""
         self.differences: list[str] = []
         self.faults: list[str] = []
         self.warnings: list[str] = []
@@ -119,13 +131,20 @@ class LoaderRestorer:
         iterator = moved_iterator
         if iterator is None:
             iterator = self._find_or_create_iterator(node, live, loader)
+        trail = None
         if is_from_graph:
             self._restore_from_graph(iterator, place, restore_part)
             has_used_state = True
         elif "origin" in parts:
             has_used_state = self._restore_seekable(iterator, loader, place, dict(restore_part("origin", MISSING)))
         else:
-            has_used_state = self._restore_from_state(iterator, loader, node, restore_part)
+            result = self._check_state(iterator, loader, place)
+            if result in (CheckResult.REPLAYED, CheckResult.REREAD):
+                has_used_state = result is CheckResult.REPLAYED
+                trail = Trail(*place.trail or ())
+            else:
+                has_used_state = self._restore_from_state(iterator, loader, node, restore_part)
+        _require_pass(iterator).continue_trail(trail)
 
         if has_used_state:
             _require_pass(iterator).set_probation_end(place.delivered + PROBATION_BATCHES)
@@ -215,6 +234,33 @@ class LoaderRestorer:
             if counts_passes and count > skipped:
                 kind.finish_seek(dataset, start_state)
         return can_skip or _has_worker_positions(iterator, position)
+
+    def _check_state(self, iterator: LoaderIterator, loader: DataLoader, position: LoaderPosition) -> CheckResult:
+        """Try to reach a position in a way that reproduces its trail, and record what speaks against its state."""
+        has_trail = position.trail is not None and Trail(*position.trail).hashes and not position.is_over
+        if not (has_trail and self._trusts_states) or streams.omits_shuffle_buffer(loader.dataset):
+            return CheckResult.UNKNOWN
+        if (loader.batch_size or 0) != position.batch_size:
+            return CheckResult.UNKNOWN
+
+        trial = replace(self)  # its findings are about positions that may not be used
+        move = functools.partial(trial.move, iterator, loader)
+        with rng.preserve_rng():
+            result = StateCheck(iterator, position, move, is_same_program=self.is_same_program).run()
+
+        source = _describe_source(iterator)
+        if result is CheckResult.REREAD:
+            write_log_line(f"lmres: the state of {source} omits data that it had read, so the dataset was read again")
+        if result in (CheckResult.REPLAYED, CheckResult.REREAD):
+            self.has_same_batches = True
+        elif result is CheckResult.OTHER_DATA:
+            self.other_data.append(f"{source} yields other batches than before the restart")
+        elif result is CheckResult.LOSES_DATA:
+            self.lost_data.append(
+                f"the state of {source} omits data that it has read, and reading the dataset again gives other"
+                " batches: add the pending data to its state_dict"
+            )
+        return result
 
     def _restore_from_state(
         self, iterator: LoaderIterator, loader: DataLoader, node: GraphNode, restore_part: write.PartRestorer
@@ -320,6 +366,8 @@ class LoaderRestorer:
             self.differences.append(
                 f"{_ORDER_DIFFERS}: a data loader returned different samples at the restored position"
             )
+        elif can_compare and position.indices and not is_stream(iterator):
+            self.has_same_batches = True
 
     def record_length_change(self, old_length: int, new_length: int) -> None:
         """Record that the number of batches per pass has changed since the snapshot."""

@@ -33,12 +33,16 @@ from lmres.autoresume.program.loaders.kinds import registry
 from lmres.autoresume.program.loaders.reference import LoaderReference
 from lmres.autoresume.program.loaders.sampler_changes import Numbers, SamplerChanges
 from lmres.autoresume.program.loaders.sampler_draws import SamplerDraws
+from lmres.autoresume.program.loaders.trail import STATE_ROOT, Trail, TrailRecorder
 from lmres.autoresume.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
 from lmres.autoresume.variables import shared_values, views
 from lmres.autoresume.variables.counted import RngUse
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
+from lmres.autoresume.variables.opaque import has_opaque_source
 from lmres.autoresume.variables.serialization import restore_objects, root_classes, serialize_objects
+from lmres.system.log_output import write_log_line
+from lmres.system.torch_support import explain_error
 
 _PASS_ATTRIBUTE = "_lmres_pass"
 _LEDGER_ATTRIBUTE = "_lmres_ledger"
@@ -78,6 +82,8 @@ class LoaderPosition(NamedTuple):
     """The RNG states for the sampler's recent draws; see ``SamplerDraws``. None before snapshot format 12."""
     changes: dict[int, Numbers] | None = None
     """The program's recent changes to the sampler; see ``SamplerChanges``. None before snapshot format 14."""
+    trail: Sequence[Any] | None = None
+    """The fields of a ``Trail``, if a resume would rely on a dataset's state. None before snapshot format 15."""
 
 
 @dataclass(slots=True)
@@ -142,6 +148,19 @@ class LoaderPass:
         self.pending = PendingLoaderRestore()
         self.batches: deque[object] = deque(maxlen=HELD_BATCHES)
         """The most recent batches that were delivered during a resume."""
+        self.trails: TrailRecorder | None = None
+        """None unless a resume may rely on the ``state_dict`` of an iterable dataset. Workers report that."""
+        self._is_state_unknown = isinstance(loader.dataset, torch.utils.data.IterableDataset) and not self.num_workers
+        if self._is_state_unknown:
+            self._record_from_start()
+
+    def _record_from_start(self) -> None:
+        self.trails = TrailRecorder(self.num_workers, Trail(0, {}, b"", b"", b"", []))
+
+    def continue_trail(self, trail: Trail | None) -> None:
+        """Replace what a restore has recorded with the trail that leads to the restored position, if any."""
+        if self.trails is not None or trail is not None:
+            self.trails = TrailRecorder(self.num_workers, trail)
 
     @property
     def is_starting(self) -> bool:
@@ -156,6 +175,10 @@ class LoaderPass:
         skippable = self.delivered
         if self.num_workers:
             skippable = skippable_batches(self.worker_states, self.num_workers)
+        trail = None
+        changes_shared_values = any(note.totals for note in self.worker_states.values())  # a replay would count again
+        if self.trails is not None and not changes_shared_values:
+            trail = self.trails.ending_at(self.delivered)
 
         return LoaderPosition(
             delivered=self.delivered,
@@ -166,12 +189,32 @@ class LoaderPass:
             length=self.length,
             batch_size=getattr(self.loader(), "batch_size", None) or 0,
             indices=indices,
-            notes={worker: [note.count, note.data] for worker, note in self.worker_states.items()},
+            notes=self.notes(),
             is_in_thread=self.is_in_thread,
             start_time_s=self.pending.start_time_s or self.start_time_s,
             draws=self.draws.states_from(skippable - 1),
             changes=self.changes.recent.copy(),
+            trail=None if trail is None else list(trail),
         )
+
+    def notes(self) -> dict[int, Any]:
+        """Return the states of the workers in the form of ``LoaderPosition.notes``."""
+        return {worker: [note.count, note.data] for worker, note in self.worker_states.items()}
+
+    def extend_trails(self, iterator: LoaderIterator, batch: object) -> None:
+        """Record a delivered batch. After an error, a resume uses the dataset's state untested."""
+        assert self.trails is not None
+        try:
+            if self._is_state_unknown and not streams.has_own_state(iterator._dataset_fetcher):
+                self.trails = None
+                return
+            self._is_state_unknown = False
+            self.trails.on_batch(batch, functools.partial(begin_trail, iterator))
+        except Exception as error:
+            reraise_if_from_signal(error)
+            self.trails = None
+            name = type(iterator._dataset).__name__
+            write_log_line(f"lmres: a resume cannot test the state of the dataset {name}: {explain_error(error):.200}")
 
     def adopt_position(self, position: LoaderPosition) -> None:
         """Copy the bookkeeping of a captured position into this pass, without moving the iterator."""
@@ -270,6 +313,8 @@ class LoaderPass:
         self.load_error = self.load_error or answer.problem
         if answer.note is not None:
             self.worker_states[answer.worker] = answer.note
+        if answer.has_dataset_state and self.trails is None:
+            self._record_from_start()
         return answer.batch
 
 
@@ -362,14 +407,55 @@ def _iterator_node(iterator: LoaderIterator) -> GraphNode:
     if loader_pass.pending.load is not None:
         parts["state"] = loader_pass.pending.state
     elif kind is not None:
-        if is_local_stream and kind.prefers_object_graph:
+        if is_local_stream and _may_use_graph(iterator, loader_pass):
             parts |= _stream_parts(iterator)
         parts["state"] = kind.get_state(loader, iterator)
     elif is_local_stream:
-        if registry.find_stream_kind(iterator._dataset_fetcher.dataset) is None:
+        if _may_use_graph(iterator, loader_pass):
             parts |= _stream_parts(iterator)
         parts["state"] = streams.get_state(iterator._dataset_fetcher)
     return GraphNode(Kind.PASS, label, list(parts), list(parts.values()), data=list(loader_pass.position(iterator)))
+
+
+def begin_trail(iterator: LoaderIterator) -> Trail | None:
+    """Save the current position of a pass as the start of a trail.
+
+    Returns:
+        None if a resume would restore the pass without the dataset's state. Its trails are then no longer recorded.
+    """
+    loader_pass = get_loader_pass(iterator)
+    assert loader_pass is not None
+    loader = loader_pass.loader()
+    if not loader_pass.num_workers and _is_in_graph(iterator, loader_pass):
+        loader_pass.trails = None
+        return None
+
+    state = None
+    if loader_pass.kind is not None:
+        state = loader_pass.kind.get_state(loader, iterator)
+    elif not loader_pass.num_workers:
+        state = streams.get_state(iterator._dataset_fetcher)
+    roots = {"dataset": loader.dataset}
+    saved_state, _ = serialize_objects(roots | {STATE_ROOT: state}, excluded=[loader.dataset])
+    if loader_pass.num_workers:
+        return Trail(loader_pass.delivered, loader_pass.notes(), saved_state, b"", b"", [])
+    saved_dataset, _ = serialize_objects(roots)
+    return Trail(loader_pass.delivered, {}, saved_state, saved_dataset, rng.pack(rng.get_rng()), [])
+
+
+def _may_use_graph(iterator: LoaderIterator, loader_pass: LoaderPass) -> bool:
+    """Return whether the object graph includes the iterator of an in-process stream."""
+    if loader_pass.kind is not None:
+        return loader_pass.kind.prefers_object_graph
+    return registry.find_stream_kind(iterator._dataset_fetcher.dataset) is None
+
+
+def _is_in_graph(iterator: LoaderIterator, loader_pass: LoaderPass) -> bool:
+    """Return whether the object graph holds the whole position of an in-process stream."""
+    if not _may_use_graph(iterator, loader_pass):
+        return False
+    _, graph = serialize_objects(_stream_parts(iterator))
+    return not has_opaque_source(graph, graph[0].parts()["stream"])
 
 
 def _stream_parts(iterator: LoaderIterator) -> dict[str, object]:
@@ -559,6 +645,9 @@ class LoaderTracker:
                 batch_hash = hash_batch(((batch,), {}))
                 if type(batch_hash) is int:
                     current_pass.first_batch_hash = batch_hash % 2**32 or current_pass.first_batch_hash
+            if current_pass.trails is not None:
+                with engine.ours:
+                    current_pass.extend_trails(iterator, batch)
             if engine.phase != "live" and engine.resume_step:
                 current_pass.batches.append(batch)
             return batch

@@ -27,6 +27,18 @@ def is_stateful(loader: DataLoader) -> bool:
     return registry.find_loader_kind(loader) is not None
 
 
+def has_own_state(fetcher: Fetcher) -> bool:
+    """Return whether a fetcher's iterable dataset has a ``state_dict`` for which no registered kind vouches."""
+    dataset = fetcher.dataset
+    if (
+        not hasattr(fetcher, "dataset_iter")
+        or registry.find_stream_kind(dataset)
+        or registry.find_seekable_kind(dataset)
+    ):
+        return False
+    return has_state_dict(dataset) or has_state_dict(fetcher.dataset_iter)
+
+
 def get_state(fetcher: Fetcher) -> object:
     """Return the state of a fetcher's dataset for ``set_state``, or None if no state describes its position."""
     dataset = fetcher.dataset
@@ -85,6 +97,7 @@ def set_pass_count(dataset: object, count: int) -> None:
 
 def set_state(fetcher: Fetcher, state: Any) -> None:
     """Load a result of ``get_state`` into a fetcher's dataset and iterator."""
+    fetcher.ended = False
     kind = registry.find_stream_kind(fetcher.dataset)
     if kind is not None:
         kind.set_state(fetcher.dataset, state)

@@ -107,12 +107,14 @@ class WorkerAnswer:
         worker: The worker's id.
         note: The worker's state after this batch, if it was saved.
         problem: Why the worker could not load a saved state, or an empty string.
+        has_dataset_state: Whether a resume would rely on the dataset's own ``state_dict``.
     """
 
     worker: int
     batch: object = None
     note: WorkerNote | None = None
     problem: str = ""
+    has_dataset_state: bool = False
 
     def pin_memory(self) -> WorkerAnswer:
         self.batch = pin_memory(self.batch)
@@ -177,6 +179,7 @@ class _TaskRunner:
         self._pending_state: WorkerNote | None = None
         self._count = 0
         self._next_save_s = 0.0
+        self._has_dataset_state = False
         self._ledger: shared_values.WorkerLedger | None = None
 
     def run(self, task: Task, fetcher: Fetcher, fetch: Callable[[], object]) -> WorkerAnswer:
@@ -221,6 +224,7 @@ class _TaskRunner:
             )
         if task.must_note or time.monotonic() >= self._next_save_s:
             answer.note = self._save_state(fetcher, rng_only=task.is_bare)
+            answer.has_dataset_state = (task.is_bare or self._has_dataset_state) and streams.has_own_state(fetcher)
         return answer
 
     def _count_shared_changes(self, path: str, worker: int) -> None:
@@ -281,6 +285,7 @@ class _TaskRunner:
         state = streams.get_state(fetcher)
         if state is None:
             return b""
+        self._has_dataset_state = True
         frozen, _ = serialize_objects(_dataset_roots(fetcher) | {"<state": state}, self._baseline)
         return frozen
 
