@@ -18,7 +18,11 @@ _StoredTensors = dict[str, tuple[str, list[int], bytes]]
 
 
 def serialize_objects(
-    roots: Mapping[str, object], baseline: Baseline | None = None, excluded: Iterable[object] = ()
+    roots: Mapping[str, object],
+    baseline: Baseline | None = None,
+    excluded: Iterable[object] = (),
+    *,
+    is_whole: bool = False,
 ) -> tuple[bytes, Graph]:
     """Serialize the state of the given objects.
 
@@ -27,6 +31,7 @@ def serialize_objects(
         baseline: A filled baseline, whose unchanged data is omitted. Without a baseline, objects with more than
             ``MAX_ELEMENTS`` elements are omitted.
         excluded: Objects that are not walked.
+        is_whole: Whether to keep large objects without a baseline too.
 
     Returns:
         The serialized state and its object graph.
@@ -34,7 +39,7 @@ def serialize_objects(
     max_elements = 0  # no limit
     has_baseline = baseline is not None
     if baseline is None:
-        max_elements = MAX_ELEMENTS
+        max_elements = 0 if is_whole else MAX_ELEMENTS
         baseline = Baseline()
         baseline.graph = [GraphNode(nodes.Kind.SCOPE, "")]
     result = walk(roots, baseline, excluded=excluded, max_elements=max_elements, is_brief=True)

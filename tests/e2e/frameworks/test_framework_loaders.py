@@ -38,3 +38,10 @@ def test_a_second_failure(nursery: Nursery, tmp_path: Path) -> None:
 
 def test_a_shuffle_buffer_comes_back(nursery: Nursery, tmp_path: Path) -> None:
     assert fetched(comes_back(Trial(nursery, tmp_path, "streams.py", "hf_shuffled", "0", "50"))) < STEPS
+
+
+@pytest.mark.parametrize(("held", "steps"), [("next", (5, 60)), ("late", (46, 52, 57)), ("nothing", (60,))])
+def test_a_state_that_omits_a_pending_document_skips_none(
+    nursery: Nursery, tmp_path: Path, held: str, steps: tuple[int, ...]
+) -> None:
+    Trial(nursery, tmp_path, "packed_documents.py", "stateful", held).is_exact(*steps)

@@ -436,7 +436,7 @@ def begin_trail(iterator: LoaderIterator) -> Trail | None:
     elif not loader_pass.num_workers:
         state = streams.get_state(iterator._dataset_fetcher)
     roots = {"dataset": loader.dataset}
-    saved_state, _ = serialize_objects(roots | {STATE_ROOT: state}, excluded=[loader.dataset])
+    saved_state, _ = serialize_objects(roots | {STATE_ROOT: state}, excluded=[loader.dataset], is_whole=True)
     if loader_pass.num_workers:
         return Trail(loader_pass.delivered, loader_pass.notes(), saved_state, b"", b"", [])
     saved_dataset, _ = serialize_objects(roots)
