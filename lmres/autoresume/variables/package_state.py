@@ -31,7 +31,7 @@ from lmres.autoresume.variables.opaque import is_opaque, is_queue
 from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.walk import MAX_SHORT_LENGTH, reachable_view
 
-MAX_PACKAGE_MODULES = 32
+MAX_PACKAGE_MODULES = 24
 """A package with more imported modules than this is a framework."""
 MAX_DIGEST_S = 0.1
 """A global that takes longer to hash is not watched, unless it has grown to that size during training."""
