@@ -37,7 +37,7 @@ from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
 from lmres.gemini.protocol.slowdown import SlowdownEstimate
-from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA, ResumeMode, ResumeSettings
+from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, USER_CHECKPOINT_MOVED_DATA, ResumeMode, ResumeSettings
 from lmres.policy.schema import policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.set_aside import SetAsideStates
@@ -760,6 +760,8 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps
     resume = context.policy.workers.resume
+    directory = durable_directory(context.policy)
+    folder = run_folder(directory, context.vault_name(plan.group)) if directory else None
     is_state_invalid = failure_traits(plan.failure_class).invalidates_state and not plan.rehearsal
 
     exception = None
@@ -789,6 +791,7 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         max_interval_s=checkpoint.max_interval_s,
         files_s=durable.interval_s if durable.directory else None,
         files_steps=durable.interval_steps if durable.directory else None,
+        run_folder=str(folder) if isinstance(folder, Path) else "",
         run_s=plan.run_ms / 1000,
         run_failures=plan.run_failures or 0,
         slowdown_s=slowdown or (),
@@ -805,7 +808,8 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         exact_only=resume == "exact",
         direct=plan.fallback.direct,
         distrusts_log=is_state_invalid or plan.repeats_abandoned_steps,
-        hides_own_checkpoints=exception is not None and USER_CHECKPOINT_MOVED_DATA in exception.message,
+        hides_own_checkpoints=exception is not None
+        and any(cause in exception.message for cause in (USER_CHECKPOINT_MOVED_DATA, USER_CHECKPOINT_IS_AHEAD)),
         has_set_up_failed=setup_failed,
         is_rehearsal=bool(plan.rehearsal),
         is_new_job=plan.is_new_job,

@@ -1,0 +1,49 @@
+"""Saves only its weights and its step: after SIGTERM at a multiple of the second argument, and at step SAVE_AT.
+
+The first workers die right after the save at SAVE_AT. With "late", a table changes for the first time just before it.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+sys.path.append(os.path.join(os.path.dirname(__file__), "site-packages"))
+
+import numpy as np
+import preemption
+import torch
+from common import FEATURES, finish, net, pace
+
+path, period = Path(sys.argv[1], "own.pt"), int(sys.argv[2])
+preemption.install()
+torch.manual_seed(0)
+model = net()
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+table, start = np.ones(100), 0
+if path.exists():
+    saved = torch.load(path, weights_only=False)
+    model.load_state_dict(saved["model"])
+    table, start = saved["table"], saved["step"]
+
+
+def save():
+    torch.save({"model": model.state_dict(), "table": table, "step": step}, path)
+
+
+for step in range(start + 1, 31):
+    loss = model(torch.randn(8, FEATURES) * float(table.mean())).square().mean()
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    counted = preemption.count_step()
+    if step == 18 and "late" in sys.argv:
+        table[3] += 1
+    pace(step)
+    if str(step) == os.environ.get("SAVE_AT") and os.environ["LMRES_GENERATION"] == "1":
+        save()
+        os.kill(os.getpid(), signal.SIGKILL)
+    if preemption.is_requested() and step % period == 0:
+        save()
+        sys.exit(0)
+finish(model, optimizer, counted)
