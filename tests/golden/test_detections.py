@@ -182,9 +182,20 @@ def test_corruption_and_the_trusted_state_is_gone(golden: Golden) -> None:
     story = golden(watched(nodes="ab", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its computation differs", trusted=(4, 1))
     story.holds("a", "0@4/1", "0@9/1").holds("b", "1@9/1").commits()
-    story.forms()
-    story.exits("b", -9, step=9)
-    story.holds("a", "0@9/1").holds("b", "1@9/1").commits()
+
+
+def test_corruption_of_a_long_training_without_a_trusted_state_ends_the_run(golden: Golden) -> None:
+    story = golden(watched(nodes="ab", checkpointing=True))
+    story.finds("a", "silent_corruption", "b", "its computation differs")
+    plan = story.holds("a", "0@9/1").holds("b", "1@9/1").commits(generation_ms=7_200_000)
+    assert (plan.action, plan.set_aside) == ("stop", (9, 1))
+
+
+def test_corruption_without_a_trusted_state_returns_to_the_programs_checkpoint(golden: Golden) -> None:
+    story = golden(watched(nodes="ab", checkpointing=True)).has_own_checkpoint("saved")
+    story.finds("a", "silent_corruption", "b", "its computation differs")
+    plan = story.holds("a", "0@9/1").holds("b", "1@9/1").commits(generation_ms=7_200_000)
+    assert (plan.action, plan.recovery_step, plan.set_aside) == ("restart", 0, (9, 1))
 
 
 def test_corruption_in_files_is_not_taken_later(golden: Golden) -> None:
@@ -222,9 +233,9 @@ def test_unhealthy_node_that_has_no_restarts_left(golden: Golden) -> None:
     story.forms(restarts_left={"b": 0}).health("b", "gpu: lost").exits("b", -9, step=9).commits()
 
 
-@pytest.mark.parametrize(("trusted", "trust"), [((9, 1), "verified"), (None, "unverified")])
+@pytest.mark.parametrize(("trusted", "restored"), [((9, 1), (9, "verified")), (None, (0, "none"))])
 def test_equal_replicas_certify_nothing_after_a_replay_mismatch(
-    monkeypatch: pytest.MonkeyPatch, trusted: tuple[int, int] | None, trust: str
+    monkeypatch: pytest.MonkeyPatch, trusted: tuple[int, int] | None, restored: tuple[int, str]
 ) -> None:
     real = stories._copy
     monkeypatch.setattr(stories, "_copy", lambda *args, **more: replace(real(*args, **more), trust="verified"))
@@ -233,7 +244,7 @@ def test_equal_replicas_certify_nothing_after_a_replay_mismatch(
     story.holds("a", "0@9/1").holds("b", "1@9/1").commits()
     plan = story.view.newest_plan()
     assert plan is not None
-    assert (plan.recovery_step, plan.trust) == (9, trust)
+    assert (plan.recovery_step, plan.trust) == restored
 
 
 def test_unhealthy_node_starts_at_once_if_no_other_can_join(golden: Golden) -> None:

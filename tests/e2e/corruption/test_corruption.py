@@ -96,6 +96,15 @@ def test_no_verdict_without_a_fault(tmp_path: Path) -> None:
         assert checks == {("state",), ("state", "replay")}
 
 
+def test_wrong_computing_before_any_certified_step_is_undone_from_the_start(tmp_path: Path) -> None:
+    with faulty(tmp_path, 40, "--layer", "b", "--at", "2", "--once", nnodes="3:3") as run:
+        run.cluster.form("a", "b", "c")
+        run.assert_bitwise()
+        plan = run.plan(2)
+        assert (plan["failure_class"], plan["recovery_step"]) == ("silent_corruption", 0), plan
+        assert "may be corrupt" in plan["reason"] and not run.cluster.all_events("checkpoint_set_aside")
+
+
 def test_a_standby_decides_which_of_two_nodes_computes_wrongly(tmp_path: Path) -> None:
     """The standby replaces the second node. If that node was right, it returns and replaces the first."""
     with faulty(tmp_path, 64, "--layer", "a", "--at", "30", nnodes="2:3") as run:

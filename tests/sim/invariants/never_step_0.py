@@ -1,11 +1,11 @@
-"""No plan begins at step 0 while a state is held, not even the first plan of a new job. The simulated program has no
+"""No plan begins at step 0 while a trusted state is held, not even a new job's first. The simulated program has no
 checkpoint of its own, so the run ends instead, and its last plan says where the state is. An elastic run whose state
 cannot be resharded first waits for the saved number of nodes."""
 
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.fallback import is_reshard_refusal
 from tests.sim.invariants.no_false_loss import DRIFT
-from tests.sim.invariants.nothing_dropped import newest_state
+from tests.sim.invariants.nothing_dropped import is_all_suspect, newest_state
 from tests.sim.oracle import Invariant
 
 
@@ -14,7 +14,7 @@ class NeverStep0(Invariant):
         if not self.world.states.on or plan.recovery_step:
             return
         newest = newest_state(self, plan, previous, self.oracle.read(plan).told)
-        if newest is not None and plan.action != "stop":
+        if newest is not None and plan.action != "stop" and not is_all_suspect(plan):
             self.fail(f"{plan.plan_id} goes to step 0, but {newest} is held")
         if (
             "rather than train again" in plan.reason

@@ -11,7 +11,7 @@ from tests.sim.oracle import Invariant
 
 class NothingDropped(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
-        if not self.world.states.on or plan.action == "stop" or plan.recovery_step:
+        if not self.world.states.on or plan.action == "stop" or plan.recovery_step or is_all_suspect(plan):
             return
         read, age = self.oracle.read(plan), self.world.states.age
         newest = newest_state(self, plan, previous, read.told)
@@ -24,6 +24,11 @@ class NothingDropped(Invariant):
             self.fail(f"{plan.plan_id} restores nothing, but {newest} is there")
         elif "set aside" not in plan.reason or age(SnapshotKey(*plan.set_aside or (0, 0))) < age(newest):
             self.fail(f"{plan.plan_id} gives up {newest}, and sets aside {plan.set_aside}")
+
+
+def is_all_suspect(plan: Plan) -> bool:
+    """Whether the plan undoes all steps, because no state is known to precede a corruption."""
+    return plan.failure_class == "silent_corruption" and "may be corrupt" in plan.fallback.reason
 
 
 def newest_state(judge: Invariant, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> SnapshotKey | None:

@@ -1,4 +1,4 @@
-"""Suspect steps are never restored, unless no other state is left and the plan marks the state as unverified.
+"""Suspect steps are never restored, unless the trusted state is lost later and the plan marks the state as unverified.
 
 This holds for the plan that first used the evidence and for all later plans, so each plan passes the suspect steps on
 to the next.

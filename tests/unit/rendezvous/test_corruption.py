@@ -94,10 +94,10 @@ def test_a_replay_names_the_part_and_the_newest_verified_state() -> None:
     assert "00ff" not in charge.cause.detail
 
 
-def test_a_run_without_a_verified_state_continues_from_the_newest() -> None:
+def test_a_new_training_without_a_certified_state_trusts_none() -> None:
     found = {"check": "replay", "groups": [[0, 1, 2], [3]], "what": "x", "trusted": None}
     (charge,) = of(found, plan_with("a", "b"))
-    assert charge.trusted is None and "unverified" in charge.cause.detail
+    assert charge.trusted is None
 
 
 def test_a_result_that_was_wrong_once_is_only_reported() -> None:

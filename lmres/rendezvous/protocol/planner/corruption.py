@@ -18,6 +18,9 @@ quarantined. A faulty device, however, computes wrong results again when the ste
 differ in a replay, a standby takes the higher of their slots as a tiebreaker. If the mismatch recurs, the node that
 stayed is faulty. If the module passes twice (``cleared``), the replaced node was faulty.
 
+A state that may be corrupt is never restored. Without a certified one, the run returns to the checkpoint from which the
+job began, or starts the program without a snapshot (``may_start_over``). Otherwise it ends with its state in files.
+
 If the policy says ``report``, all findings only produce events.
 """
 
@@ -30,15 +33,14 @@ import msgspec
 from lmres.link.messages import ReplicasDiverged
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, ResumePoint, newest_trusted
+from lmres.rendezvous.protocol.records import Member, UserCheckpointUse
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.consensus import MajorityVote, format_ranks, majority_vote
 from lmres.scout.hangs.localize import Suspect
 
-_UNCERTIFIED_WARNING = (
-    "; no snapshot was certified by replay, so the newest is restored: it is unverified and may be corrupted"
-)
+MAX_REPEATED_MS = 1_800_000
+"""How much training a run without any checkpoint repeats from step 0, rather than end because its state is suspect."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,18 +167,39 @@ def evidence_from_vault(
         if len(new_sides) == len(old_sides) == 1:  # the mismatch recurred, so the node that stayed is faulty
             verdict = MajorityVote(wrong=old_sides[0], right=new_sides[0])
 
-    warning = _UNCERTIFIED_WARNING if check == "replay" and trusted is None else ""
+    first_plan = view.get(Plan, 1)
+    if trusted is None and first_plan is not None and first_plan.recovery_step:
+        trusted = (first_plan.recovery_step, first_plan.recovery_origin)
     if not verdict.attributed:
         needs_tiebreak = check == "replay" and replace
         suspects = _suspects(difference.groups, plan, local_world_size) if needs_tiebreak else ()
-        cause = _unattributed_cause(reporter, _describe_tie(difference.groups, subject, step) + warning, step, suspects)
+        cause = _unattributed_cause(reporter, _describe_tie(difference.groups, subject, step), step, suspects)
         return (CorruptionEvidence(cause=cause, reaction=reaction, evict=needs_tiebreak, trusted=trusted),)
 
-    detail = f"differs from {format_ranks(verdict.right)} in {subject}{warning}"
+    detail = f"differs from {format_ranks(verdict.right)} in {subject}"
     causes = (cause_for_rank(rank, plan, detail) for rank in _one_per_node(verdict.wrong, plan, local_world_size))
     return tuple(
         CorruptionEvidence(cause=c, reaction=reaction, evict=replace, attributed=True, trusted=trusted) for c in causes
     )
+
+
+def may_be_corrupt(view: StoreView, newest: Plan, cause: Cause | None, state: ResumePoint | None) -> bool:
+    """Return whether the state that would be restored after corruption is not known to precede the fault."""
+    if cause is None or cause.failure_class != "silent_corruption" or newest.group is not None:
+        return False
+    return state is not None and state.step > 0 and (state.is_suspect or newest_trusted(view, newest) is None)
+
+
+def is_young(view: StoreView, run_ms: int) -> bool:
+    """Return whether the training has begun in this job, and so recently that repeating it costs little."""
+    first_plan = view.get(Plan, 1)
+    return first_plan is not None and not first_plan.recovery_step and run_ms <= MAX_REPEATED_MS
+
+
+def may_start_over(view: StoreView, run_ms: int) -> bool:
+    """Return whether the program may start without a snapshot, because it is young or has its own checkpoints."""
+    has_checkpoints = any(view.get(UserCheckpointUse, use) is not None for use in ("saved", "loaded"))
+    return has_checkpoints or is_young(view, run_ms)
 
 
 def evidence_from_worker(

@@ -11,6 +11,7 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import (
+    corruption,
     elastic,
     fallback,
     planning,
@@ -38,6 +39,7 @@ MIN_LOST_WORK_MS = 10_000
 """A generation with no snapshot and no known step count is assumed to have lost work if it ran at least this long."""
 STANDBY_WAIT = "waiting for a standby to join"
 _MAX_NAMED = 3
+_SUSPECT_STATE = "every snapshot that is left may be corrupt"
 
 
 class RecoveryRules(PlannerContext):
@@ -193,7 +195,14 @@ def plan_restart(
             )
             return Wait(reason=reason, abandoned=slots.signature)
         case = replace(case, fallback=replace(case.fallback, reason=state.description))
-    if case.fallback.reason:
+    if corruption.may_be_corrupt(rules.view, newest, case.cause, state):
+        if not corruption.may_start_over(rules.view, case.run_ms):
+            return _stop_with_suspect_state(rules, newest, case, steps_made)
+        case = replace(case, fallback=replace(case.fallback, reason=_SUSPECT_STATE, direct=False, failures=0))
+        state = rules.resume_point(newest, active, without_snapshot=True)
+        if corruption.is_young(rules.view, case.run_ms):
+            newest_state = None  # it is undone like the steps after a certified snapshot
+    elif case.fallback.reason:
         stop = _stop_instead_of_fallback(
             rules, newest, case, steps_made, resume_failed=resume_failed, shrinks=bool(slots.empty)
         )
@@ -226,6 +235,24 @@ def plan_restart(
         settle=planning.evidence_wait(rules.view, case, slots),
         pause=pause,
     )
+
+
+def _stop_with_suspect_state(rules: RecoveryRules, newest: Plan, case: RecoveryCase, steps_made: int) -> Commit:
+    """End a run that has nothing to return to after corruption, and leave the choice to the user.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        steps_made: The number of steps that the run has completed.
+    """
+    assert case.cause is not None
+    reason = (
+        f"{case.cause.headline()}; {_SUSPECT_STATE}, and the program has no checkpoint of its own, so the run ends."
+        " To accept that risk, continue from the files in a new job on other hardware"
+    )
+    plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, ExitCode.TRAINING_FAILED, case)
+    return Commit(plan=with_state_preserved(rules, newest, plan, case.state, steps_made), settle="brief")
 
 
 def _stop_if_out_of_restarts(
