@@ -14,6 +14,7 @@ from lmres.adapters.verification import ranks
 from lmres.link.messages import Losses, NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings
 from lmres.scout import spikes
+from lmres.system.advice import option_names
 
 NONFINITE_WARN_STEPS = 100
 """The number of consecutive non-finite losses that triggers a warning even if the model is intact."""
@@ -41,6 +42,10 @@ class StepMetrics:
     learning_rate: float
 
 
+def _last_good_step(spike_step: int) -> int:
+    return max(1, spike_step - spikes.MARGIN_STEPS - 1)
+
+
 class LossMonitor:
     """Monitors the losses of one worker for spikes and for streaks of non-finite values.
 
@@ -65,6 +70,12 @@ class LossMonitor:
     def is_loss_stable(self) -> bool:
         """Whether the loss shows no sign of a spike."""
         return self._detector is None or not self._detector.episode
+
+    @property
+    def step_before_spike(self) -> int:
+        """The newest step to which the latest advice to undo a spike refers, or 0. Later jobs inherit it."""
+        reported_step, _ = (0, 0.0) if self._detector is None else self._detector.told
+        return _last_good_step(reported_step) if reported_step else 0
 
     def on_second_update(self, step: int) -> None:
         """Suspend spike detection after a second update in one step, since adversarial losses need not decrease."""
@@ -140,7 +151,7 @@ class LossMonitor:
         if anomaly is None:
             return
 
-        last_good_step = max(1, anomaly.step - spikes.MARGIN_STEPS - 1)
+        last_good_step = _last_good_step(anomaly.step)
         fault = NumericalFault(
             kind=anomaly.kind, since=last_good_step, step=anomaly.step, until=anomaly.until + spikes.MARGIN_STEPS
         )
@@ -154,8 +165,13 @@ class LossMonitor:
         elif detector.should_report(anomaly):
             if anomaly.kind == "shift":
                 detail += ". It jumped once and has been falling since, which suggests a change in the data"
-            advice = self._advice_to_undo(fault)
+            advice = f"{self._advice_to_undo(fault)}. {self._describe_kept_state()}"
             self._reporter.send(NumericalFaultDetected(fault, f"{detail}. Training continues. {advice}"))
+
+    def _describe_kept_state(self) -> str:
+        if self._settings.files_s or self._settings.files_steps:
+            return "The newest checkpoint up to that step is kept"
+        return f"Without periodic checkpoints, no state from before it is kept (set {option_names().checkpoints})"
 
     def _advice_to_undo(self, fault: NumericalFault) -> str:
         if self._engine.is_followed:  # quorum mode has no rollback

@@ -84,6 +84,11 @@ class NumericsMonitor:
         return self._losses.is_loss_stable
 
     @property
+    def step_before_spike(self) -> int:
+        """The last good step before the latest spike that was reported to the user, or 0."""
+        return self._losses.step_before_spike
+
+    @property
     def is_check_due(self) -> bool:
         """Whether ``check`` should be called, because the program's time to handle non-finite values has run out."""
         return self._damage.is_overdue(skips_steps=not self._has_backward)

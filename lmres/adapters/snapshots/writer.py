@@ -418,6 +418,7 @@ class SnapshotWriter:
             blocking_ms=blocking_ms,
             checksum=copy_result.checksum,
             is_calm=numerics.is_loss_stable,
+            step_before_spike=numerics.step_before_spike,
         )
         send = functools.partial(self._send_seal, capture.grant, capture.hash_offset, seal_message)
         if capture.next_batch is not None and is_hash_ready(capture.next_batch):

@@ -28,6 +28,7 @@ A step's folder may also contain empty marker files:
 - ``finished``: the training reached its end at this step.
 - ``certified``: replay has certified the step.
 - ``rescued``: the vaults wrote the step after losing the run's store.
+- ``before-spike``: the step is set aside because a loss spike followed it (see ``before_spike``).
 
 The manifest has had these versions:
 
@@ -82,6 +83,7 @@ BANNED = "banned"
 FINISHED = "finished"
 CERTIFIED = "certified"
 RESCUED = "rescued"
+BEFORE_SPIKE = "before-spike"
 _MARKERS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED, RESCUED)
 DRAFT_PREFIX = ".draft-"
 _VERSIONS = (1, 2, 3, 4, 5)
@@ -415,7 +417,7 @@ class _Scanner:
                 rank_text, extension = match.groups()
                 rank = int(rank_text)
                 has_manifest[rank] = has_manifest.get(rank, False) or extension == "json"
-            elif path.name not in _MARKERS:
+            elif path.name not in (*_MARKERS, BEFORE_SPIKE):
                 self._skip_stray(path)
         return has_manifest
 

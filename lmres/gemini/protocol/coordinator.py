@@ -22,7 +22,7 @@ from lmres.gemini.protocol.certify import Certifier, ReplayResult, StateDigest
 from lmres.gemini.protocol.durable import CheckpointScheduler, SharedPartWriters, WriteStatus, is_due
 from lmres.gemini.protocol.first_placement import FirstPlacement
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.gemini.protocol.pre_spike import PreSpikeKeys
+from lmres.gemini.protocol.pre_spike import PreSpikeCheckpoint, PreSpikeKeys
 from lmres.gemini.protocol.replay_pace import ReplayPace
 from lmres.gemini.protocol.retention import Retention, is_permanent_step
 
@@ -56,6 +56,7 @@ class VaultReport:
         room: Whether the vault has memory for the anchor and its candidate.
         is_short: Whether the memory budget lacks the two extra buffers that ``PreSpikeKeys`` needs.
         is_calm: Whether no local rank has reported the start of a loss spike.
+        step_before_spike: The last good step before the latest spike that a local rank has reported, or 0.
         interval: The snapshot interval that the workers request, or 0.
         replay_interval: The number of steps between two replays that the workers request, or 0.
         spares_fast_link: Whether a worker has found that copies on the fastest network slow training too much.
@@ -81,6 +82,7 @@ class VaultReport:
     room: bool = False
     is_short: bool = False
     is_calm: bool = True
+    step_before_spike: int = 0
     interval: int = 0
     replay_interval: int = 0
     spares_fast_link: bool = False
@@ -136,6 +138,7 @@ class GroupVerdict:
         failed: The recent keys whose checkpoints will never be complete.
         kept: The keys that must not be overwritten even if they are older than ``safe``.
         calm: The keys that ``PreSpikeKeys`` retains.
+        before_spike: The key whose checkpoint is kept because a loss spike has followed it.
         kept_files: The keys whose checkpoints are retained for replay.
         anchor: The key in ``kept`` or ``kept_files`` that replay has certified.
         replayed_share: The fraction of the model that replay has compared.
@@ -162,6 +165,7 @@ class GroupVerdict:
     failed: tuple[SnapshotKey, ...] = ()
     kept: tuple[SnapshotKey, ...] = ()
     calm: tuple[SnapshotKey, ...] = ()
+    before_spike: SnapshotKey | None = None
     kept_files: tuple[SnapshotKey, ...] = ()
     anchor: SnapshotKey | None = None
     replayed_share: float = 0.0
@@ -195,6 +199,7 @@ class _MemberState:
     nonfinite_step: int = -1
     lacks_memory: bool = False
     is_spike_free: bool = True
+    step_before_spike: int = 0
     interval: int = 0
     replay_interval: int = 0
     spares_fast_link: bool = False
@@ -271,6 +276,7 @@ class Coordinator:
         self.placement = FirstPlacement()
         self.missed_permanent_steps: list[int] = []
         """The multiples of ``keep_every`` that never became safe. The caller removes them after reporting them."""
+        self._spike_checkpoint = PreSpikeCheckpoint()
         self._restored = self.safe
         self._member_states: dict[str, _MemberState] = {}
         self._scheduler = _StepScheduler(newest_step=self._safe_step)
@@ -350,7 +356,7 @@ class Coordinator:
         # Nothing is deleted until it is known that the program can continue from the restored state.
         deletable: tuple[SnapshotKey, ...] = ()
         if safe is None or safe != self._restored:
-            deletable = self.checkpoints.deletable()
+            deletable = tuple(key for key in self.checkpoints.deletable() if not self._spike_checkpoint.keeps(key))
 
         return GroupVerdict(
             number=self._last_verdict.number,
@@ -374,6 +380,7 @@ class Coordinator:
             failed=self.checkpoints.failed(),
             kept=kept,
             calm=self.pre_spike.kept if self.pre_spike is not None else (),
+            before_spike=self._spike_checkpoint.key,
             kept_files=kept_files,
             anchor=anchor,
             replayed_share=replayed_share,
@@ -421,6 +428,7 @@ class Coordinator:
         member.spares_fast_link = report.spares_fast_link
         member.lacks_memory = report.is_short
         member.is_spike_free = report.is_calm
+        member.step_before_spike = report.step_before_spike
         if report.not_finite is not None:
             member.nonfinite_step = report.not_finite
         self._replayed_step = max([self._replayed_step, *(result.step for _, result in report.replays)])
@@ -453,9 +461,11 @@ class Coordinator:
         members = [self._member_states[node_id] for node_id in self.members]
         self._advance_safe_key(set.intersection(*(member.complete for member in members)))
         self._check_unstored(members)
+        is_calm = all(member.is_spike_free for member in members)
+        step_before_spike = max(member.step_before_spike for member in members)
+        self._spike_checkpoint.advance(self.checkpoints.retained, step_before_spike, is_spike_free=is_calm)
         if self.pre_spike is not None and self.safe is not None:
             is_short = any(member.lacks_memory for member in members)
-            is_calm = all(member.is_spike_free for member in members)
             self.pre_spike.advance(self.safe, lacks_memory=is_short, is_spike_free=is_calm)
 
         files = self.checkpoints

@@ -229,6 +229,7 @@ class Seal(VaultMessage):
         checksum: The checksum of the shared part, if the grant requested one.
         number: The number of the grant, which the client fills in.
         is_calm: Whether no loss spike had begun at the time of the capture (see ``pre_spike``).
+        step_before_spike: The last good step before the latest reported spike, or 0.
         changes: The program's actions that may legitimately make replicas differ.
     """
 
@@ -243,6 +244,7 @@ class Seal(VaultMessage):
     checksum: str = ""
     number: Count = 0
     is_calm: bool = True
+    step_before_spike: Count = 0
     changes: ProgramChanges = ProgramChanges()
 
 

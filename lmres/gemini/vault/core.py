@@ -503,6 +503,7 @@ class VaultCore:
             room=comparing and all(rank.memory.has_anchor_buffers for rank in ranks),
             is_short=self.allocator.budget is not None and self.allocator.budget.buffers < BUFFERS_WITH_ANCHORS,
             is_calm=all(rank.is_loss_stable for rank in ranks),
+            step_before_spike=max((rank.step_before_spike for rank in ranks), default=0),
             safe=self.coordinator.safe,
             forced_step=max((rank.forced_step for rank in ranks), default=-1),
             accepted_step=self.coordinator.verdict.accepted_step,

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from lmres.errors import DurableError
 from lmres.gemini import vault_events
 from lmres.gemini.files import layout
+from lmres.gemini.files.before_spike import keep_before_spike
 from lmres.gemini.files.job import PERIODIC, SnapshotToWrite, WriteJob
 from lmres.gemini.files.write import mark_skipped, write_marker
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
@@ -71,6 +72,7 @@ class Persister:
         self._is_failure_announced = False
         self._last_finite: SnapshotKey | None = None
         self._set_aside_key: SnapshotKey | None = None
+        self._before_spike: SnapshotKey | None = None
         self._pending_markers = 0
 
     @property
@@ -110,6 +112,7 @@ class Persister:
                 self._start_write(key, ranks, dict(sharing.get(key, ())))
 
         self._set_aside_last_finite(verdict.last_finite)
+        self._keep_before_spike(verdict.before_spike)
         anchor = verdict.anchor
         if anchor is not None and verdict.kept_files and anchor not in self.catalog.certified:
             self.catalog.certified.add(anchor)
@@ -246,6 +249,15 @@ class Persister:
         if self._set_aside_key is None or self._set_aside_key.origin != key.origin:
             self._set_aside_key = key
             self._mark(key, layout.SET_ASIDE)
+
+    def _keep_before_spike(self, key: SnapshotKey | None) -> None:
+        """Exempt the checkpoint from before a reported spike from pruning. The directory may be this host's own."""
+        options = self._services.options
+        directory = options.durable_directory
+        if directory is not None and key != self._before_spike and key is not None and key in self.catalog.persisted:
+            self._before_spike = key
+            lineage = self.catalog.lineage
+            self._write_marker(partial(keep_before_spike, directory, options.run_id, key, lineage, options.retention))
 
     def _mark(self, key: SnapshotKey, name: str) -> None:
         """Write the marker file ``name`` into the checkpoint of ``key``, in the background."""

@@ -82,6 +82,7 @@ class LocalRank:
         self.not_finite_step: int | None = None
         """The first step with non-finite parameters since the last snapshot, if training continues without rollback."""
         self.is_loss_stable = True
+        self.step_before_spike = 0
         self._hash_queue: deque[tuple[RankBuffer, SnapshotKey, messages.Seal]] = deque()  # the head is being hashed
 
     @property
@@ -128,6 +129,7 @@ class LocalRank:
 
         self.last_step = key.step
         self.is_loss_stable = message.is_calm
+        self.step_before_spike = message.step_before_spike
         self._has_recovered = True
         self.not_finite_step = None
         buffer.transition(BufferState.FILLED, key)
@@ -358,6 +360,7 @@ class LocalRank:
         self.forced_step = -1
         self.extra_step = 0
         self.not_finite_step = None
+        self.step_before_spike = 0
 
         self.memory.clear_reservation()
         if safe is None:

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,24 @@ def spiked(run, files: Path) -> int:
     run.wait_held()
     wait_until("files of a step after the spike", lambda: any(key.step > SPIKE_AT for key in in_files(files)))
     return max(key.step for key in in_files(files) if key.step < SPIKE_AT)
+
+
+def test_the_checkpoint_before_a_reported_spike_outlives_retention_and_its_job(tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    policy = f"checkpoint: {{interval_steps: 5, durable: {{directory: {files}, interval_steps: 20}}}}\n"
+    settings = {"nnodes": "1:1", "policy": policy, "run_id": "job"}
+    with running(tmp_path / "one", "damaged_by_batches.py", **settings) as run:
+        (node,) = run.cluster.form("a")
+        run.wait_step(500)
+        lmres(run.cluster, "stop", "--wait")
+        later_step = run.steps() + 150
+        (advised,) = re.findall(r"with a STEP up to (\d+)", node.log)
+    with running(tmp_path / "two", "damaged_by_batches.py", **settings) as run:
+        run.cluster.form("a")
+        wait_until("many more checkpoints", lambda: any(key.step > later_step for key in in_files(files)), 60)
+        (good,) = (key.step for key, copy in in_files(files).items() if copy.is_aside)
+        assert 100 < good <= int(advised)
+        assert json.loads(lmres(run.cluster, "rollback", str(good), "--json"))["rolled_back"]
 
 
 def test_a_spike_is_undone_and_a_later_failure_does_not_bring_it_back(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from lmres.errors import DurableError
 from lmres.gemini.files import job, layout
+from lmres.gemini.files.before_spike import keep_before_spike
 from lmres.gemini.files.bucket.failures import StoreFailure
 from lmres.gemini.files.write import write_marker
 from lmres.gemini.protocol.inventory import SnapshotKey, encode_topology
@@ -40,6 +41,18 @@ def persister_of(tmp_path: Path) -> Persister:
     persister = Persister(services)
     persister.assign(Assignment(generation=1, ranks=(0,), world_size=2, topology=TOPOLOGY), lineage=1)
     return persister
+
+
+def test_the_checkpoints_before_the_first_spike_and_the_last_three_are_kept(tmp_path: Path) -> None:
+    for step in range(10, 90, 10):
+        write(tmp_path, step, 0, 1)
+        if step == 30:
+            write_marker(tmp_path, RUN, SnapshotKey(step, 1), layout.SET_ASIDE)
+        if step < 80:
+            keep_before_spike(str(tmp_path), RUN, SnapshotKey(step, 1), 1, Retention())
+    layout.prune(tmp_path, RUN, [SnapshotKey(80, 1)])
+    assert steps(tmp_path) == [10, 30, 50, 60, 70, 80]
+    assert not layout.scan(tmp_path, RUN).problems
 
 
 def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_has_not_listed(tmp_path: Path) -> None:
