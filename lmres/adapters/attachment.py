@@ -21,6 +21,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.adapters.snapshots.collection import StateCollection
 from lmres.adapters.snapshots.hashing import StepHashing
+from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.pause import SNAPSHOTS_PER_PAUSE
 from lmres.adapters.snapshots.schedule import SnapshotSchedule, StepTiming
 from lmres.adapters.snapshots.source import SnapshotSource
@@ -128,6 +129,7 @@ class Attachment(abc.ABC):
         self.numerics = NumericsChecks(engine, self.guard, monitor, reporter, context.before_fault_exit)
         self.divergence = DivergenceDetector(engine.objects.roots, self._report_divergence)
         self.replays = ReplayRunner(engine, settings, context.vault, reporter)
+        self.outputs = OutputKeeper(engine, settings, reporter.mark_progress)
         self.resumer: ResumeListener | None = None
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
@@ -167,7 +169,7 @@ class Attachment(abc.ABC):
             engine.listeners.add(self.start_step)
         engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, reporter, schedule))
         engine.listeners.add(NumericsReadings(engine, guard, self.numerics.monitor), self.numerics)
-        engine.listeners.add(self.checkpointer, self.replays)
+        engine.listeners.add(self.outputs, self.checkpointer, self.replays)
         shared = DetectorContext(
             engine=engine, guard=guard, reporter=reporter, settings=settings, divergence=self.divergence
         )
@@ -184,6 +186,8 @@ class Attachment(abc.ABC):
 
     def install_adapters(self) -> None:
         """Install the framework adapters and the handlers for the end of the process. Call it after ``resume``."""
+        if self.resumer is not None:
+            self.outputs.keep()
         for framework in builtin.FRAMEWORKS:
             framework.install(self.engine, self._forwards)
         if self.context.settings.adapter is not None:

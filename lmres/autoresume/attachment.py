@@ -13,7 +13,7 @@ from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.loaders.passes import LoaderTracker
-from lmres.autoresume.program.outputs import tensorboard
+from lmres.autoresume.program.outputs import places, tensorboard
 from lmres.autoresume.program.outputs.trackers import ExperimentTrackers
 from lmres.autoresume.resume import hiding, newer_checkpoint
 from lmres.autoresume.resume.resumer import Resumer
@@ -41,6 +41,7 @@ class ProgramAttachment(Attachment):
         contents = ProgramContents(engine, LoaderTracker(engine))
         super().__init__(context, engine, contents)
 
+        self.outputs.find_names = self._names_of_setup
         self.user_checkpoints.read_scalars = self._before_first_load
         if settings.check_identity and (ranks.env_rank() == 0 or settings.is_of_replica):
             self.user_checkpoints.on_load = contents.inputs.record_load
@@ -72,6 +73,7 @@ class ProgramAttachment(Attachment):
             self.engine,
             self.contents,
             self.user_checkpoints,
+            self.outputs,
             self.verifier,
             self.hashes,
             settings or self.context.settings,
@@ -107,6 +109,9 @@ class ProgramAttachment(Attachment):
         newer_checkpoint.record_save(self.context.settings, engine, engine.steps)
         if engine.is_protected and engine.outside():
             self.guard.run(lambda: self.contents.on_user_save(contents), Activity.SNAPSHOTS)
+
+    def _names_of_setup(self) -> list[str]:
+        return [*self.contents.paths.written.values(), *places.texts_in(self.contents.baseline.graph)]
 
     def _on_other_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
         """Handle a module call that is not a training forward, on a rank that may be passive."""

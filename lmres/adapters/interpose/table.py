@@ -435,7 +435,7 @@ EXIT_CODE = Patch(
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 SANDBOX = Patch(
-    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace tarfile.bltn_open"
+    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir tarfile.bltn_open"
     " torch.serialization._open_zipfile_writer safetensors.torch.serialize_file",
     name=ESSENTIAL,
     mode=AUTO,
@@ -499,6 +499,15 @@ REPEATED_FILE_OPS = Patch(
     purpose="let the program create a path that a lost step has created, and delete or rename a path that is gone."
     " Delete a checkpoint's links in earlier output folders with it",
     reason="an audit hook does not see the error",
+)
+REUSED_NAMES = Patch(
+    "builtins.open io.open os.rename .replace torch.serialization._open_zipfile_writer"
+    " safetensors.torch.serialize_file",
+    name=ESSENTIAL,
+    mode=AUTO,
+    when="after a change in the number of ranks has lowered a step counter",
+    purpose="keep a numbered file from before that change, when the program writes its name again",
+    reason="an audit hook would slow down every step, and does not see a save from C code",
 )
 
 # -- frameworks --------------------------------------------------------------------------------------------------------

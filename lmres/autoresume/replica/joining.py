@@ -36,7 +36,7 @@ from lmres.autoresume.replica import buckets
 from lmres.autoresume.replica.boundary import DONOR_WEIGHTS_KEY, DonorState, StepBoundary
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
 from lmres.autoresume.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
-from lmres.autoresume.resume import restore
+from lmres.autoresume.resume import restore, stateful_files
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.cross_rank import CrossRankRules
 from lmres.autoresume.resume.deferred_reads import DeferredReads
@@ -164,7 +164,6 @@ class JoiningReplica(ResumeListener):
         self._local_restore: tuple[ProgramWriter, LocalSnapshotRules] | None = None
         self._unchanged = UnchangedVariables()
         self._sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine))
-        clearing.protect_outputs(engine, lambda: self._sandbox.is_in_setup)
 
         if received is not None:
             engine.set_resume_step(received.step)
@@ -177,6 +176,8 @@ class JoiningReplica(ResumeListener):
             now_s = mtime_barrier()
             engine.restore_metadata(metadata.learned, [*metadata.lost_times, (now_s, now_s)])  # no steps were lost
             attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
+
+        clearing.protect_outputs(engine, attachment.outputs, lambda: self._sandbox.is_in_setup)
 
         self._seeker: Seeker | None = None
         if self._call_path.running:
@@ -289,7 +290,9 @@ class JoiningReplica(ResumeListener):
         contents = self._attachment.contents
         local = self._local_snapshot
         engine.start_seeking()
+        stateful_files.restore_open_files(self._attachment.outputs)
         self._baseline = contents.take_baseline(frame)
+        stateful_files.backups.update(self._attachment.outputs.end_setup(frame))
         if self._variables is not None:
             self._variables.read()
 

@@ -11,8 +11,10 @@ import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
+from lmres.autoresume.program.outputs import reused_names
 from lmres.autoresume.resume.cross_rank import CrossRankRules
 from lmres.autoresume.resume.progress import ProgressRescaler
 from lmres.autoresume.snapshots.captured import SnapshotReader
@@ -113,6 +115,12 @@ class ResizeRules(CrossRankRules):
                 " use DTensors"
             )
         return unrestorable | super().rank_local_nodes(matches, live_walk)
+
+    def record_lowered_counters(self, engine: Memory) -> None:
+        """Protect the files that are named after a counter which the conversion has lowered."""
+        for counter in self.progress.counters:
+            if counter.live < counter.saved:
+                reused_names.record_lowered_counter(engine, counter.saved, counter.live)
 
     def _unrestorable_shards(self, matches: Mapping[int, int], walk: WalkResult) -> set[int]:
         """Return the captured nodes that hold shards which do not fit the new number of ranks."""

@@ -32,6 +32,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.restoring import prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
@@ -43,7 +44,7 @@ from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.call_path import CallPath, LoopSite
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
-from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
+from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops, reused_names
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.resume import hiding, newer_checkpoint, restore, setup_data, stateful_files, warmup
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
@@ -120,6 +121,7 @@ class Resumer(ResumeListener):
         engine: Tracks the program's steps, loops and training objects.
         contents: Gives access to the live state that a snapshot covers.
         user_checkpoints: Detects when the program saves or loads a user checkpoint.
+        outputs: Puts back the earlier output files that the setup destroys.
         verifier: Collects the findings of the restore and verifies the repeated steps.
         hashes: The step hashes and retry hints that earlier processes left in the vault.
         settings: This worker's resume settings.
@@ -138,6 +140,7 @@ class Resumer(ResumeListener):
         engine: ProgramEngine,
         contents: ProgramContents,
         user_checkpoints: UserCheckpointHooks,
+        outputs: OutputKeeper,
         verifier: ResumeVerifier,
         hashes: StepHashes,
         settings: ResumeSettings,
@@ -150,6 +153,7 @@ class Resumer(ResumeListener):
         self._engine = engine
         self._settings = settings
         self._reporter = reporter
+        self._outputs = outputs
         self._step = restored.step
         self._on_restored = on_restored
         self._on_failure = fail
@@ -171,7 +175,6 @@ class Resumer(ResumeListener):
         deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
         sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine), deferred_reads.on_c_call)
         self._sandbox = sandbox
-        clearing.protect_outputs(engine, lambda: sandbox.is_in_setup)
 
         resize_rules = None
         if resharding and captured.has_graph:
@@ -199,6 +202,7 @@ class Resumer(ResumeListener):
             hashes.retry_hints.discard_previous()
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
+        clearing.protect_outputs(engine, outputs, lambda: sandbox.is_in_setup)
         self._strategy = choose_strategy(settings, hashes.retry_hints, engine.learned)
         if not attempt.is_snapshot_shared:
             stateful_files.back_up_before_setup(
@@ -507,10 +511,10 @@ class Resumer(ResumeListener):
         attempt.hashes.retry_hints.record(in_setup=False)
         if not (self._seeker.has_call_path and self._move_iterators):  # no warm-up iteration follows
             attempt.captured.await_tensors()
-        captured_setup = attempt.captured.metadata.set_up
         contents = attempt.contents
         engine.start_seeking()
         self._reporter.report_seeking()
+        self._restore_open_files()
         # The baseline walk samples the tensors that the restore does not fill, so they must be read first.
         attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
         setup_walk = contents.take_baseline(frame)
@@ -522,6 +526,7 @@ class Resumer(ResumeListener):
         if rank0_step:
             attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
+        stateful_files.backups.update(self._outputs.end_setup(frame))
         changes = self._setup_changes()
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
@@ -541,14 +546,7 @@ class Resumer(ResumeListener):
         state = _Seeking(attempt, restore_point)
         self._state = state
         if writer is not None:
-            with self._sandbox.seek_to_end_after():
-                places.copy_previous_outputs(
-                    engine,
-                    writer.renames,
-                    captured_setup.files,
-                    contents.setup_metadata.files,
-                    may_link=changes.new_inputs is None,
-                )
+            self._copy_previous_outputs(writer, changes)
 
         if attempt.captured.has_graph and writer is not None:
             files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
@@ -569,6 +567,19 @@ class Resumer(ResumeListener):
             )
             if controller.agree_on_warmup(setup_walk):
                 state.warmup_controller = controller
+
+    def _restore_open_files(self) -> None:
+        has_stopped_itself = self._settings.is_new_job and bool(self._attempt.captured.call_path.exit)
+        stateful_files.restore_open_files(self._outputs, has_stopped_itself=has_stopped_itself)
+
+    def _copy_previous_outputs(self, writer: VariableWriter, changes: SetupChanges) -> None:
+        """Bring the earlier outputs to the paths that the new setup has chosen."""
+        old_files = self._attempt.captured.metadata.set_up.files
+        new_files = self._attempt.contents.setup_metadata.files
+        with self._sandbox.seek_to_end_after():
+            places.copy_previous_outputs(
+                self._engine, writer.renames, old_files, new_files, may_link=changes.new_inputs is None
+            )
 
     def _record_changes(self, writer: VariableWriter | None, changes: SetupChanges, user_checkpoint_step: int) -> None:
         """Tell the verifier what the setup has loaded, and whether the user has changed the program."""
@@ -791,6 +802,9 @@ class Resumer(ResumeListener):
         places.record_loop_start(self._engine)
         self._strategy.remember(self._engine.learned)
         repeated_file_ops.install(self._engine, is_on_new_host=bool(self._attempt.verifier.findings.host_change))
+        if self._attempt.resize_rules is not None:
+            self._attempt.resize_rules.record_lowered_counters(self._engine)
+        reused_names.install(self._engine)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()
         self._state = None  # releases the snapshot and the setup's objects

@@ -42,6 +42,7 @@ from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_s
 from lmres.adapters.spi.engine import Position
 from lmres.autoresume.interpose import profile_hook
 from lmres.autoresume.program.outputs import path_calls, places
+from lmres.autoresume.program.outputs.reused_names import WRITERS
 from lmres.autoresume.resume import silence, stateful_files
 from lmres.autoresume.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
 from lmres.autoresume.resume.scratch import ScratchFiles
@@ -72,8 +73,6 @@ _REMOTE_READ_NAME = re.compile(
 _CALLBACK_NAME = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
 """The save functions that bypass ``open``, as (module, function), each with the name of its path parameter."""
-_WRITERS = {"torch.serialization": ("_open_zipfile_writer", 0), "safetensors.torch": ("serialize_file", 1)}
-"""By module, the function through which one of the ``_SAVERS`` writes, and the index of its path argument."""
 _SETUP_EVENTS = frozenset({"os.rename", "os.utime", "sys.settrace"})
 """The audit events that the sandbox handles during the setup."""
 _DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
@@ -139,7 +138,7 @@ class Sandbox:
             patches.set_attribute(table.SANDBOX, owner, "open", patched)
         if (tarfile := sys.modules.get("tarfile")) is not None:  # it has bound ``open`` at its import
             patches.set_attribute(table.SANDBOX, tarfile, "bltn_open", patched)
-        for module, (name, position) in _WRITERS.items():
+        for module, (name, position) in WRITERS.items():
             wrap = functools.partial(self._wrap_writer, name, position)
             when_imported(module, wrap, "the program's setup may overwrite a checkpoint that its training loop wrote")
         for method in (Sandbox._call_guarded, Sandbox._call_exempt, Sandbox._on_audit, Sandbox._on_profile):
@@ -356,7 +355,7 @@ class Sandbox:
         return opened
 
     def _wrap_writer(self, name: str, position: int, module: object) -> None:
-        """Patch one of the ``_WRITERS``, so that a save during the setup cannot overwrite an output of the loop.
+        """Patch one of the ``WRITERS``, so that a save during the setup cannot overwrite an output of the loop.
 
         ``on_call`` is not sufficient for this, because most of the setup runs untraced.
         """

@@ -7,14 +7,15 @@ valid only from its own first byte on, so it must never be spliced onto the byte
 import contextlib
 import importlib
 import io
-import itertools
 import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.autoresume.program.outputs import places
+from lmres.link.outputs.put_back import Rules, backup_names
 from lmres.system.log_output import write_log_line
 
 _STREAM_MODULES = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ": "lzma"}
@@ -69,8 +70,7 @@ def move_to_backup(path: str) -> None:
     if not _read_header(path):
         return
 
-    candidates = (f"{path}.before-restart-{number}" for number in itertools.count(1))
-    backup_path = next(name for name in candidates if not os.path.lexists(name))
+    backup_path = next(name for name in backup_names(path) if not os.path.lexists(name))
     with contextlib.suppress(FileNotFoundError):  # another rank has renamed it
         Path(path).rename(backup_path)
         backups[os.path.realpath(path)] = backup_path
@@ -90,6 +90,14 @@ def back_up_before_setup(paths: Iterable[str], is_loop_output: Callable[[str], b
     for path in paths:
         if is_loop_output(path) and _read_header(path).startswith(_ARROW_SIGNATURES):
             move_to_backup(path)
+
+
+def restore_open_files(outputs: OutputKeeper, *, has_stopped_itself: bool = False) -> None:
+    """Undo what the setup has done to the outputs that it has opened. A stateful one ends up beside the new file."""
+    rules = Rules(
+        has_stopped_itself=has_stopped_itself, starts_anew=lambda *paths: any(map(has_stateful_format, paths))
+    )
+    outputs.restore_open_files(rules)
 
 
 @contextlib.contextmanager

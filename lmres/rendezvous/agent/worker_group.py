@@ -18,7 +18,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 
@@ -28,6 +28,7 @@ from lmres.link.environment import bootstrap_env
 from lmres.policy.schema import Workers
 from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra, start_thread
 from lmres.rendezvous.agent.faults import NodeFaults, WorkerMemoryMonitor
+from lmres.rendezvous.agent.outputs import OutputGuard
 from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.agent.user_checkpoints import UserCheckpointMonitor
 from lmres.rendezvous.protocol.plan import sanitize_text
@@ -151,6 +152,8 @@ class WorkerGroup:
         """The latest generation in which all local workers succeeded, or 0."""
         self.are_peers_exiting = False
         """Whether the other nodes' workers exit as slowly. The control thread updates it while ``is_exiting``."""
+        self._outputs = OutputGuard(context)
+        self._prepare_code = prepare_launch
         self.monitor = WorkerMonitor(
             token=token,
             on_exit=self._on_worker_exit,
@@ -159,7 +162,7 @@ class WorkerGroup:
             is_exit_visible=self._is_exit_visible,
             on_start=self._on_worker_start,
             prepare_env=bootstrap_env if context.attaches_to_workers else dict,
-            prepare_launch=prepare_launch,
+            prepare_launch=self._prepare_launch,
             fork_server=fork_server,
             is_stopping=lambda: self.stopping,
         )
@@ -188,6 +191,7 @@ class WorkerGroup:
 
     def close(self) -> None:
         uninstall(self.monitor)
+        self._outputs.close(self.current)
         self.monitor.close()
         self.faults.close()
         self._memory.close()
@@ -213,6 +217,7 @@ class WorkerGroup:
         """
         self.faults.begin_generation(generation, restored, origin)
         self._user_checkpoints.begin_generation()
+        self._outputs.begin_generation(self.current)
         step = restored.step if restored is not None else 0
         pause = PauseCoordinator(self._context, self.monitor, generation, num_workers=num_workers, restored_step=step)
         with self._lock:
@@ -220,6 +225,10 @@ class WorkerGroup:
                 self._context.guardian.unregister(worker.pid)
             self._generation = _GenerationState(generation, num_workers, pause, restored_step=step)
         self.monitor.set_generation(generation, env)
+
+    def _prepare_launch(self, command: Sequence[str], env: dict[str, str], local_rank: int) -> Sequence[str]:
+        self._outputs.before_launch(command, env)
+        return self._prepare_code(command, env, local_rank)
 
     # -- state of the current generation -------------------------------------------------------------------------------
 
@@ -575,6 +584,7 @@ class WorkerGroup:
             case messages.FirstStep():
                 self.faults.record_cold_start()
                 self._memory.on_first_step()
+                self._outputs.on_first_step(rank)
                 if worker.attached is not None:
                     self.is_wrapped = True
             case messages.AbortBuffer():

@@ -1,29 +1,22 @@
-"""Preserve the training loop's files if a restarted setup clears its output directory for a fresh start.
+"""Keep a restarted setup from deleting those outputs of the training loop that could not be put back.
 
-The setup may still delete:
-
-* tiny files, which are flags and locks;
-* databases, whose tables the setup recreates;
-* numbered checkpoints of lost steps, which may be incomplete and will be rewritten;
-* anything that it deletes a second time, or replaces by moving another directory there.
+A setup may clear its output folder for a fresh start, and the files normally come back from a stash
+(``lmres.link.outputs``). A deletion from Python is skipped if the stash lacks the file, as with a large file on a file
+system without hard links, if another replica may be using the file, or if it belongs to the stash itself.
 """
 
 import functools
 import os
 import pathlib
-import re
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import places
-from lmres.system.log_output import write_log_line
-
-MIN_PROTECTED_BYTES = 64
-_DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3")
+from lmres.link.outputs.stash import NAME_PREFIX
 
 
 def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
@@ -35,75 +28,47 @@ def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> N
             patches.set_attribute(patch, owner, name, patched)
 
 
-def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
-    """Prevent the setup from deleting earlier training output, until ``table.SANDBOX`` is removed."""
-    kept_files: set[Path] = set()
-    kept_dirs: set[Path] = set()
-    cleared_dirs: set[Path] = set()
+def protect_outputs(engine: Memory, outputs: OutputKeeper, is_in_setup: Callable[[], bool]) -> None:
+    """Stash the outputs, and guard the others until ``table.SANDBOX`` is removed. Needs the restored metadata."""
+    outputs.keep(engine.learned.get(places.LOOP_START_KEY))
+    kept_dirs: set[str] = set()
+    cleared_dirs: set[str] = set()
 
-    def intercept_unlink(path: Path) -> bool:
-        if (
-            path in kept_files
-            or path.suffix in _DATABASE_SUFFIXES
-            or not places.is_loop_output(engine, path)
-            or path.is_symlink()
-        ):
+    def skips_unlink(path: str) -> bool:
+        if NAME_PREFIX not in path and (outputs.may_delete(path) or not places.is_loop_output(engine, path)):
+            outputs.deleted.add(path)
             return False
-        if not path.is_file() or path.stat().st_size < MIN_PROTECTED_BYTES:
-            return False
-        is_lost = re.search(r"\d", path.parent.name + path.name) and engine.is_lost(str(path))
-        if is_lost and not ("tfevents" in path.name or places.is_text(path)):
-            return False
-
-        if not kept_files:
-            write_log_line(f"lmres: the setup code tried to delete earlier training output, such as {path}; keeping it")
-        kept_files.add(path)
-        kept_dirs.update(path.parents)
+        kept_dirs.update(map(str, Path(path).parents))
         return True
 
-    def intercept_rmdir(path: Path) -> bool:
+    def skips_rmdir(path: str) -> bool:
         if path not in kept_dirs:
             return False
         cleared_dirs.add(path)
         return True
 
-    def intercept_mkdir(path: Path) -> bool:
-        """Pretend to recreate a cleared directory. Afterwards, a rename may no longer replace it."""
+    def skips_mkdir(path: str) -> bool:
         was_cleared = path in cleared_dirs
         cleared_dirs.discard(path)
         return was_cleared
 
-    def call_unless_intercepted(
-        intercept: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
+    def call_unless(
+        skips: Callable[[str], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
     ) -> None:
-        if is_in_setup() and intercept(resolve_path(path, kwargs.get("dir_fd"))):
-            return
-        original(path, *args, **kwargs)
+        if not (is_in_setup() and skips(resolve_path(path, kwargs.get("dir_fd")))):
+            original(path, *args, **kwargs)
 
-    def move(original: Callable[..., object], src: str, dst: str, **kwargs: Any) -> None:
-        if is_in_setup():
-            target = resolve_path(dst, kwargs.get("dst_dir_fd"))
-            if target in cleared_dirs:
-                subdirs = {path for path in kept_dirs if path.is_relative_to(target)}
-                kept_dirs.difference_update(subdirs)
-                cleared_dirs.difference_update(subdirs)
-                shutil.rmtree(target, ignore_errors=True)
-        original(src, dst, **kwargs)
-
-    interceptors = {
-        "remove": intercept_unlink,
-        "unlink": intercept_unlink,
-        "rmdir": intercept_rmdir,
-        "mkdir": intercept_mkdir,
-    }
-    for name, intercept in interceptors.items():
-        patch_os(table.SANDBOX, name, functools.partial(call_unless_intercepted, intercept))
-    for name in ("rename", "replace"):
-        patch_os(table.SANDBOX, name, move)
+    tests = {"remove": skips_unlink, "unlink": skips_unlink, "rmdir": skips_rmdir, "mkdir": skips_mkdir}
+    for name, skips in tests.items():
+        patch_os(table.SANDBOX, name, functools.partial(call_unless, skips))
 
 
-def resolve_path(path: str, dir_fd: int | None) -> Path:
+def resolve_path(path: str, dir_fd: int | None) -> str:
     """Return the absolute path, with symbolic links resolved in all but the last component."""
-    base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
-    full_path = Path(base, os.fsdecode(path))
-    return full_path.parent.resolve() / full_path.name
+    folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
+    if dir_fd is not None:
+        base = os.readlink(f"/proc/self/fd/{dir_fd}")  # noqa: PTH115
+        if not folder:
+            return f"{base}/{name}"
+        folder = os.path.join(base, folder)  # noqa: PTH118
+    return os.path.join(os.path.realpath(folder), name)  # noqa: PTH118

@@ -12,9 +12,7 @@ A path stays visible if it cannot be a leftover: it is older than the run, anoth
 open for writing, or this attempt has already rewritten it.
 """
 
-import contextlib
 import errno
-import glob
 import os
 import posix
 import shutil
@@ -29,6 +27,7 @@ from lmres.adapters.interpose.builtin_wrapper import ScandirResult
 from lmres.autoresume.program.outputs import path_calls
 from lmres.autoresume.program.outputs.path_calls import PROCEED, Access, PathCall
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, digest
+from lmres.link.outputs.open_files import open_for_writing
 from lmres.system.linux import mtime_barrier
 
 _ZEROS = bytes(1 << 20)
@@ -48,7 +47,7 @@ class LeftoverHider(path_calls.PathListener):
         self._run_began_s = run_began_s
         self._is_in_setup = is_in_setup
         self._attempt_began_s = mtime_barrier()
-        self._files_in_use = _files_open_for_writing()
+        self._files_in_use = open_for_writing()
         self._misses: Counter[str] = Counter()
         self._recreated: set[str] = set()
 
@@ -143,13 +142,3 @@ def _create_again(call: PathCall) -> Any:
     else:
         os.lseek(descriptor, 0, os.SEEK_END)  # it may be a log of the loop
     return descriptor
-
-
-def _files_open_for_writing() -> set[str]:
-    """Return the files that the processes of this host have open for writing, as far as this user can see them."""
-    paths = set()
-    for link in glob.iglob("/proc/[0-9]*/fd/*"):  # noqa: PTH207
-        with contextlib.suppress(OSError):  # the file was closed meanwhile
-            if posix.lstat(link).st_mode & stat.S_IWUSR:
-                paths.add(posix.readlink(link))
-    return paths

@@ -177,12 +177,12 @@ def direct_caller(frame: FrameType) -> FrameType:
     return frame
 
 
-def is_program_call() -> bool:
-    """Return whether the call that an interceptor is handling comes from the program, rather than from lmres."""
+def is_program_call(other_packages: tuple[str, ...] = ()) -> bool:
+    """Return whether the intercepted call comes from the program, rather than from lmres or ``other_packages``."""
     frame = sys._getframe(1)
     while frame.f_code is not _Interceptor.__call__.__code__ and frame.f_back is not None:
         frame = frame.f_back
     caller = direct_caller(frame)
     while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
         caller = caller.f_back
-    return not module_of(caller).startswith("lmres.")
+    return module_of(caller).partition(".")[0] not in ("lmres", *other_packages)

@@ -38,7 +38,9 @@ from lmres.adapters.runtime.call_stack import is_user_file, program_stack
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program import process
 from lmres.autoresume.program.outputs import linked_files, tensorboard
-from lmres.autoresume.variables.nodes import Graph
+from lmres.autoresume.variables.nodes import Graph, Kind
+from lmres.autoresume.variables.values import PATH_LABELS
+from lmres.link.outputs.open_files import is_text
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
@@ -107,6 +109,14 @@ def _working_folders() -> list[str]:
     """Return the worker's initial and current working directories."""
     cwd = os.path.realpath("/proc/self/cwd")
     return [getattr(agent_link.current(), "start_folder", cwd), cwd]
+
+
+def texts_in(graph: Graph) -> Iterator[str]:
+    """Yield the strings and paths of the setup's variables and attributes, which may name folders for outputs."""
+    for node in graph:
+        yield from (part for part in (*node.values, *node.items[:MAX_FILES]) if type(part) is str)
+        if node.kind is Kind.VALUE and node.label in PATH_LABELS and type(node.data) is str:
+            yield node.data
 
 
 def find_pending_dirs(graph: Graph) -> list[str]:
@@ -379,12 +389,6 @@ def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callabl
 def _is_numbered_binary(path: Path, folder: Path) -> bool:
     is_numbered = re.search(r"\d", str(path.relative_to(folder))) and "tfevents" not in path.name
     return bool(is_numbered) and path.is_file() and not path.is_symlink() and not is_text(path)
-
-
-def is_text(path: Path) -> bool:
-    """Return whether a file looks like text, judging by the absence of null bytes at its start."""
-    with path.open("rb") as file:
-        return b"\0" not in file.read(1024)
 
 
 def _walk(old: Path) -> Iterator[Path]:

@@ -141,10 +141,10 @@ class _Tolerance:
         return self._engine.is_lost(str(path)) and all(self._engine.is_lost(str(entry)) for entry in path.rglob("*"))
 
     def _was_renamed_in_lost_step(self, target: Path) -> bool:
-        if not os.path.lexists(target):
-            return False
-        renamed_s = target.lstat().st_ctime
-        return any(snapshot_s < renamed_s < restart_s for snapshot_s, restart_s in self._engine.lost_times)
+        # The time of the rename itself is gone, because the link in the stash has changed it.
+        return os.path.lexists(target) and any(
+            target.lstat().st_ctime > time_s for time_s, _ in self._engine.lost_times
+        )
 
     def _record_skip(self, path: Path, verb: str) -> None:
         if self._last_skip_step != self._engine.steps:
@@ -169,4 +169,4 @@ def _unlink_everywhere(engine: Memory, original: Callable[..., None], path: str,
     status = os.lstat(path, dir_fd=dir_fd)
     original(path, dir_fd=dir_fd)
     if status.st_nlink > 1:
-        linked_files.remove_earlier_links(engine, clearing.resolve_path(path, dir_fd), status.st_ino)
+        linked_files.remove_earlier_links(engine, Path(clearing.resolve_path(path, dir_fd)), status.st_ino)

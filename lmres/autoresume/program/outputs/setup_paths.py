@@ -29,6 +29,8 @@ MAX_RECORD_CHARS = 1 << 16
 MAX_PATHS_PER_FOLDER = 64
 """Keeps the files of a dataset from filling the record."""
 MAX_LISTED_NAMES = 64
+MAX_WRITTEN_PATHS = 64
+_CACHING_PACKAGES = ("torch", "triton")
 _KERNEL_FOLDERS = ("/proc/", "/sys/")
 _scandir = posix.scandir
 
@@ -88,10 +90,15 @@ def read_journal(path: Path | None) -> str:
 
 
 class SetupRecorder(path_calls.PathListener):
-    """Extends a record while the program runs its setup."""
+    """Extends a record while the program runs its setup.
+
+    Attributes:
+        written: The absolute paths that the setup has tried to create or write, one for each folder and function.
+    """
 
     def __init__(self, engine: Memory) -> None:
         self.on_stop: list[Callable[[], None]] = []
+        self.written: dict[tuple[str, str], str] = {}
         self._engine = engine
         self._record: SetupRecord | None = None
         self._journal: Path | None = None
@@ -116,6 +123,13 @@ class SetupRecorder(path_calls.PathListener):
         patches.remove(table.SETUP_PATHS)
         while self.on_stop:
             self.on_stop.pop()()
+
+    def answer(self, call: PathCall) -> object:
+        if call.access in (Access.WRITE, Access.CREATE) and len(self.written) < MAX_WRITTEN_PATHS:
+            folder = call.path if call.function == "mkdir" else call.path.rpartition("/")[0]
+            if (folder, call.function) not in self.written and path_calls.is_program_call(_CACHING_PACKAGES):
+                self.written[folder, call.function] = call.path
+        return path_calls.PROCEED
 
     def observe(self, call: PathCall, *, has_succeeded: bool) -> None:
         record = self._record
