@@ -30,6 +30,7 @@ from lmres.autoresume.variables.withheld import is_withheld, must_not_be_shown
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 _MAX_REPR_CHARS = 80
 _ORDERED_CONTAINERS = ("a list", "a tuple", "a deque", "a dict", "a OrderedDict")
+SETS = ("builtins:set", "builtins:frozenset")
 _FIRST_INDEX = re.compile(r"\[\d+\]")
 
 
@@ -85,7 +86,7 @@ def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
     """Map the old graph's node indices to those of the new graph's nodes with the same class and location.
 
     A model's tensor is matched by its position in a list only if no name leads to it, because a list of parameters can
-    have other members after an edit.
+    have other members after an edit. The same holds for any member of a set, whose order differs between processes.
     """
     matches = {0: 0}
     matched_indices = {0}
@@ -117,7 +118,8 @@ def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
                 for key, part in old_node.parts().items():
                     if is_node(part):
                         is_listed = type(key) is int and is_model_tensor(old_graph[part[0]])
-                        (by_position if is_listed else pending).append((part, new_parts.get(key)))
+                        is_member = old_node.label in SETS
+                        (by_position if is_listed or is_member else pending).append((part, new_parts.get(key)))
     return matches
 
 
@@ -292,6 +294,8 @@ def differences(
         elif node.kind in _WITH_PARTS:
             live_parts = _comparable_parts(live, live_node)
             setup_parts = parts_from_setup(node, baseline_node)
+            if baseline_node is not None and node.label == "builtins:set":
+                setup_parts = _comparable_parts(baseline, baseline_node)
             initial_parts = parts_or_empty(baseline_node)
             for key, part in _comparable_parts(saved, node).items():
                 live_child = live_parts.get(key, MISSING)

@@ -878,7 +878,10 @@ class GraphWriter:
         for position, (part_key, part) in enumerate(zip(node.item_keys(), node.items, strict=True)):
             live = live_items.get(part_key, MISSING)
             setup_parts = _BaselineParts(old_parts.get(part_key, MISSING), new_parts.get(part_key, MISSING))
-            item = self._restore_unless_setting(part_key, part, live, setup_parts)
+            if node.label in compare.SETS and is_node(part) and self._graph[part[0]].kind not in IMMUTABLE:
+                item = self._restore_part(part, live)  # another member at its position is no changed setting
+            else:
+                item = self._restore_unless_setting(part_key, part, live, setup_parts)
             if item is MISSING:
                 item = live
             key = None
@@ -898,7 +901,7 @@ class GraphWriter:
             entries = {part_key: entries.get(part_key, (key, item)) for part_key, key, item in live_entries}
 
         items = [item for _, item in entries.values()]
-        if view is not None and node.label in ("builtins:set", "builtins:frozenset"):
+        if view is not None and node.label in compare.SETS:
             # Inert members cannot be identified, and a set's order differs between processes. Keep the live ones.
             live_inert = list(filter(_is_inert, view.items))
             if len(live_inert) == sum(is_node(part) and self._graph[part[0]].kind is Kind.INERT for part in node.items):
