@@ -107,7 +107,7 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
 
 
 # An exact resume is impossible in quorum mode, because no replica trains the batches of a missing replica.
-_UNUSED_IN_QUORUM_MODE = ("workers.resume: mine 'exact'",)
+_UNUSED_IN_QUORUM_MODE = ("recovery.accept: mine 'exact'",)
 
 
 def warn_of_unused_settings(policy: Policy) -> None:

@@ -68,8 +68,6 @@ class ResumeSettings:
     """The first and the last step without scheduled snapshots and replay. Empty if there are none."""
     adapter: str | None = None
     """The user's framework adapter, as ``package.module:Class``."""
-    exact_only: bool = False
-    """Whether a snapshot of another world size is refused."""
     accept: Acceptance = "equivalent"
     """The policy's ``recovery.accept``."""
     direct: bool = False
@@ -92,6 +90,8 @@ class ResumeSettings:
     """Whether to hide user checkpoints from the program's setup. See ``USER_CHECKPOINT_MOVED_DATA``."""
     has_set_up_failed: bool = False
     """Whether the program raised an exception, or exited with an error, during setup in the previous attempt."""
+    failed_step: int = 0
+    """The step in which the program raised an exception, or 0. Its batch may have been misread, or repaired since."""
     is_rehearsal: bool = False
     """Whether this is a rehearsal, in which the previous worker ran past ``resume_step`` only to allow verification."""
     on_nonfinite: str = "report"

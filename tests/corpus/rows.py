@@ -111,14 +111,14 @@ SMALL = [
     *small("changes.py", """, --schedule cosine, --schedule onecycle, --schedule table, --compiled, --saves full,
         --saves half, --saves weights"""),
     *small("pretrained.py"),
+    *small("leftover_iterator.py", steps=range(1, 9)),
     *small("stops.py", "one_read_more, one_read_less, counter, entropy, memory, draws, batch"),
     *small("stops.py", "text, tensor", steps=range(3, 13)),  # they store their number of restarts in step 3
     *small("stops.py", "optimizer", **OTHER_SETUP),
     *small("stops.py", "loss_scale", steps=range(5, 11)),  # it differs in step 5
     *small("stops.py", "rank", ranks=2),
     *small("stops.py", "later", steps=(8,)),
-    *small("stops.py", "bad_batch", steps=(8,), settings={"on_nonfinite": "report"}, expected="equivalent",
-        reason="the repeated step reads the batch without the NaN"),
+    *small("stops.py", "bad_batch", steps=(8,), settings={"on_nonfinite": "report"}, **OTHER_SETUP),
     *small("stops.py", "shape, shorter, hidden_now, hidden_later", steps=(8,), expected="refused"),
     *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),

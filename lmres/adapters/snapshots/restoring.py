@@ -56,10 +56,10 @@ def prepare_resharding(
     rank = int(os.environ.get("RANK", "0"))
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
     resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=reporter.mark_progress)
-    if settings.exact_only:
+    if settings.accept == "exact":
         raise ReshardRefused(
-            f"{resharder.change_text}, so the run would not continue exactly. Set workers.resume: auto, or start it"
-            f" with {pluralize(resharder.old_world_size, 'rank')}"
+            f"{resharder.change_text}, so the run would not continue exactly. Set recovery.accept: equivalent, or"
+            f" start it with {pluralize(resharder.old_world_size, 'rank')}"
         )
     captured.reshard(resharder)
     return resharder

@@ -234,6 +234,7 @@ class RetryHints:
     - ``other_structure``: The warm-up iterations produced a different model structure.
     - ``other_data``: A repositioned data loader raised an error or returned a different batch.
     - ``new_host``: This host has replaced another one of the same name.
+    - ``batch``: How the attempt has positioned the data, and the step and the hash of the batch that deviated.
     - ``result``: The step that the attempt could not reproduce, and the value that it computed there.
     """
 

@@ -129,8 +129,8 @@ class ResumeFindings:
 
     @property
     def has_random_data(self) -> bool:
-        """Whether the run's first batch has changed without any other cause, so that each start has other batches."""
-        return self.has_same_first_batch is False and not (self.host_change or self.user_checkpoint_step)
+        """Whether even the run's first batch has changed, so that the data is random or the user has replaced it."""
+        return self.has_same_first_batch is False and not self.user_checkpoint_step
 
 
 class _Vote(NamedTuple):
@@ -144,8 +144,8 @@ class _Vote(NamedTuple):
         deviation: How the step differs from its first execution.
         host_differences: Names a rank that has moved, and the data that differs on its new host.
         other_first_batch: Names a rank that has moved, and whose first batch differs there.
-        repeats_first_batch: Non-empty if a rank that has stayed had its first batch again. Otherwise the program may
-            begin differently at each start, and ``other_first_batch`` says nothing about a host.
+        repeats_first_batch: Non-empty if a rank has had its first batch again. Otherwise the program may begin
+            differently at each start, and ``other_first_batch`` says nothing about a host.
         other_batch: Names a rank that has moved, and whose batches at the restored position differ there.
         repeats_batch: Non-empty if a rank that has stayed had the same batches at that position.
         matched: ``ResumeFindings.matched``.
@@ -290,10 +290,16 @@ class ResumeVerifier:
         """
         settings = self._settings
         may_differ = settings.is_update and not settings.must_repeat_results
+        last_step = settings.careful_since if settings.reruns_numerical_fault else math.inf
+        losses = self._hashes.read(process, "losses") if process else {}
+        bad_steps = [step for step, bits in losses.items() if not math.isfinite(step_hashes.decode_loss(bits))]
+        for bad_step in (*bad_steps, settings.failed_step):  # the batch of such a step may have been misread
+            if bad_step > settings.resume_step:
+                last_step = min(last_step, bad_step - 1)
+
         is_doubtful = may_differ or settings.distrusts_log or settings.reruns_numerical_fault
-        self._comparison.expect_next_batch(next_batch, may_differ=is_doubtful)
+        self._comparison.expect_next_batch(next_batch, may_differ=is_doubtful or last_step == settings.resume_step)
         if process and not (settings.distrusts_log or may_differ):
-            last_step = settings.careful_since if settings.reruns_numerical_fault else math.inf
             self._comparison.load_expected(process, last_step)
 
     def on_restored(
@@ -438,7 +444,8 @@ class ResumeVerifier:
                 not finding.startswith(_NON_DATA_FINDINGS) for finding in unverified
             )
         else:
-            data_may_differ = outcome.has_different_batch and findings.has_random_data
+            may_be_bad_copy = bool(findings.host_change) and not self._settings.is_new_job
+            data_may_differ = outcome.has_different_batch and findings.has_random_data and not may_be_bad_copy
         is_explained = (
             bool(findings.environment_changes)
             or (self.accept == "any" and bool(findings.deviation_advice))
@@ -463,7 +470,7 @@ class ResumeVerifier:
             deviation=deviation,
             host_differences=self._on_new_host(join_findings(findings.host_differences)),
             other_first_batch=self._on_new_host(_OTHER_FIRST_BATCH if findings.has_same_first_batch is False else ""),
-            repeats_first_batch=encode_flag(bool(findings.has_same_first_batch) and not findings.host_change),
+            repeats_first_batch=encode_flag(bool(findings.has_same_first_batch)),
             other_batch=self._on_new_host(_OTHER_BATCH if is_host_cause else ""),
             repeats_batch=encode_flag(outcome.has_same_batch and not (has_other_batch or findings.host_change)),
             matched=findings.matched,

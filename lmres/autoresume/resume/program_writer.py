@@ -32,7 +32,7 @@ from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.engine import SETUP_DEPTH_KEY
 from lmres.autoresume.program.loaders import streams
-from lmres.autoresume.program.loaders.mover import READ_BY_OTHER_THREAD, LoaderRestorer
+from lmres.autoresume.program.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.autoresume.program.loaders.passes import LoaderPosition
 from lmres.autoresume.program.loaders.sources import SourceCount, are_threads_idle
 from lmres.autoresume.program.outputs import bars, places
@@ -752,7 +752,7 @@ class ProgramWriter(VariableWriter):
             problem for problem in mover.differences if problem != READ_BY_OTHER_THREAD or not self.has_reread_data
         ]
         is_random = findings.has_same_first_batch is not True
-        lost = [problem for problem in certain if not ("returned different samples" in problem and is_random)]
+        lost = [problem for problem in certain if not (problem == OTHER_SAMPLES and is_random)]
         findings.equivalences.extend(problem for problem in certain if problem not in lost)
         if READ_BY_OTHER_THREAD in lost:
             findings.differences.insert(0, READ_BY_OTHER_THREAD)

@@ -60,6 +60,7 @@ from lmres.autoresume.variables.orders import ListOrders
 from lmres.autoresume.variables.package_state import PackageState, saved_objects
 from lmres.autoresume.variables.scopes import scopes
 from lmres.autoresume.variables.tensors import ValueSource
+from lmres.autoresume.variables.views import has_opaque_type
 from lmres.autoresume.variables.walk import WalkResult, sampled_objects, walk
 from lmres.link.modules import InstallLocations
 
@@ -241,11 +242,11 @@ class ProgramContents(StateContents):
         scratch = [obj for framework, module in frameworks for obj in framework.scratch(module)]
         scratch += overwritten_gradients()
 
-        # Objects registered with ``add_state`` restore their byte buffers themselves.
-        attributes = (
-            value for added in self.added_states.values() for value in getattr(added, "__dict__", {}).values()
-        )
-        excluded = [value for value in attributes if isinstance(value, bytearray)]
+        # Objects registered with ``add_state`` restore their byte buffers and their opaque parts themselves.
+        registered = [
+            value for added in self.added_states.values() for value in (added, *getattr(added, "__dict__", {}).values())
+        ]
+        excluded = [value for value in registered if isinstance(value, bytearray) or has_opaque_type(value)]
 
         walked = walk(
             roots,

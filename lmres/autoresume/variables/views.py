@@ -89,6 +89,12 @@ def to_node(value: object) -> GraphNode:
     return viewer(value)
 
 
+def has_opaque_type(value: object) -> bool:
+    """Return whether a walk cannot read the state of such an object, as for most that are implemented in C."""
+    cls = type(value)
+    return cls not in ATOMS and (_viewers.get(cls) or _choose_viewer(cls)) in (_hidden_node, _unknown_node)
+
+
 def _partial_node(attributes: Sequence[str], instance: object) -> GraphNode:
     selected = {name: value for name, value in vars(instance).items() if name in attributes}
     return _node_with_attributes(label_of(type(instance)), selected)

@@ -767,9 +767,12 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
     exception = None
     setup_failed = False
     mismatch_step = None
+    failed_step = 0
     if plan.cause is not None:
         exception = plan.cause.exception
         setup_failed = plan.cause.in_set_up
+        if exception is not None and not exception.type_name.startswith("lmres.") and plan.cause.step is not None:
+            failed_step = plan.cause.step + 1
         if plan.failure_class == "silent_corruption" and not context.is_quorum_mode:
             mismatch_step = plan.cause.step
 
@@ -805,12 +808,13 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         withheld_steps=plan.fallback.withheld_steps or (),
         retries_nonfinite=plan.suspected_node is not None,
         adapter=context.policy.adapter,
-        exact_only=resume == "exact",
+        accept=context.policy.recovery.accept,
         direct=plan.fallback.direct,
         distrusts_log=is_state_invalid or plan.repeats_abandoned_steps,
         hides_own_checkpoints=exception is not None
         and any(cause in exception.message for cause in (USER_CHECKPOINT_MOVED_DATA, USER_CHECKPOINT_IS_AHEAD)),
         has_set_up_failed=setup_failed,
+        failed_step=failed_step,
         is_rehearsal=bool(plan.rehearsal),
         is_new_job=plan.is_new_job,
         is_finished=bool(plan.is_finished),

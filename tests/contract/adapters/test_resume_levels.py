@@ -206,9 +206,23 @@ def test_a_new_job_with_fewer_steps_than_the_state_is_refused(program: Start) ->
 def test_a_batch_with_nan_after_the_capture_does_not_come_back(program: Start) -> None:
     trial = program("stops.py", "bad_batch")
     assert trial.recorded(8, settings={"on_nonfinite": "report"}).noted("nonfinite")
-    resumed = trial.resumed(8)
+    resumed = trial.resumed(8, settings={"careful_since": 8, "careful_until": 9})
     assert resumed.noted("nonfinite") == []
     assert resumed.last_words == trial.live("clean", "clean", arguments=["plain"]).last_words
+
+
+def test_the_batch_on_which_the_program_has_failed_may_differ(program: Start) -> None:
+    trial = program("stops.py", "hidden_batch")
+    trial.recorded(8, 9)
+    assert trial.resumed(8, later=9, settings={"failed_step": 9}).codes == [0]
+
+
+def test_the_advised_call_completes_a_snapshot(program: Start) -> None:
+    trial = program("registered_hash.py")
+    recorded = trial.recorded(5, 8, env={"KIT_SESSION": "1"})
+    resumed = trial.resumed(5, later=8, env={"KIT_SESSION": "1"})
+    assert not recorded.noted("unsought") and resumed.level == ("exact", "")
+    assert resumed.last_words == recorded.last_words
 
 
 def test_a_loop_that_ends_too_early_fails(program: Start) -> None:

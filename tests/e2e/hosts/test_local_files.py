@@ -27,11 +27,11 @@ def write_data(host, difference=""):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("difference", "named", "attempts"),
-    [("order", "dataset.paths", 1), ("samples", "first batch", 1), ("later samples", "batch", 3)],
+    ("difference", "named"),
+    [("order", "dataset.paths"), ("samples", "first batch"), ("later samples", "batch")],
     ids=["order", "samples", "later samples"],
 )
-def test_a_standby_has_other_data_and_none_of_the_checkpoints(tmp_path, difference, named, attempts):
+def test_a_standby_has_other_data_and_none_of_the_checkpoints(tmp_path, difference, named):
     """Rank 0 moves to the standby. At its end, the program deletes checkpoints that were on the lost host."""
     with separate_hosts(tmp_path, program=LOCAL_FILES, files=POLICY) as site:
         hosts = [site.add(name) for name in ("first", "second", "spare")]
@@ -42,18 +42,22 @@ def test_a_standby_has_other_data_and_none_of_the_checkpoints(tmp_path, differen
         site.wait("some steps after a snapshot", lambda: (step := lost.steps()[-1]) > 50 and 10 < step % 50 < 25)
         lost.host.kill()
 
+        if difference != "order":
+            kept.wait_for("has other data than the previous hosts")
+            assert mentions(kept.log, "rank 0", "first-", "spare-", named, "recovery.accept: any")
+            assert not site.events("recovery_completed") or difference == "later samples"
+            return
+
         for job in (kept, spare):
             (line,) = job.wait_for("^.*the program continues from .*\n")
             (event,) = site.wait("the event", lambda host=job.host: host.events("resume_degraded"))
-            assert event["to"] == "state" and event["generation"] == 1 + attempts
+            assert event["to"] == "state" and event["generation"] == 2
             assert mentions(event["reason"], "rank 0", "first-", "spare-", named) and event["reason"] in line
         site.stop_program()
         assert [kept.wait_exit(), spare.wait_exit()] == [0, 0]
 
         assert "level exact" not in kept.log + spare.log
-        if attempts == 1:
-            assert [event["level"] for event in site.events("recovery_completed")] == ["state"] * 2
-        assert max(event["generation"] for event in site.events("recovery_completed")) == 1 + attempts
+        assert [event["level"] for event in site.events("recovery_completed")] == ["state"] * 2
         assert "out/step-50.pt, which does not exist" in spare.log
 
 

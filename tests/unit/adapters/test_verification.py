@@ -1,5 +1,6 @@
 """The level of a restore follows from what was found, and from the hashes that the earlier process has left."""
 
+import math
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -8,7 +9,7 @@ import pytest
 import torch
 
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.step_hashes import StepHashes, hash_batch
+from lmres.adapters.verification.step_hashes import StepHashes, encode_loss, hash_batch
 from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
 from lmres.errors import Incomplete, NotExact, OtherData, Unproved
 from lmres.link.settings import ResumeSettings
@@ -168,6 +169,15 @@ def test_other_batches_continue_only_if_the_source_is_random() -> None:
         with pytest.raises(error, match="a different batch"):
             (worker := Restarted((BATCH, WEIGHTS), after=worker, failures=failures)).run((OTHER, OTHER))
     assert Restarted((BATCH, WEIGHTS), after=worker, failures=1).run((OTHER + 1, OTHER)) == [("state", "none")]
+
+
+def test_a_step_whose_loss_was_not_finite_may_read_another_batch() -> None:
+    worker = Restarted()
+    earlier = StepHashes(worker.memory)
+    earlier.add("batches", STEP + 1, BATCH)
+    earlier.add("losses", STEP + 1, encode_loss(math.nan))
+    worker.proof.load_expected(earlier.process_id, BATCH)
+    assert worker.run((OTHER, OTHER)) == [("state", "none")]
 
 
 def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,6 +52,7 @@ LOG_INTERVAL_S = 5.0
 PROBATION_BATCHES = 64
 """The number of batches after loading a state during which a fetch error is attributed to that state."""
 _ORDER_DIFFERS = "the data order differs"
+OTHER_SAMPLES = f"{_ORDER_DIFFERS}: a data loader returned different samples at the restored position"
 READ_BY_OTHER_THREAD = f"{_ORDER_DIFFERS}: another thread reads the data loader, so its position cannot be restored"
 
 
@@ -363,9 +364,7 @@ class LoaderRestorer:
                 f"{_ORDER_DIFFERS}: a loader worker could not load its state ({loader_pass.load_error})"
             )
         elif can_compare and position.indices not in (0, loader_pass.position(iterator).indices):
-            self.differences.append(
-                f"{_ORDER_DIFFERS}: a data loader returned different samples at the restored position"
-            )
+            self.differences.append(OTHER_SAMPLES)
         elif can_compare and position.indices and not is_stream(iterator):
             self.has_same_batches = True
 
