@@ -222,6 +222,7 @@ class Checkpointer(StepListener):
 
         From the older snapshot, the program fetches that batch anew, so that a repair of the data takes effect.
         """
+        self._writer.forget_next_batch()
         if self._writer.state is WriterState.COPYING and self._batch_step == self._engine.steps:
             self._guard.run(lambda: self._writer.withdraw([self._batch_step]))
 

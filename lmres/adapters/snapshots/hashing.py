@@ -1,14 +1,16 @@
 """Hash the steps that follow a snapshot, and have the steps that follow a restore verified against these hashes."""
 
 import functools
+import math
 from collections.abc import Sequence
 from types import FrameType
 
 import torch
 
+from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.snapshots.state import StateContents
-from lmres.adapters.snapshots.writer import SnapshotWriter
+from lmres.adapters.snapshots.writer import SnapshotWriter, WriterState
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
@@ -66,7 +68,12 @@ class StepHashing(StepListener):
 
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
         if self._engine.steps < self._hashes.hash_until_step:
-            self._guard.run(lambda: self._verifier.record_loss(tensors), Activity.STEP_HASHES)
+            self._guard.run(lambda: self._record_loss(tensors), Activity.STEP_HASHES)
+
+    def _record_loss(self, tensors: Sequence[torch.Tensor]) -> None:
+        self._verifier.record_loss(tensors)
+        if self._writer.state is WriterState.COPYING and any(map(_is_bad_cpu_loss, tensors)):
+            self._writer.forget_next_batch()
 
     def on_step(self, step: int) -> None:
         engine = self._engine
@@ -86,3 +93,10 @@ class StepHashing(StepListener):
         if self._engine.is_protected:
             step = self._engine.steps
             self._guard.run(lambda: self._hashes.add("saved", step, self._contents.fingerprint()), Activity.STEP_HASHES)
+
+
+def _is_bad_cpu_loss(loss: object) -> bool:
+    if type(loss) is not torch.Tensor or not (loss.is_cpu and loss.numel() == 1 and loss.is_floating_point()):
+        return False
+    with plain_tensor_ops():
+        return not math.isfinite(loss.detach().item())

@@ -318,6 +318,11 @@ class SnapshotWriter:
         elif self._held is not None and self.is_held(step):
             self._held.release(stored_form(batch_hash))
 
+    def forget_next_batch(self) -> None:
+        """Keep the batch's hash out of the pending capture, because the batch is bad and may come back repaired."""
+        if self._capture is not None:
+            self._capture.next_batch = 0
+
     def release(self) -> None:
         """Seal the held snapshot, if any, without the hash of its next batch."""
         if self._held is not None:
