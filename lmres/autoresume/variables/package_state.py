@@ -61,9 +61,9 @@ class PackageState:
         packages = _imported_packages(program)
         captured = {id(scope.names) for scope in program.values() if scope.only is None}
         modules = defaultdict(list)
-        for name, module in list(sys.modules.items()):
+        for name, imported in list(sys.modules.items()):
             package = name.partition(".")[0]
-            if package in packages and type(module) is types.ModuleType and id(vars(module)) not in captured:
+            if package in packages and type(imported) is types.ModuleType and id(vars(imported)) not in captured:
                 modules[package].append(name)
 
         self._modules = [name for names in modules.values() for name in names if is_walked(name)]
@@ -144,7 +144,7 @@ class PackageState:
 
 def saved_objects(contents: Iterable[object]) -> list[Any]:
     """Return the objects in the arguments of a save. Long sequences are not entered, and no program code runs."""
-    found = [value for value in contents if type(value) not in ATOMS]
+    found: list[Any] = [value for value in contents if type(value) not in ATOMS]
     seen = set(map(id, found))
     for value in found:  # the list grows during the iteration
         children: Iterable[object] = ()
