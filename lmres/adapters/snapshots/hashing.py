@@ -95,7 +95,7 @@ class StepHashing(StepListener):
             self._guard.run(lambda: self._hashes.add("saved", step, self._contents.fingerprint()), Activity.STEP_HASHES)
 
 
-def _is_bad_cpu_loss(loss: object) -> bool:
+def _is_bad_cpu_loss(loss: torch.Tensor) -> bool:
     if type(loss) is not torch.Tensor or not (loss.is_cpu and loss.numel() == 1 and loss.is_floating_point()):
         return False
     with plain_tensor_ops():
