@@ -184,7 +184,7 @@ class OutputKeeper(StepListener):
         working_dir = os.path.realpath("/proc/self/cwd")
         literals = _user_literals(frame)
         variables = (os.environ[name] for name in literals & os.environ.keys())
-        open_paths = (path for path, fds in open_files.open_for_writing("self").items() if min(fds) > 2)
+        open_paths = [path for path, fds in open_files.open_for_writing("self").items() if min(fds) > 2]
         names = itertools.chain(sys.argv[1:], literals, variables, open_paths, self.find_names())
         known = OutputRecord(
             began_s=began_s,
@@ -196,7 +196,7 @@ class OutputKeeper(StepListener):
         known = known if earlier is None else earlier.merge(known)
         written = {
             path: time_ns
-            for path, time_ns in _setup_files(known, launched_s)
+            for path, time_ns in _setup_files(known, launched_s, filter(known.is_own, open_paths))
             if path not in self._entries or self._entries[path].is_from_setup(known)  # else it gets the loop's version
         }
         known = replace(known, setup_files=written).merge(known)
@@ -204,10 +204,19 @@ class OutputKeeper(StepListener):
         self._publish(known)
 
 
-def _setup_files(known: OutputRecord, since_s: float) -> Iterator[tuple[str, int]]:
+def _setup_files(known: OutputRecord, since_s: float, likely: Iterable[str]) -> Iterator[tuple[str, int]]:
     """Yield the program's own files that were written since a Unix time, with their modification times."""
     per_folder: Counter[str] = Counter()
-    for path, status in itertools.islice(search.written_since(known, since_s), MAX_EXAMINED_FILES):
+    found = dict(
+        itertools.islice(search.written_since(replace(known, loop_began_s=since_s), since_s), MAX_EXAMINED_FILES)
+    )
+    for path in (*likely, *known.setup_files):  # the search may miss them among many other files
+        with contextlib.suppress(OSError):
+            status = os.lstat(path)
+            if status.st_mtime >= since_s and stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFLNK):
+                found.pop(path, None)
+                yield search.database_of(path) or path, status.st_mtime_ns
+    for path, status in found.items():
         folder, _, _ = path.rpartition("/")
         if not stat.S_ISDIR(status.st_mode) and per_folder[folder] < MAX_SETUP_FILES_PER_FOLDER and known.is_own(path):
             per_folder[folder] += 1

@@ -19,7 +19,6 @@ import functools
 import itertools
 import os
 import shutil
-import sqlite3
 import stat
 import uuid
 from collections.abc import Callable, Collection, Iterator
@@ -148,8 +147,10 @@ class Restorer:
 
         wanted = self._without_flags(list(filter(is_ours, missing)))
         for index, entry in enumerate(wanted):
-            with self._reporting(entry):
+            try:
                 self._recreate(entry)
+            except OSError as error:
+                self._report(entry, error)
             if index % 256 == 0:
                 self._on_progress()
 
@@ -207,7 +208,9 @@ class Restorer:
         def is_cleared(folder: str) -> bool:
             named = self._record.named_folder(folder)
             first_level, _, _ = folder[len(named) + 1 :].partition("/")
-            return named in emptied or f"{named}/{first_level}" in emptied
+            tree = f"{named}/{first_level}"
+            is_rotated = self._rules.has_live_writers and tree in gone  # a setup would have created it again
+            return named in emptied or (tree in emptied and not is_rotated)
 
         return is_cleared
 
@@ -245,7 +248,9 @@ class Restorer:
         if not entry.is_copied:
             return status.st_size < entry.size
         if entry.is_database:
-            return open_files.has_lost_rows(self.stash.contents_of(entry), entry.path)
+            from lmres.link.outputs import databases
+
+            return databases.has_lost_rows(self.stash.contents_of(entry), entry.path)
         return not _is_untouched(entry, status) and not _begins_with(entry.path, self.stash.contents_of(entry))
 
     # -- putting back --------------------------------------------------------------------------------------------------
@@ -304,7 +309,7 @@ class Restorer:
     def _replace(self, entry: Entry, *, is_open: bool) -> None:
         """Restore a path that exists, and that this process does not have open."""
         if entry.is_database and (is_open or entry.is_copied):
-            open_files.overwrite_database(self._earlier(entry), entry.path)
+            _overwrite_database(self._earlier(entry), entry.path)
         elif is_open:  # such as the log of a ``tee``
             self._keep_beside(entry)
             return
@@ -324,7 +329,7 @@ class Restorer:
     def _restore_open_file(self, entry: Entry, descriptors: list[int]) -> None:
         source = self._earlier(entry)
         if entry.is_database or has_database_signature(source):
-            open_files.overwrite_database(source, entry.path)
+            _overwrite_database(source, entry.path)
         elif self._rules.starts_anew(entry.path, source):
             self._keep_beside(entry)
             return
@@ -346,23 +351,32 @@ class Restorer:
 
     @contextlib.contextmanager
     def _reporting(self, entry: Entry) -> Iterator[None]:
-        """Turn a failure into a line for the log, and move the earlier file to where it outlasts the stash."""
         try:
             yield
-        except (OSError, sqlite3.Error) as error:
-            problem = f"cannot put back the earlier {entry.path}: {error}"
-            rescued = self.stash.folder.parent / RESCUE_DIR / entry.path.lstrip("/")
-            with contextlib.suppress(OSError):  # the line then names no place
-                if stat.S_ISREG(entry.mode) and self._earlier(entry):
-                    rescued.parent.mkdir(parents=True, exist_ok=True)
-                    self._create_at(entry, str(rescued))
-                    problem += f". It is now {rescued}"
-            self._outcome.problems.append(problem)
+        except OSError as error:
+            self._report(entry, error)
+
+    def _report(self, entry: Entry, error: OSError) -> None:
+        """Turn a failure into a line for the log, and move the earlier file to where it outlasts the stash."""
+        problem = f"cannot put back the earlier {entry.path}: {error}"
+        rescued = self.stash.folder.parent / RESCUE_DIR / entry.path.lstrip("/")
+        with contextlib.suppress(OSError):  # the line then names no place
+            if stat.S_ISREG(entry.mode) and self._earlier(entry):
+                rescued.parent.mkdir(parents=True, exist_ok=True)
+                self._create_at(entry, str(rescued))
+                problem += f". It is now {rescued}"
+        self._outcome.problems.append(problem)
 
 
 def backup_names(path: str) -> Iterator[str]:
     """Yield the names under which earlier versions of a file are kept beside it."""
     return (f"{path}.before-restart-{number}" for number in itertools.count(1))
+
+
+def _overwrite_database(source: str, path: str) -> None:
+    from lmres.link.outputs import databases
+
+    databases.overwrite(source, path)
 
 
 def _is_untouched(entry: Entry, status: os.stat_result) -> bool:

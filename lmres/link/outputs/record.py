@@ -112,9 +112,10 @@ def job_file(state_dir: str | Path, job_began_s: float, writer: str) -> Path:
     return Path(state_dir, f"outputs-{int(job_began_s)}-{writer}.json")
 
 
-def read_job_files(state_dir: str | Path, job_began_s: float) -> OutputRecord | None:
-    pattern = job_file(state_dir, job_began_s, "*")
-    return merged(map(read_file, sorted(pattern.parent.glob(pattern.name))))
+def read_job_files(state_dir: str | Path, job_began_s: float | None) -> OutputRecord | None:
+    """Return what one job has recorded on this node, or with None, what all jobs of the run have."""
+    pattern = "outputs-*.json" if job_began_s is None else job_file(state_dir, job_began_s, "*").name
+    return merged(map(read_file, sorted(Path(state_dir).glob(pattern))))
 
 
 def read_file(path: Path) -> OutputRecord | None:

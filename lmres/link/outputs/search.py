@@ -1,19 +1,21 @@
 """Find the files that a run has written, without reading through its datasets.
 
-A folder that the program names, and in which something was created since the loop began, is searched completely. All
-other folders share a budget, and the shallow ones come first.
+A folder in which something was created since the loop began is searched completely if the program names it, or a folder
+above it. All other folders share a budget. The changed and the shallow ones come first.
 """
 
 import contextlib
+import itertools
 import os
 import stat
 from collections import deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from lmres.link.outputs.record import OutputRecord
 
 BUDGET_ENTRIES = 4096
-BUDGET_ENTRIES_PER_FOLDER = 512
+ENTRIES_PER_FOLDER = 512
 OWN_PREFIX = ".lmres-"
 """The prefix of what lmres itself puts among a program's files."""
 _NFS_PREFIX = ".nfs"
@@ -22,12 +24,21 @@ DATABASE_SIDECARS = ("-wal", "-journal", "-shm")
 """The suffixes of the files that SQLite keeps beside a database."""
 
 
+class _Folder(NamedTuple):
+    path: str
+    modified_s: float
+    is_below_named: bool
+    """Whether it is in a folder that the program names, other than a working directory."""
+
+
 def written_since(record: OutputRecord, since_s: float) -> Iterator[tuple[str, os.stat_result]]:
     """Yield this user's files, links and folders that were modified since a Unix time, a folder before its contents."""
     excluded = record.excluded
     uid = os.geteuid()
-    budget = BUDGET_ENTRIES
-    folders: deque[tuple[str, os.stat_result, bool]] = deque()
+    budgets = {True: BUDGET_ENTRIES, False: BUDGET_ENTRIES}  # by whether a folder is below a named one
+    named: deque[_Folder] = deque()
+    changed: deque[_Folder] = deque()
+    unchanged: deque[_Folder] = deque()
 
     def is_written(status: os.stat_result) -> bool:
         return status.st_mtime >= since_s and status.st_uid == uid
@@ -40,33 +51,28 @@ def written_since(record: OutputRecord, since_s: float) -> Iterator[tuple[str, o
             if is_written(status) and _is_plain(status):
                 yield path, status
             if stat.S_ISDIR(status.st_mode):
-                folders.append((path, status, path not in record.working_dirs))
+                named.append(_Folder(path, status.st_mtime, is_below_named=path not in record.working_dirs))
 
-    while folders:
-        folder, folder_status, is_below_named = folders.popleft()
-        is_named = folder in record.named
-        is_complete = (is_named or is_below_named) and folder_status.st_mtime >= record.loop_began_s
-        limit = BUDGET_ENTRIES_PER_FOLDER if is_named else min(budget, BUDGET_ENTRIES_PER_FOLDER)
-        if folder_status.st_mtime >= record.loop_began_s:
-            limit = max(limit, budget)
-        if not (is_complete or limit > 0):
+    while queue := named or changed or unchanged:
+        folder = queue.popleft()
+        is_active = folder.modified_s >= record.loop_began_s
+        limit = budgets[folder.is_below_named] if is_active else min(budgets[folder.is_below_named], ENTRIES_PER_FOLDER)
+        if queue is named:
+            limit = max(limit, ENTRIES_PER_FOLDER)
+        is_complete = is_active and (queue is named or folder.is_below_named)
+        if not is_complete and limit <= 0:
             continue
 
-        for count, (path, status) in enumerate(_entries(folder)):
+        for path, status in itertools.islice(_entries(folder.path), None if is_complete else limit):
             if not is_complete:
-                if count >= limit:
-                    break
-                budget -= 1
+                budgets[folder.is_below_named] -= 1
             if path in record.named or path in excluded or not _is_plain(status):
                 continue
             if is_written(status):
                 yield path, status
             if stat.S_ISDIR(status.st_mode):
-                item = (path, status, is_below_named)
-                if status.st_mtime >= since_s:
-                    folders.appendleft(item)
-                else:
-                    folders.append(item)
+                later = changed if status.st_mtime >= since_s else unchanged
+                later.append(_Folder(path, status.st_mtime, folder.is_below_named))
 
 
 def _is_plain(status: os.stat_result) -> bool:

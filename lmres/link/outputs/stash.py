@@ -85,6 +85,7 @@ class Stash:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self._prefix = f"{folder}/"
         self._entries: dict[str, Entry] = {}
         self._searched: set[str] = set()
         self._manifest_stamp = (0, 0)
@@ -116,7 +117,7 @@ class Stash:
         self._entries = {entry.path: entry for entry in map(Entry._make, rows)}
 
     def link_of(self, entry: Entry) -> str:
-        return f"{self.folder}/{entry.number}"
+        return f"{self._prefix}{entry.number}"
 
     def contents_of(self, entry: Entry) -> str:
         """Return the path of the best version of a file's earlier contents."""
@@ -149,7 +150,8 @@ class Stash:
         """Keep the found paths that are new to the stash, and note that the record's folders have been searched."""
         entries = dict(self.entries)
         number = max((entry.number for entry in entries.values()), default=0)
-        databases = set(map(search.database_of, found))
+        sidecars = {path: search.database_of(path) for path in found if path.endswith(search.DATABASE_SIDECARS)}
+        databases = set(sidecars.values())
         files = (path for path, status in found.items() if stat.S_ISREG(status.st_mode))
         # A folder that only groups the folders of several jobs has no files of its own.
         with_files = {path.rpartition("/")[0] for path in files}.difference(record.working_dirs)
@@ -157,7 +159,7 @@ class Stash:
             lambda folder: record.is_own(f"{folder}/_") or record.named_folder(folder) in with_files
         )
         for path, status in found.items():
-            if path in entries or search.database_of(path):
+            if path in entries or sidecars.get(path):
                 continue
             number += 1
             folder = path if stat.S_ISDIR(status.st_mode) else path.rpartition("/")[0]

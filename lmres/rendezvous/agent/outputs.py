@@ -8,6 +8,7 @@ import logging
 import math
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -25,8 +26,9 @@ from lmres.system.linux import mtime_barrier
 
 log = logging.getLogger("lmres")
 
-RECORDS_DIR = ".lmres-outputs"
-"""The folder in the checkpoint directory through which a run's record reaches the agents of its next job."""
+RECORD_FILE = ".outputs"
+"""The file beside a run's checkpoints through which the record reaches the agents of its next job."""
+RECORD_INTERVAL_S = 30.0
 LAUNCH_TIMEOUT_S = 120.0
 CLOSE_TIMEOUT_S = 8.0
 _DISTANT_FUTURE_S = math.pow(2, 40)
@@ -41,6 +43,7 @@ class OutputGuard:
         self._saved_paths: list[str] = []
         self._stepped_ranks: set[int] = set()
         self._has_launched = False
+        self._next_record_s = time.monotonic() + RECORD_INTERVAL_S
         self._work_lock = threading.Lock()
 
     def begin_generation(self, earlier_workers: Iterable[WorkerProcess]) -> None:
@@ -66,6 +69,11 @@ class OutputGuard:
         self._stepped_ranks.add(rank)
         if len(self._stepped_ranks) == self._context.local_world_size:
             self._work("remove the links to the program's outputs", lambda: self._end(has_trained=True), None)
+
+    def on_snapshot(self) -> None:
+        if self._stepped_ranks and time.monotonic() > self._next_record_s:
+            self._next_record_s = time.monotonic() + RECORD_INTERVAL_S
+            self._work("record where the program writes", self._leave_record, None)
 
     def close(self, workers: Iterable[WorkerProcess]) -> None:
         """Put back what a failed setup has destroyed, and remove the stashes. Call it once the workers are gone."""
@@ -106,7 +114,9 @@ class OutputGuard:
         )
         earlier = self._read_record()
         if is_resume and run_files is not None:
-            earlier = record.merged([record.read_file(_next_job_file(run_files)), earlier])
+            earlier = record.merged([record.read_file(run_files / RECORD_FILE), earlier])
+        if earlier is None and is_resume:
+            earlier = record.read_job_files(context.state_dir, None)
         if earlier is None and is_resume:  # a standby knows only the command line
             began_s = min(launched_s - settings.run_s, settings.job_began_s)
             named = record.find_paths(command[1:], working_dir, began_s)
@@ -129,10 +139,17 @@ class OutputGuard:
             return
         self._put_back(known, has_trained=has_trained, releases=True)
         stash.remove_released(self._run, known)
+        if has_trained:
+            self._leave_record()
+
+    def _leave_record(self) -> None:
+        """Write the record for the next job, once the run has checkpoints."""
         run_files = self._run_files()
-        if has_trained and run_files is not None and run_files.is_dir() and (known.paths or known.setup_files):
-            _next_job_file(run_files).parent.mkdir(exist_ok=True)
-            record.write_file(_next_job_file(run_files), replace(known, launched_s=0.0))
+        if run_files is not None and not run_files.is_dir():
+            return
+        self._next_record_s = math.inf
+        if run_files is not None and (known := self._read_record()) is not None:
+            record.write_file(run_files / RECORD_FILE, replace(known, launched_s=0.0))
 
     def _put_back(self, known: OutputRecord, *, has_trained: bool, releases: bool, unless_marked: str = "") -> None:
         """Put back the files of the stashes that no worker has released."""
@@ -165,7 +182,3 @@ class OutputGuard:
         if directory is None or "://" in directory:
             return None
         return run_folder(Path(directory), self._run)
-
-
-def _next_job_file(run_files: Path) -> Path:
-    return run_files.parent / RECORDS_DIR / f"{run_files.name}.json"

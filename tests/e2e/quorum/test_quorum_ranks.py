@@ -48,3 +48,25 @@ def test_all_agents_fail_if_a_rank_has_fewer_batches_and_no_join(tmp_path: Path)
     with training(tmp_path, *"ab", program="quorum_uneven.py", policy="recovery: {no_progress_limit: 2}\n") as run:
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [76, 76]
         assert all("join()" in node.events("run_finished")[0]["reason"] for node in run.agents.nodes.values())
+
+
+CLEARS = """
+import os, runpy, sys
+if os.environ["RANK"] == "0":
+    os.system(f"cd {sys.argv[2]}; rm -rf models; mkdir models")
+sys.argv.pop(0)
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def test_a_restarted_replica_gets_the_outputs_that_its_setup_deletes(tmp_path: Path) -> None:
+    (tmp_path / "clears.py").write_text(CLEARS)
+    model = tmp_path / "notes" / "models" / "1.pt"
+    with training(tmp_path, *"ab", program="quorum_best.py", launcher=(str(tmp_path / "clears.py"),)) as run:
+        first = run.pid(0)
+        model.write_text("weights")
+        os.kill(first, signal.SIGKILL)
+        run.wait_back(0, first)
+        assert model.read_text() == "weights"
+        run.end()
+    assert not list(tmp_path.rglob(".lmres-stash*"))
