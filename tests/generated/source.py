@@ -284,7 +284,8 @@ class _Writer:
                 self.on_rank_0('os.remove("STOP")' * (self.program["fault"] == "stop_file")),
             )
             finish = _lines(_under("if $should_stop:", pause), _under("else:", finish))
-        return _lines(finish, self.if_ddp("dist.barrier()\ndist.destroy_process_group()"))
+        # Without lmres, gloo can hang at exit if one of its threads still holds the barrier.
+        return _lines(finish, self.if_ddp("dist.barrier()\ntime.sleep(0.1)\ndist.destroy_process_group()"))
 
     def definitions(self) -> list[str]:
         structure = self.program["structure"]
