@@ -77,9 +77,9 @@ class Bookmarks:
         if sum(item.tensor.nbytes for item in (*state.own, *volatile)) > MAX_BYTES:
             self._least_cost_s = math.inf
             return
-        shared = (
-            tuple(_copied(item) if item.is_volatile else item for item in state.shared) if volatile else state.shared
-        )
+        shared = state.shared
+        if volatile:
+            shared = tuple(_copied(item) if item.is_volatile else item for item in shared)
         self._state = replace(state, shared=shared, own=tuple(map(_copied, state.own)))
         self._versions = self._read_versions()
         self._least_cost_s = min(self._least_cost_s, time.perf_counter() - start_s)

@@ -97,7 +97,10 @@ def test_no_verdict_without_a_fault(tmp_path: Path) -> None:
 
 
 def test_wrong_computing_before_any_certified_step_is_undone_from_the_start(tmp_path: Path) -> None:
-    with faulty(tmp_path, 40, "--layer", "b", "--at", "2", "--once", nnodes="3:3") as run:
+    policy = POLICY + "recovery.on_spike: skip\n"  # it takes the buffers that would hold a certified snapshot
+    fault = ("--layer", "b", "--at", "30", "--once", "--marks", "FOLDER")
+    with running(tmp_path, PROGRAM, "--steps", "64", *fault, policy=policy, nnodes="3:3") as run:
+        run.reference = (PROGRAM, "--steps", "64")
         run.cluster.form("a", "b", "c")
         run.assert_bitwise()
         plan = run.plan(2)

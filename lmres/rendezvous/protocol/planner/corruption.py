@@ -184,7 +184,14 @@ def evidence_from_vault(
 
 
 def may_be_corrupt(view: StoreView, newest: Plan, cause: Cause | None, state: ResumePoint | None) -> bool:
-    """Return whether the state that would be restored after corruption is not known to precede the fault."""
+    """Return whether the state that would be restored after corruption is not known to precede the fault.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        cause: The first cause of the failure, if any.
+        state: What the next generation could restore.
+    """
     if cause is None or cause.failure_class != "silent_corruption" or newest.group is not None:
         return False
     return state is not None and state.step > 0 and (state.is_suspect or newest_trusted(view, newest) is None)
