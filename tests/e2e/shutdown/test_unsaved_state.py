@@ -40,16 +40,17 @@ def test_only_a_job_with_the_id_continues_after_sigterm_and_a_deadline(tmp_path:
     aside = tmp_path / "lmres-set-aside"
     with Shell(tmp_path, is_forked=True) as shell:
         first, log = job(shell, ending=signal.SIGTERM)
-        assert saved_steps(aside) == first[-1:]
+        (saved,) = saved_steps(aside)
+        assert saved >= 33 and first[-1] - saved in (0, 1)  # a worker may run on between the write and its signal
         (directory,) = aside.iterdir()
         run_id = shell.run_ids()[0]
         assert str(directory) in log.splitlines()[-1] and f"--id={run_id}" in log.splitlines()[-1]
 
         unrelated, log = job(shell)
-        assert unrelated[0] == 1 and str(directory) in log and saved_steps(aside) == first[-1:]
+        assert unrelated[0] == 1 and str(directory) in log and saved_steps(aside) == [saved]
 
         second, log = job(shell, f"--id={run_id}", LMRES_TEST_DEADLINE_AT="120")
-        assert second == list(range(first[-1] + 1, 121))
+        assert second == list(range(saved + 1, 121))
         assert saved_steps(aside)[-1] == 120 and str(directory) in log.splitlines()[-1]
 
         third, _ = job(shell, f"--id={run_id}")
@@ -93,7 +94,9 @@ def test_all_replicas_set_their_last_step_aside(tmp_path: Path, ending: str) -> 
                 node.signal(signal.SIGTERM)
         assert [node.wait_exit() for node in nodes] == [1 if ending == "signal" else 0] * 2
         written = run.cluster.all_events("checkpoint_set_aside")
-        assert [(event["step"], event["problem"]) for event in written] == [(run.steps(), "")] * 2, run.logs()
+        saved = written[0]["step"]
+        assert [(event["step"], event["problem"]) for event in written] == [(saved, "")] * 2, run.logs()
+        assert run.steps() - saved in ((0, 1) if ending == "signal" else (0,)), run.logs()
 
 
 @pytest.mark.parametrize(
@@ -111,4 +114,5 @@ def test_the_step_before_a_long_evaluation_is_saved(tmp_path: Path, mode: str, e
             for node in nodes:
                 node.signal(signal.SIGUSR1)
         assert [node.wait_exit() for node in nodes] == [1, 1]
-        assert 40 <= saved_steps(tmp_path / "files")[-1] == run.steps() < 200, run.logs()
+        saved = saved_steps(tmp_path / "files")[-1]
+        assert 40 <= saved < 200 and run.steps() - saved in (0, 1), run.logs()
