@@ -790,7 +790,9 @@ class ProgramWriter(VariableWriter):
         unrestored = [diff for diff in changed if not self._is_renamed(diff)]
         if unrestored:
             for diff in unrestored:
-                if diff.live != _PLACEHOLDER_DESCRIPTION:
+                if self._rules.has_new_length and diff.is_other_range:  # the restore has kept the loop's new end
+                    findings.equivalences.append(str(diff))
+                elif diff.live != _PLACEHOLDER_DESCRIPTION:
                     (findings.differences if diff.is_unreadable else findings.misfits).append(_as_finding(diff))
             findings.misfits.extend(self._writer.problems)
 

@@ -30,6 +30,7 @@ from lmres.autoresume.variables.withheld import is_withheld, must_not_be_shown
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 _MAX_REPR_CHARS = 80
 _ORDERED_CONTAINERS = ("a list", "a tuple", "a deque", "a dict", "a OrderedDict")
+_RANGE = "a range up to"
 SETS = ("builtins:set", "builtins:frozenset")
 _FIRST_INDEX = re.compile(r"\[\d+\]")
 
@@ -56,6 +57,11 @@ class VariableDifference(NamedTuple):
     is_user_code: bool = True
     is_lost_object: bool = False
     is_unreadable: bool = False
+
+    @property
+    def is_other_range(self) -> bool:
+        """Whether both values are ranges."""
+        return all(isinstance(value, Description) and value.startswith(_RANGE) for value in (self.saved, self.live))
 
     def __str__(self) -> str:
         # If the old string may have been a credential, so may the new one.
@@ -403,7 +409,7 @@ def _describe(graph: Graph, part: Part) -> object:
         return Description(text)
     if node.label == "range":
         _, stop, _ = node.data
-        return Description(f"a range up to {stop}")
+        return Description(f"{_RANGE} {stop}")
     class_name = node.label.rpartition(":")[2] or "generator"
     return Description(f"a {class_name}")
 

@@ -65,6 +65,12 @@ def test_a_new_setting_takes_effect_and_is_named(program: Start, schedule: str, 
     assert rates(resumed) == {step: rate for step, rate in wanted.items() if step > 9}
 
 
+def test_a_longer_loop_continues_although_no_variable_has_changed(program: Start) -> None:
+    trial = program("steps_from_argv.py", "12")
+    resumed = trial.is_state(9, "a range up to 21", arguments=["20"], settings=NEW_JOB)
+    assert resumed.last_words == trial.live("clean", "clean", arguments=["20"]).last_words
+
+
 def test_a_new_setting_is_named_beside_an_own_checkpoint(program: Start) -> None:
     arguments = ["--saves", "full", "--epochs", "4"]
     resumed = program("changes.py", *arguments[:2]).is_state(9, "args.epochs", arguments=arguments, settings=NEW_JOB)
