@@ -283,7 +283,8 @@ class RestorePoint:
         findings.misfits.extend(mover.lost_data)
         findings.unverified.extend(mover.other_data)
         findings.has_other_last_batches = bool(mover.other_data)
-        if mover.has_same_batches:
+        # No batch has followed a snapshot from the loop's exit, so only earlier batches can be compared.
+        if mover.has_same_batches or (attempt.captured.call_path.exit and findings.has_same_first_batch):
             findings.matched = "batches"
 
         if attempt.sandbox.blocked_effects:
