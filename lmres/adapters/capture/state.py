@@ -7,7 +7,7 @@ from typing import Any, TypeAlias, TypedDict, TypeVar
 import msgspec
 import torch
 
-FORMAT = 14
+FORMAT = 15
 """The format version of snapshots and their notes. Any format change needs a new version and a step in ``upgrade``."""
 _T = TypeVar("_T")
 
