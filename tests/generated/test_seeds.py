@@ -9,7 +9,8 @@ from tests.generated.case import CHECKPOINTS, Job, clean_job, describe, write_ca
 from tests.generated.choices import AXES, draw
 from tests.generated.runner import Runner, Shell
 
-SEEDS = (0, 5)
+SEEDS = (1, 24)
+"""A setup that clears its folder, with a killed worker; and an incomplete checkpoint on SIGTERM, with a next job."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
