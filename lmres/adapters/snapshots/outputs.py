@@ -183,7 +183,7 @@ class OutputKeeper(StepListener):
 
         working_dir = os.path.realpath("/proc/self/cwd")
         literals = _user_literals(frame)
-        variables = (os.environ[name] for name in literals & os.environ.keys())
+        variables = (value for name, value in os.environ.items() if name in literals)
         open_paths = [path for path, fds in open_files.open_for_writing("self").items() if min(fds) > 2]
         names = itertools.chain(sys.argv[1:], literals, variables, open_paths, self.find_names())
         known = OutputRecord(

@@ -108,13 +108,16 @@ def merged(records: Iterable[OutputRecord | None]) -> OutputRecord | None:
 
 
 def job_file(state_dir: str | Path, job_began_s: float, writer: str) -> Path:
-    """Return the file through which a worker or the agent passes its record to the others on the node."""
-    return Path(state_dir, f"outputs-{int(job_began_s)}-{writer}.json")
+    """Return the file through which a worker or the agent passes its record to the others on the node.
+
+    With the suffix of a configuration file, it would count as an input of the setup during which it is read.
+    """
+    return Path(state_dir, f"outputs-{int(job_began_s)}-{writer}.record")
 
 
 def read_job_files(state_dir: str | Path, job_began_s: float | None) -> OutputRecord | None:
     """Return what one job has recorded on this node, or with None, what all jobs of the run have."""
-    pattern = "outputs-*.json" if job_began_s is None else job_file(state_dir, job_began_s, "*").name
+    pattern = "outputs-*.record" if job_began_s is None else job_file(state_dir, job_began_s, "*").name
     return merged(map(read_file, sorted(Path(state_dir).glob(pattern))))
 
 
