@@ -282,7 +282,9 @@ class NodeFaults:
         return should_resume and not (worker.reported.is_seeking or worker.reported.stepped)
 
     def _has_skipped_error(self, worker: WorkerProcess) -> bool:
-        return self._unresolved_error is not None and not (worker.reported.stepped or worker.has_left_loop)
+        # From a snapshot, the program runs the failing code again.
+        has_repeated = worker.reported.stepped or worker.has_left_loop or worker.reported.is_restored
+        return self._unresolved_error is not None and not has_repeated
 
     def _report_skipped_training(self, worker: WorkerProcess, at_ms: int) -> None:
         error = self._unresolved_error

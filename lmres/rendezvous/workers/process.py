@@ -128,6 +128,8 @@ class ReportedState:
     """Whether the process has completed a new training step."""
     is_seeking: bool = False
     """Whether the process has finished its setup and started seeking to the restore point."""
+    is_restored: bool = False
+    """Whether the process has restored a snapshot."""
     restore_bytes: int = 0
     """The size of the training state that the process has loaded for a restore."""
     unwatched_reason: str | None = None
@@ -174,6 +176,8 @@ class ReportedState:
             case messages.SeekStarted():
                 self.is_seeking = True
                 self.loading_path = ""
+            case messages.StateRestored():
+                self.is_restored = True
             case messages.StateLoaded():
                 self.restore_bytes = message.bytes
             case messages.WatchStatus():
