@@ -122,6 +122,8 @@ class HyperparameterUpdater:
             if isinstance(instance, Optimizer):
                 self._built_keys[id(instance.param_groups)] = set(built)
                 self._assignments += self._find_assignments(instance, built)
+        self._is_loaded = self.has_progress()
+        """Whether the assignments may be those of a user checkpoint, rather than settings of the setup."""
 
     def has_progress(self) -> bool:
         """Return whether an optimizer or a scheduler has the state of earlier steps."""
@@ -307,9 +309,9 @@ class HyperparameterUpdater:
                 options = [(count, epoch_change.count(count)) for count in counts]
             combinations = list(dict.fromkeys(itertools.product(*options)))
             targets = _best_step_counts(optimizer, groups, schedulers, combinations)
-            # Recompute only if necessary, because that discards any changes made by the training loop.
             if changed or epoch_change.ratio == 1 or list(targets) != counts:
-                _step_to(optimizer, groups, schedulers, targets)
+                assigned = [key for owner, _, key, _ in self._assignments if owner is optimizer and not self._is_loaded]
+                _recompute(optimizer, groups, schedulers, targets, [*change_by_key, *assigned])
 
 
 def _changes_by_group(optimizer: Optimizer, change: VariableDifference) -> Iterator[tuple[dict[str, Any], Any, Any]]:
@@ -412,6 +414,39 @@ def _step_to(
             warnings.simplefilter("ignore")  # torch warns if a scheduler steps before its optimizer
             for _ in range(target - _step_count(scheduler)):
                 scheduler.step()
+
+
+def _recompute(
+    optimizer: Optimizer,
+    groups: _ParamGroups,
+    schedulers: _SchedulerStates,
+    targets: tuple[int, ...],
+    changed_keys: Collection[str],
+) -> None:
+    """Run ``_step_to`` on a restored optimizer, but keep what the loop has assigned and no new setting concerns."""
+    restored_groups = _copy_groups(optimizer)
+    restored_schedules = [_describe_schedule(scheduler) for scheduler, _ in schedulers]
+    _step_to(optimizer, groups, schedulers, targets)
+
+    schedules = [_describe_schedule(scheduler) for scheduler, _ in schedulers]
+    is_same_schedule = None not in schedules and schedules == restored_schedules and "lr" not in changed_keys
+    for group, initial, restored in zip(optimizer.param_groups, groups, restored_groups, strict=False):
+        for key, value in restored.items():
+            if key == "params" or key in changed_keys or not is_plain(value):
+                continue
+            is_scheduled = key in _SCALED_GROUP_KEYS or not same_value(group.get(key), initial.get(key))
+            if not is_scheduled or (is_same_schedule and key == "lr"):
+                group[key] = value
+    if is_same_schedule:
+        for scheduler, _ in schedulers:
+            scheduler._last_lr = [group["lr"] for group in optimizer.param_groups]
+
+
+def _describe_schedule(scheduler: LRScheduler) -> str | None:
+    """Return the settings and the position of a schedule, or None if it also depends on the program's code."""
+    state = {key: value for key, value in vars(scheduler).items() if key not in ("optimizer", "_last_lr")}
+    is_closed = type(scheduler).__module__ == LRScheduler.__module__ and not {"lr_lambdas", "_schedulers"} & set(state)
+    return repr(sorted(state.items())) if is_closed else None
 
 
 def _lr_factors(optimizer: Optimizer) -> list[float]:

@@ -71,6 +71,12 @@ def test_a_longer_loop_continues_although_no_variable_has_changed(program: Start
     assert resumed.last_words == trial.live("clean", "clean", arguments=["20"]).last_words
 
 
+def test_a_longer_job_keeps_what_the_loop_has_assigned_to_a_scheduled_optimizer(program: Start) -> None:
+    trial = program("assigns_settings.py", "12")
+    resumed = trial.is_state(9, "steps was 12", arguments=["20"], settings=NEW_JOB)
+    assert resumed.last_words == trial.live("clean", "clean", arguments=["20"]).last_words
+
+
 def test_a_new_setting_is_named_beside_an_own_checkpoint(program: Start) -> None:
     arguments = ["--saves", "full", "--epochs", "4"]
     resumed = program("changes.py", *arguments[:2]).is_state(9, "args.epochs", arguments=arguments, settings=NEW_JOB)
