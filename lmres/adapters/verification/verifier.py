@@ -232,7 +232,7 @@ class ResumeVerifier:
         self.findings = ResumeFindings()
         self.is_local_only = False
         """Whether this rank decides alone, because the other ranks have not restarted, as in quorum mode."""
-        self.accept: Acceptance = settings.accept
+        self.accept: Acceptance = "any" if settings.may_lose_state else settings.accept
         """Which differences this resume may have. An update and a snapshot of an old format accept more."""
         self._engine = engine
         self._hashes = hashes
@@ -270,9 +270,7 @@ class ResumeVerifier:
 
     def record_updated_settings(self, settings: Sequence[str]) -> None:
         """Name the settings of an update. The user has asked for them, so every policy accepts them."""
-        if self._settings.may_lose_state:
-            self.accept = "any"
-        elif settings and self.accept == "exact":
+        if settings and self.accept == "exact":
             self.accept = "equivalent"
         if not self._settings.must_repeat_results:
             self.findings.equivalences.extend(settings)

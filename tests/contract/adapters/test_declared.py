@@ -31,17 +31,17 @@ def test_several_ranks_resume_exactly(trainer, wrapper):
     trainer("loader", wrapper, ranks=2).is_exact(7, **DECLARED)
 
 
-def test_unregistered_data_lowers_the_level_and_says_what_to_do(trainer):
+def test_unregistered_data_is_rejected_and_told_what_to_do(trainer):
     trial = trainer("unregistered")
     trial.recorded(7, 9, **DECLARED)
-    level, reason = resumed_well(trial, 7, later=9, **DECLARED).level
-    assert level == "state" and "session.add_state" in reason
+    ((_, message, error),) = trial.resumed(7, later=9, **DECLARED).noted("failure")
+    assert error == "Incomplete" and "session.add_state" in message
 
 
 def test_a_wrong_batch_is_noticed_without_a_repeated_step(trainer):
     trial = trainer("unregistered")
     trial.recorded(7, **DECLARED)
-    level, reason = resumed_well(trial, 7, **DECLARED).level
+    level, reason = resumed_well(trial, 7, settings={"accept": "any"}, **DECLARED).level
     assert level == "state" and "the batch of step 8 differs" in reason
 
 

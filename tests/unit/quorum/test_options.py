@@ -22,13 +22,13 @@ def test_the_nodes_must_be_enough_for_the_policy() -> None:
         check_node_count(options(2, 6), Quorum(min_replicas=3))
 
 
-@pytest.mark.parametrize("resume", ["exact", "framework", "hop", "env", "fast_forward", "none"])
-def test_only_an_exact_resume_has_no_meaning(monkeypatch: pytest.MonkeyPatch, resume: str) -> None:
+@pytest.mark.parametrize("accept", ["equivalent", "exact", "any"])
+def test_only_an_exact_resume_has_no_meaning(monkeypatch: pytest.MonkeyPatch, accept: str) -> None:
     named: list[str] = []
     monkeypatch.setattr(assembly.log, "warning", lambda text, names: named.append(names))
-    policy = parse_policy(f"schema_version: 1\nmode: quorum\nworkers: {{resume: {resume}}}", source="test")
+    policy = parse_policy(f"schema_version: 1\nmode: quorum\nrecovery: {{accept: {accept}}}", source="test")
     assembly.warn_of_unused_settings(policy)
-    assert named == ["workers.resume"] * (resume == "exact")
+    assert named == ["recovery.accept"] * (accept == "exact")
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])

@@ -77,7 +77,10 @@ def test_progress_is_judged_only_when_the_whole_directory_is_read(files: str) ->
 
 @pytest.mark.parametrize("is_told", [False, True], ids=["recovery", "end of the job"])
 @pytest.mark.parametrize(("files", "step"), [("0@50/1 1@50/1", 50), ("", 100)])
-def test_a_suspect_state_is_taken_only_when_the_directory_has_no_other(files: str, step: int, is_told: bool) -> None:
+def test_a_suspect_state_is_only_saved_and_only_when_the_directory_has_no_other(
+    files: str, step: int, is_told: bool
+) -> None:
+    suspect = 100 if is_told else 0  # a recovery starts this young run again
     story = started(checkpointing=True, directory="/files")
     story.finds("a", "silent_corruption", None, "wrong", reaction="recover", trusted=(50, 1))
     clock = {"leaving": "tell"} if is_told else {}
@@ -85,5 +88,6 @@ def test_a_suspect_state_is_taken_only_when_the_directory_has_no_other(files: st
         story.told_to_end(node)
     story.holds("a", "0@100/1", unlisted="no answer yet").holds("b", "1@100/1", unlisted="no answer yet")
     assert story.waits(**clock).for_state
-    assert story.decides(files_overdue=True, **clock).plan.recovery_step == 100
-    assert story.holds("a", "0@100/1", files=files).holds("b", "1@100/1").commits(**clock).recovery_step == step
+    assert story.decides(files_overdue=True, **clock).plan.recovery_step == suspect
+    plan = story.holds("a", "0@100/1", files=files).holds("b", "1@100/1").commits(**clock)
+    assert plan.recovery_step == (step if files else suspect)
