@@ -227,7 +227,7 @@ class ProgramWriter(VariableWriter):
 
     def _parameter_names(self) -> set[str]:
         modules = (obj for obj in self._setup_walk.objects if issubclass(type(obj), torch.nn.Module))
-        return {name for module in modules for name in module._parameters}
+        return {name for module in modules for name, _ in module._parameters.items()}  # a script module's is no dict
 
     @property
     def warmup_consumes_source(self) -> bool:
