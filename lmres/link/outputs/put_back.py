@@ -7,9 +7,10 @@ such changes alone:
 2. A *changed* file comes back only if an earlier setup has written it too. A text file that only the setup writes, such
    as a lock or a dump of the configuration, keeps its new contents.
 3. A file to which something was only appended has not changed, and neither has a database that has lost no rows.
+4. One of the program's own folders that was *moved* aside counts as deleted, and its files leave the new place.
 
 A file that the new process has open gets its earlier contents in place. If its writer cannot continue after them, they
-are kept beside it as ``NAME.before-restart-N``.
+are kept beside it as ``NAME.before-restart-N``. For a log of another process, see ``split_logs``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lmres.link.outputs import open_files, search
+from lmres.link.outputs import open_files, search, split_logs
 from lmres.link.outputs.record import OutputRecord, parents_of
 from lmres.link.outputs.stash import DATABASE_LOGS, MAX_COPY_BYTES, Entry, Stash, has_database_signature
 
@@ -137,12 +138,14 @@ class Restorer:
         missing, changed = self._compare(entries)
         if not missing and not changed:
             return
+        if not self._rules.has_live_writers and self._empty_moved_folders(entries):
+            missing, changed = self._compare(entries)
         is_cleared = self._cleared_test(entries, missing, changed)
         rules = self._rules
 
         def is_ours(entry: Entry) -> bool:
             folder = entry.path if stat.S_ISDIR(entry.mode) else entry.path.rpartition("/")[0]
-            is_own = entry.is_own and not rules.has_live_writers
+            is_own = (entry.is_own or entry.path in self._record.setup_files) and not rules.has_live_writers
             return is_own or entry.path in rules.deleted or is_cleared(folder)
 
         wanted = self._without_flags(list(filter(is_ours, missing)))
@@ -255,6 +258,35 @@ class Restorer:
 
     # -- putting back --------------------------------------------------------------------------------------------------
 
+    def _empty_moved_folders(self, entries: dict[str, Entry]) -> bool:
+        """Remove the stashed files from where the setup has moved their folders. Return whether it has moved any."""
+        folders = [entry for entry in entries.values() if stat.S_ISDIR(entry.mode)]
+        named = self._record.named
+        ours = (entry for entry in folders if entry.is_own or os.path.dirname(entry.path) in self._record.working_dirs)
+        displaced = [entry for entry in ours if not _has_same_inode(entry, entry.path)]
+        if not displaced:
+            return False
+        near = {os.path.dirname(entry.path) for entry in displaced} | named
+        near.update(entry.path for entry in folders if entry.modified_ns < self._record.began_s * 1e9)  # a backup
+        new_paths = search.find_moved(near, {(entry.inode, entry.modified_ns) for entry in displaced})
+        moves = {entry.path: new_paths[entry.inode] for entry in displaced if entry.inode in new_paths}
+
+        for entry in sorted(entries.values(), key=lambda entry: entry.path, reverse=True) if moves else ():
+            folder = next((each for each in (entry.path, *parents_of(entry.path)) if each in moves), None)
+            if folder is None or not _has_same_inode(entry, path := moves[folder] + entry.path[len(folder) :]):
+                continue
+            with contextlib.suppress(OSError):  # the folder also has files that the stash lacks, and they stay in it
+                if stat.S_ISDIR(entry.mode):
+                    os.rmdir(path)
+                elif entry.is_linked or entry.is_copied or stat.S_ISLNK(entry.mode):
+                    os.unlink(path)
+                    for suffix in search.DATABASE_SIDECARS if entry.is_database else ():
+                        Path(path + suffix).unlink(missing_ok=True)
+        for parent in filter(None, (entries.get(os.path.dirname(path)) for path in moves.values())):
+            with contextlib.suppress(OSError):  # it belongs to another user
+                _set_attributes(parent, parent.path)  # its time shows the next restart that it is a backup
+        return bool(moves)
+
     def _earlier(self, entry: Entry) -> str:
         """Return the file in the stash that has the earlier contents. Raises OSError if there is none."""
         link = self.stash.link_of(entry)
@@ -310,7 +342,10 @@ class Restorer:
         """Restore a path that exists, and that this process does not have open."""
         if entry.is_database and (is_open or entry.is_copied):
             _overwrite_database(self._earlier(entry), entry.path)
-        elif is_open:  # such as the log of a ``tee``
+        elif is_open and open_files.is_text(self._earlier(entry)):
+            self._outcome.kept_beside[entry.path] = split_logs.keep_lines(self._earlier(entry), entry.path)
+            return
+        elif is_open:
             self._keep_beside(entry)
             return
         else:
@@ -381,6 +416,12 @@ def _overwrite_database(source: str, path: str) -> None:
 
 def _is_untouched(entry: Entry, status: os.stat_result) -> bool:
     return (status.st_ino, status.st_size, status.st_mtime_ns) == (entry.inode, entry.size, entry.modified_ns)
+
+
+def _has_same_inode(entry: Entry, path: str) -> bool:
+    with contextlib.suppress(OSError):
+        return os.lstat(path).st_ino == entry.inode
+    return False
 
 
 def _set_attributes(entry: Entry, path: str) -> None:

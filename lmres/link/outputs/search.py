@@ -2,6 +2,9 @@
 
 A folder in which something was created since the loop began is searched completely if the program names it, or a folder
 above it. All other folders share a budget. The changed and the shallow ones come first.
+
+A folder that was *moved* during the run has a new change time and an old modification time. It may be the backup that
+the first setup has made of an earlier experiment, which a repeated setup would replace.
 """
 
 import contextlib
@@ -9,7 +12,7 @@ import itertools
 import os
 import stat
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from lmres.link.outputs.record import OutputRecord
@@ -29,10 +32,16 @@ class _Folder(NamedTuple):
     modified_s: float
     is_below_named: bool
     """Whether it is in a folder that the program names, other than a working directory."""
+    is_moved: bool
 
 
-def written_since(record: OutputRecord, since_s: float) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield this user's files, links and folders that were modified since a Unix time, a folder before its contents."""
+def written_since(
+    record: OutputRecord, since_s: float, *, includes_moved: bool = False
+) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield this user's files, links and folders that were modified since a Unix time, a folder before its contents.
+
+    With ``includes_moved``, also yield the folders that were moved since then, and their contents.
+    """
     excluded = record.excluded
     uid = os.geteuid()
     budgets = {True: BUDGET_ENTRIES, False: BUDGET_ENTRIES}  # by whether a folder is below a named one
@@ -40,23 +49,30 @@ def written_since(record: OutputRecord, since_s: float) -> Iterator[tuple[str, o
     changed: deque[_Folder] = deque()
     unchanged: deque[_Folder] = deque()
 
-    def is_written(status: os.stat_result) -> bool:
-        return status.st_mtime >= since_s and status.st_uid == uid
+    def was_moved(status: os.stat_result) -> bool:
+        return includes_moved and stat.S_ISDIR(status.st_mode) and status.st_mtime < since_s <= status.st_ctime
+
+    def is_written(status: os.stat_result, *, is_moved: bool) -> bool:
+        return (is_moved or status.st_mtime >= since_s) and status.st_uid == uid
 
     for path in sorted(record.named):
         with contextlib.suppress(OSError):  # the program has not created it yet
             status = os.lstat(path)
             if any(f"{path}/".startswith(f"{folder}/") for folder in excluded):
                 continue
-            if is_written(status) and _is_plain(status):
+            is_below_named = path not in record.working_dirs
+            is_moved = is_below_named and was_moved(status)
+            if is_written(status, is_moved=is_moved) and _is_plain(status):
                 yield path, status
             if stat.S_ISDIR(status.st_mode):
-                named.append(_Folder(path, status.st_mtime, is_below_named=path not in record.working_dirs))
+                named.append(_Folder(path, status.st_mtime, is_below_named, is_moved))
 
     while queue := named or changed or unchanged:
         folder = queue.popleft()
         is_active = folder.modified_s >= record.loop_began_s
-        limit = budgets[folder.is_below_named] if is_active else min(budgets[folder.is_below_named], ENTRIES_PER_FOLDER)
+        limit = budgets[folder.is_below_named]
+        if not (is_active or folder.is_moved):
+            limit = min(limit, ENTRIES_PER_FOLDER)
         if queue is named:
             limit = max(limit, ENTRIES_PER_FOLDER)
         is_complete = is_active and (queue is named or folder.is_below_named)
@@ -68,11 +84,12 @@ def written_since(record: OutputRecord, since_s: float) -> Iterator[tuple[str, o
                 budgets[folder.is_below_named] -= 1
             if path in record.named or path in excluded or not _is_plain(status):
                 continue
-            if is_written(status):
+            is_moved = folder.is_moved or was_moved(status)
+            if is_written(status, is_moved=is_moved):
                 yield path, status
             if stat.S_ISDIR(status.st_mode):
                 later = changed if status.st_mtime >= since_s else unchanged
-                later.append(_Folder(path, status.st_mtime, folder.is_below_named))
+                later.append(_Folder(path, status.st_mtime, folder.is_below_named, is_moved))
 
 
 def _is_plain(status: os.stat_result) -> bool:
@@ -89,6 +106,16 @@ def _entries(folder: str) -> Iterator[tuple[str, os.stat_result]]:
             except OSError:
                 continue
             yield entry.path, status
+
+
+def find_moved(folders: Iterable[str], wanted: Collection[tuple[int, int]]) -> dict[int, str]:
+    """Return the paths of the subfolders that have a wanted pair of inode and modification time, by inode."""
+    return {
+        status.st_ino: path
+        for folder in folders
+        for path, status in itertools.islice(_entries(folder), BUDGET_ENTRIES)
+        if stat.S_ISDIR(status.st_mode) and (status.st_ino, status.st_mtime_ns) in wanted
+    }
 
 
 def database_of(path: str) -> str:

@@ -22,6 +22,7 @@ import contextlib
 import errno
 import fcntl
 import functools
+import heapq
 import json
 import os
 import shutil
@@ -34,7 +35,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from lmres.link.outputs import search
+from lmres.link.outputs import open_files, search
 from lmres.link.outputs.record import OutputRecord, parents_of
 
 NAME_PREFIX = f"{search.OWN_PREFIX}stash-"
@@ -42,6 +43,7 @@ MAX_COPY_BYTES = 64 << 20
 MAX_SETUP_COPY_BYTES = 8 << 20
 """The limit for a file that the loop has not changed, which is often a cache."""
 MAX_TOTAL_COPY_BYTES = 256 << 20
+MAX_GUESSED_LOGS = 8
 LOCK_TIMEOUT_S = 120.0
 POLL_S = 0.01
 COPY_SUFFIX = ".copy"
@@ -158,6 +160,7 @@ class Stash:
         is_own = functools.cache(
             lambda folder: record.is_own(f"{folder}/_") or record.named_folder(folder) in with_files
         )
+        rewritten = record.setup_files.keys() or _guess_logs(found)
         for path, status in found.items():
             if path in entries or sidecars.get(path):
                 continue
@@ -171,7 +174,7 @@ class Stash:
                     entry = entry._replace(target=os.readlink(path))
                 elif stat.S_ISREG(entry.mode):
                     is_worth_copy = entry.size <= MAX_SETUP_COPY_BYTES or not entry.is_from_setup(record)
-                    needs_copy = path in record.setup_files and is_worth_copy
+                    needs_copy = path in rewritten and is_worth_copy
                     entry = self._keep_file(entry, needs_copy=needs_copy, has_log=path in databases)
                 entries[path] = entry
             if number % 256 == 0:
@@ -251,7 +254,7 @@ def keep(run: str, record: OutputRecord, on_progress: Callable[[], None] = lambd
 
     found: dict[str, dict[str, os.stat_result]] = {}
     named_folders: dict[str, str] = {}
-    for path, status in search.written_since(record, record.began_s):
+    for path, status in search.written_since(record, record.began_s, includes_moved=True):
         folder = path if path in record.named else path.rpartition("/")[0]
         if folder not in named_folders:
             named_folders[folder] = record.named_folder(folder)
@@ -291,6 +294,17 @@ def remove_released(run: str, record: OutputRecord) -> None:
     for place in _all_places(record):
         for folder in filter(_is_private, Path(place).glob(f"{_name(run)}.*")):
             shutil.rmtree(folder, ignore_errors=True)  # an agent on another host may be doing the same
+
+
+def _guess_logs(found: dict[str, os.stat_result]) -> set[str]:
+    """Return the newest text files. A wrapper may truncate one before a standby knows which files the setup writes."""
+    files = (path for path, status in found.items() if stat.S_ISREG(status.st_mode))
+    logs = set()
+    for path in heapq.nlargest(MAX_GUESSED_LOGS, files, key=lambda path: found[path].st_mtime_ns):
+        with contextlib.suppress(OSError):  # it is gone, or is not readable
+            if open_files.is_text(path):
+                logs.add(path)
+    return logs
 
 
 def _name(run: str) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from lmres.gemini.files.layout import run_folder
 from lmres.link.environment import CHECKPOINT_VARIABLE
-from lmres.link.outputs import record, stash
+from lmres.link.outputs import record, split_logs, stash
 from lmres.link.outputs.put_back import Outcome, Restorer, Rules
 from lmres.link.outputs.record import OutputRecord
 from lmres.link.settings import ResumeSettings
@@ -79,7 +79,13 @@ class OutputGuard:
         """Put back what a failed setup has destroyed, and remove the stashes. Call it once the workers are gone."""
         self._note_saves(workers)
         has_trained = bool(self._stepped_ranks)
-        self._work("put back the program's outputs", lambda: self._end(has_trained=has_trained), CLOSE_TIMEOUT_S)
+
+        def end() -> None:
+            self._end(has_trained=has_trained)
+            if (known := self._read_record()) is not None:
+                split_logs.join(known.setup_files)
+
+        self._work("put back the program's outputs", end, CLOSE_TIMEOUT_S)
 
     def _note_saves(self, workers: Iterable[WorkerProcess]) -> None:
         self._saved_paths = [path for worker in workers for path in list(worker.reported.saved_paths)]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.link.outputs import record, search, stash
+from lmres.link.outputs import record, search, split_logs, stash
 from lmres.link.outputs.put_back import RESCUE_DIR, Outcome, Restorer, Rules
 from lmres.link.outputs.record import OutputRecord
 
@@ -147,11 +147,30 @@ def test_an_open_log_continues_after_its_earlier_lines() -> None:
     assert files() == {"out/log": "header\n1\n2\n"}
 
 
-def test_a_log_that_another_process_writes_anew_is_kept_beside_it() -> None:
+def test_a_log_that_another_process_writes_anew_is_joined_once_that_has_ended() -> None:
     sh("mkdir out; echo 1 > out/log")
-    with contextlib.ExitStack() as stack, restart(setup_files="out/log"), open("out/log", "w") as log:
-        stack.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=log))
-    assert files() == {"out/log": "", "out/log.before-restart-1": "1\n"}
+    logs = [str(Path("out/log").resolve())]
+    for line in (b"2\n", b"3\n"):
+        with restart(setup_files="out/log"), open("out/log", "w") as log:
+            writer = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=log)
+        split_logs.join(logs)
+        writer.communicate(line, timeout=30)
+    split_logs.join(logs)
+    assert files() == {"out/log": "1\n2\n3\n"}
+
+
+@pytest.mark.parametrize("names", ["out", "out out.old"])
+@pytest.mark.parametrize(
+    "backup", ["rm -rf out.old; mv out out.old", "mv out out.old", "mv out.old out.older; mv out out.old", "mv out new"]
+)
+def test_a_setup_that_moves_its_folder_aside_again_leaves_the_first_backup(backup: str, names: str) -> None:
+    sh("mkdir -p out/a; echo earlier | tee out/log out/a/result; find out -exec touch -d @5 {} +; mv out out.old")
+    sh("mkdir -p out/b; echo loop | tee out/log out/b/1.pt; ln -s b/1.pt out/best")
+    before = files(), set(Path().rglob("*"))
+    for _ in range(2):
+        with restart(names, setup_files="out/log"):
+            sh(f"{backup}; mkdir out; echo setup > out/log")
+        assert (files(), set(Path().rglob("*"))) == before
 
 
 @pytest.mark.parametrize("journal", ["delete", "wal"])
