@@ -779,6 +779,9 @@ class Resumer(ResumeListener):
         stepped = state.restore_point.restore(
             frame, arguments, move_iterators=self._move_iterators, has_warmup=state.warmup_controller is not None
         )
+        if not attempt.is_snapshot_shared:
+            with attempt.best_effort("the uncommitted rows of a database"):
+                attempt.contents.restore_transactions(frame)
         duration_ms = (time.perf_counter() - start_s) * 1000
         self._reporter.report_restored(self._step, restored.source, restored.bytes, duration_ms)
 

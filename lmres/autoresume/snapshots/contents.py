@@ -81,6 +81,8 @@ PER_PROCESS_ENV_VARS = (
     "LM_RESILIENCY_GENERATION",
 )
 MAX_INPLACE_TENSOR_BYTES = 1 << 20
+TRANSACTIONS_KEY = "state of the database connections"
+"""Key in ``learned``: the result of ``transactions.capture``, if the program has a connection."""
 
 
 class ProgramContents(StateContents):
@@ -301,6 +303,7 @@ class ProgramContents(StateContents):
         self.forecast.update(walked, self.baseline.graph, [count.node for count in source_counts])
         self.unfinished_futures = self._unfinished_futures(walked)
         places.record_created_dirs(engine, self._expected_folders)
+        self._record_transactions(walked)
 
         graphs = find_graphs(walked)
         changes = self.structure.record_changes(
@@ -322,6 +325,21 @@ class ProgramContents(StateContents):
         )
         blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline, LIST_ORDERS: encode(self.list_orders)}
         return self.assemble(metadata, blobs, tensors=walked.tensors, device_rows=walked.parts)
+
+    def _record_transactions(self, walked: WalkResult) -> None:
+        self._engine.learned.pop(TRANSACTIONS_KEY, None)
+        if "sqlite3" in sys.modules:
+            from lmres.autoresume.program.outputs import transactions
+
+            if encoded := transactions.capture(walked.objects):
+                self._engine.learned[TRANSACTIONS_KEY] = encoded
+
+    def restore_transactions(self, frame: FrameType) -> None:
+        """Repeat what the program's database connections had not committed at the restored snapshot."""
+        if encoded := self._engine.learned.pop(TRANSACTIONS_KEY, None):
+            from lmres.autoresume.program.outputs import transactions
+
+            transactions.restore(encoded, self.walk(scopes(frame), []).objects)
 
     def name_variables(self, message: str, frame: FrameType) -> str:
         """Add the program's variable, or else the class, to each "model N" and "optimizer N" in an error message."""

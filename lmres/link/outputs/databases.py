@@ -40,23 +40,23 @@ def overwrite(source: str, path: str) -> None:
                 raise sqlite3.OperationalError(f"the database has been locked for {BUSY_TIMEOUT_S:g} s")
             _commit_transactions(path)
 
-    with _connect(source) as old, _connect(path) as new:
+    with connect(source) as old, connect(path) as new:
         old.backup(new, progress=check_time, sleep=0.01)
 
 
 @contextlib.contextmanager
-def _connect(path: str) -> Iterator[sqlite3.Connection]:
+def connect(path: str, timeout_s: float = 0.5) -> Iterator[sqlite3.Connection]:
     """Open an existing database. Its errors are raised as OSError."""
     try:
         uri = f"file:{quote(os.fsencode(path))}?mode=rw"
-        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=0.5)) as connection:
+        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=timeout_s)) as connection:
             yield connection
     except sqlite3.Error as error:
         raise OSError(f"SQLite reports: {error}") from error
 
 
 def _count_rows(path: str) -> dict[str, int]:
-    with _connect(path) as database:
+    with connect(path) as database:
         query = "select name from sqlite_master where type = 'table' and sql not like 'create virtual%'"
         names = [name.replace('"', '""') for (name,) in database.execute(query)]
         return {name: database.execute(f'select count(*) from "{name}"').fetchone()[0] for name in names}
