@@ -3,7 +3,8 @@
 Many programs name their output directory after the time or the next free number, and a new job may get a different
 ``--out``. New paths are found by comparing the old and the new setup: their strings, open files and working
 directories, and the environment variables that the program references. Before training continues, the loop's earlier
-output is brought to the new path, and earlier lines are prepended to logs.
+output is brought to the new path. It replaces what the new setup has written there, as it would under the old path,
+except that earlier lines are prepended to open logs.
 
 1. Only files written during training are copied. Nothing is copied into a directory that had files before the run, such
    as a different dataset.
@@ -17,6 +18,7 @@ output is brought to the new path, and earlier lines are prepended to logs.
 import contextlib
 import difflib
 import fcntl
+import functools
 import glob
 import itertools
 import linecache
@@ -28,6 +30,7 @@ import stat
 import sys
 import threading
 import uuid
+import zipfile
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -40,7 +43,9 @@ from lmres.autoresume.program import process
 from lmres.autoresume.program.outputs import linked_files, tensorboard
 from lmres.autoresume.variables.nodes import Graph, Kind
 from lmres.autoresume.variables.values import PATH_LABELS
+from lmres.link.outputs import open_files, search
 from lmres.link.outputs.open_files import is_text
+from lmres.link.outputs.stash import DATABASE_LOGS, has_database_signature
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
@@ -66,6 +71,7 @@ START_MARGIN_S = 600
 """Another rank may have started, and created the output folder, this much earlier."""
 TEMPORARY_PREFIX = ".lmres-"
 """The file name prefix of locks and incomplete copies."""
+_Copy = Callable[[Path, Path], None]
 
 
 def record_loop_start(engine: Memory) -> None:
@@ -341,14 +347,19 @@ def _substitute_in_names(folders: Collection[Path], old: str, new: str) -> Itera
 
 def _copy_missing(engine: Memory, old: Path, new: Path, *, may_link: bool) -> int:
     """Copy the output that ``new`` lacks, unless another rank does so. Return the number of files copied."""
-    if not any(_plan_copies(engine, old, new)):
-        return 0
+    plan = functools.partial(_plan_copies, engine, old, new, is_same_output=may_link)
+    operations = list(plan())
+    held = [operation for operation in operations if operation[0] is _fill_held_file]
+    for copy, source, target in held:
+        copy(source, target)
+    if len(held) == len(operations):
+        return len(held)
 
     target_dir = new if old.is_dir() else new.parent
     with _copy_lock(old, target_dir) as should_copy:
         if not should_copy:
-            return 0
-        operations = list(_plan_copies(engine, old, new))
+            return len(held)
+        operations = [operation for operation in plan() if operation[0] is not _fill_held_file]
         for copy, source, target in operations:
             is_checkpoint = copy is copy_file and old.is_dir() and _is_numbered_binary(source, old)
             if not (may_link and is_checkpoint and linked_files.try_link(source, target)):
@@ -356,16 +367,20 @@ def _copy_missing(engine: Memory, old: Path, new: Path, *, may_link: bool) -> in
 
     if old.is_dir():
         _copy_folder(old, new)
-    return sum(1 for copy, _, _ in operations if copy is not _copy_folder)
+    return len(held) + sum(1 for copy, _, _ in operations if copy is not _copy_folder)
 
 
-def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
+def _plan_copies(engine: Memory, old: Path, new: Path, *, is_same_output: bool) -> Iterator[tuple[_Copy, Path, Path]]:
     """Yield the operations that bring the output in ``old`` to ``new``, as (function, source, target)."""
     loop_start_s = engine.learned.get(LOOP_START_KEY, 0)
     is_input = new.is_dir() and any(
         entry.is_file() and entry.lstat().st_ctime < loop_start_s for entry in new.iterdir()
     )
+    is_fresh = not is_input and (is_same_output or old.is_dir())
+    writers = functools.cache(open_files.open_for_writing)
     for source in _walk(old):
+        if search.database_of(str(source)):  # it is copied with its database
+            continue
         relative_path = source.relative_to(old)
         source_stat = source.lstat()
         target = new / relative_path
@@ -373,17 +388,101 @@ def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callabl
         is_numbered = re.search(r"\d", str(relative_path)) and "tfevents" not in source.name
         if not os.path.lexists(target):
             is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOG_SUFFIXES
-            if source_stat.st_mtime < loop_start_s or is_lost or is_input or source.name.endswith("lock"):
+            parts = _with_logs(source)
+            is_older = all(part.lstat().st_mtime < loop_start_s for part in parts)
+            if is_older or is_lost or is_input or source.name.endswith("lock"):
                 continue
             if is_folder:
                 yield _copy_folder, source, target
+            elif len(parts) > 1:
+                yield _copy_database, source, target
             else:
                 yield copy_file, source, target
-        elif stat.S_ISREG(source_stat.st_mode) and target.is_file() and is_loop_output(engine, source):
+        elif not is_folder:
             _, restart_s = engine.lost_times[-1]
-            is_from_setup = target.stat().st_mtime >= restart_s
-            if is_from_setup and _common_prefix_bytes(source, target) < source_stat.st_size and is_text(source):
-                yield _prepend_lines, source, target
+            if target.lstat().st_mtime < restart_s:  # the new setup has not written it
+                continue
+            copy = _choose_replacement(engine, source, target, writers, is_fresh=is_fresh, is_same=is_same_output)
+            if copy is not None:
+                yield copy, source, target
+
+
+def _choose_replacement(
+    engine: Memory,
+    source: Path,
+    target: Path,
+    writers: Callable[[str], Collection[str]],
+    *,
+    is_fresh: bool,
+    is_same: bool,
+) -> _Copy | None:
+    """Return how a file that the new setup has written gets the loop's contents, or None if it stays as it is.
+
+    Args:
+        engine: Provides the times of earlier training.
+        source: The file under the old path.
+        target: The file under the new path.
+        writers: Returns the files that are open for writing in the processes that match a pattern.
+        is_fresh: Whether the new path has nothing from before the setup, which would be lost.
+        is_same: Whether the new path continues the same output.
+    """
+    is_from_loop = any(is_loop_output(engine, part) for part in _with_logs(source))
+    if source.is_symlink() or target.is_symlink():
+        return copy_file if is_fresh and is_from_loop else None
+    if not target.is_file():
+        return None
+
+    resolved = str(target.resolve())
+    is_open = resolved in writers("[0-9]*")
+    if is_text(source):
+        if not is_from_loop:
+            return None
+        if is_fresh and not is_open:
+            return _overwrite
+        return _prepend_lines if _common_prefix_bytes(source, target) < source.stat().st_size else None
+
+    if not is_fresh:
+        return None
+    # The times of databases and of mapped files do not show every write.
+    if has_database_signature(str(source)) and (is_from_loop or is_same):
+        return _fill_held_file if resolved in writers("self") else None if is_open else _copy_database
+    if is_open:
+        is_mapped = f" {resolved}\n" in Path("/proc/self/maps").read_text(errors="replace")
+        fits = is_mapped and source.stat().st_size == target.stat().st_size
+        return _fill_held_file if fits and (is_from_loop or is_same) else None
+    sees_all_writers = os.environ.get("LOCAL_WORLD_SIZE") == os.environ.get("WORLD_SIZE")
+    return copy_file if is_from_loop and (sees_all_writers or zipfile.is_zipfile(target)) else None
+
+
+def _with_logs(path: Path) -> list[Path]:
+    """Return a path, and the files that hold part of its contents if it is a database."""
+    return [path, *(log for suffix in DATABASE_LOGS if (log := Path(f"{path}{suffix}")).exists())]
+
+
+def _fill_held_file(old: Path, new: Path) -> None:
+    """Give its contents to a database or a mapped file that this rank has open. No other rank can do that."""
+    if has_database_signature(str(old)):
+        _copy_database(old, new)
+    else:
+        _overwrite(old, new)
+
+
+def _copy_database(old: Path, new: Path) -> None:
+    from lmres.link.outputs import databases
+
+    modified_ns = max(part.stat().st_mtime_ns for part in _with_logs(old))
+    if not new.exists():
+        new.parent.mkdir(parents=True, exist_ok=True)
+        new.touch()
+    databases.overwrite(str(old), str(new))
+    for path in (old, new):  # reading the old one may have merged its log into it
+        os.utime(path, ns=(modified_ns, modified_ns))
+
+
+def _overwrite(old: Path, new: Path) -> None:
+    """Replace a file's contents in place, because a rank on another host may have it open."""
+    open_files.overwrite(str(old), str(new), keeps_contents=False)
+    shutil.copystat(old, new)
 
 
 def _is_numbered_binary(path: Path, folder: Path) -> bool:
@@ -483,6 +582,8 @@ def _prepend_lines(old: Path, new: Path) -> None:
         new_file.write(new_lines)
         new_file.seek(0)
         new_file.writelines(_read_chunks(old))
+    status = old.stat()
+    os.utime(new, ns=(status.st_atime_ns, status.st_mtime_ns))  # it still counts as the loop's after a further restart
 
 
 def _read_chunks(path: Path) -> Iterator[bytes]:
