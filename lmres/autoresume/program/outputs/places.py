@@ -445,7 +445,9 @@ def _choose_replacement(
         return None
     # The times of databases and of mapped files do not show every write.
     if has_database_signature(str(source)) and (is_from_loop or is_same):
-        return _fill_held_file if resolved in writers("self") else None if is_open else _copy_database
+        if resolved in writers("self"):
+            return _fill_held_file
+        return None if is_open else _copy_database
     if is_open:
         is_mapped = f" {resolved}\n" in Path("/proc/self/maps").read_text(errors="replace")
         fits = is_mapped and source.stat().st_size == target.stat().st_size

@@ -120,7 +120,8 @@ def _connections(objects: Iterable[Any]) -> Iterator[tuple[str, sqlite3.Connecti
 @contextlib.contextmanager
 def _plain_text(connection: sqlite3.Connection) -> Iterator[None]:
     """Suspend the program's conversion of text. SQLite's errors are raised as OSError."""
-    factory, connection.text_factory = connection.text_factory, str
+    factory = connection.text_factory
+    connection.text_factory = str
     try:
         yield
     except sqlite3.Error as error:
