@@ -78,6 +78,7 @@ FEATURES = {
         */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
         */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables
         */adapters/verification */adapters/compatibility */adapters/untraced_setup */adapters/unfinished_saves
+        */adapters/transactions
         */adapters/saved_state */adapters/large_state
         */adapters/scheduler_settings */adapters/leftovers */adapters/new_host */adapters/declared */fallback
         generated/*""",

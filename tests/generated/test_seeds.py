@@ -21,6 +21,15 @@ def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
     assert any(not text.startswith("step 0 ") for text in result.resumes if text.startswith("step ")), result
 
 
+@pytest.mark.parametrize("folder", ["numbered", "backup", "wrapper_tee"])
+def test_the_outputs_end_like_those_of_a_run_without_lmres(tmp_path, folder):
+    outputs = "sqlite+sqlite_wal+memory_map+best_link+updated_json+small_file_in_place+logging"
+    choices = {"folder": folder, "outputs": outputs, "fault": "two_kills", "point": "step", "interval": "3"}
+    program = draw(130, choices | {"ranks": "1", "checkpoint": "none"})
+    result = Runner().run(program, tmp_path)
+    assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
+
+
 def test_a_complete_checkpoint_continues_exactly_without_lmres(tmp_path):
     """Otherwise a return to the program's own checkpoint would be blamed for a difference."""
     runner = Runner()

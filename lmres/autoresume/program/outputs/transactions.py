@@ -275,7 +275,8 @@ def _read_changes(
     old_tables = _Table.all(committed) if committed else {}
     state.created = {name: sql for name, sql in _schema(connection).items() if name not in old_schema}
     for name, table in _Table.all(connection).items():
-        changes = state.tables[name] = _TableState(table.key_from_end())
+        changes = _TableState(table.key_from_end())
+        state.tables[name] = changes
         if name not in old_tables:
             changes.updated = list(table.rows_after(None).values())
             changes.is_whole = True
