@@ -290,7 +290,7 @@ class ResumeVerifier:
         may_differ = settings.is_update and not settings.must_repeat_results
         last_step = settings.careful_since if settings.reruns_numerical_fault else math.inf
         losses = self._hashes.read(process, "losses") if process else {}
-        bad_steps = [step for step, bits in losses.items() if not math.isfinite(step_hashes.decode_loss(bits))]
+        bad_steps = [step for step, bits in losses.items() if math.isnan(step_hashes.decode_loss(bits))]
         for bad_step in (*bad_steps, settings.failed_step):  # the batch of such a step may have been misread
             if bad_step > settings.resume_step:
                 last_step = min(last_step, bad_step - 1)

@@ -171,7 +171,7 @@ def test_other_batches_continue_only_if_the_source_is_random() -> None:
     assert Restarted((BATCH, WEIGHTS), after=worker, failures=1).run((OTHER + 1, OTHER)) == [("state", "none")]
 
 
-def test_a_step_whose_loss_was_not_finite_may_read_another_batch() -> None:
+def test_a_step_whose_loss_was_nan_may_read_another_batch() -> None:
     worker = Restarted()
     earlier = StepHashes(worker.memory)
     earlier.add("batches", STEP + 1, BATCH)
