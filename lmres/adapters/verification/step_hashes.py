@@ -231,6 +231,7 @@ class RetryHints:
     - ``hides``: What was hidden from the setup: ``leftovers``, ``checkpoints``, or nothing.
     - ``in_setup``: The attempt ended during the program's setup.
     - ``refused``: Identifies the last folder of this run that the setup looked up.
+    - ``series``: Identifies the numbered folders of which the setup has created a new one.
     - ``other_structure``: The warm-up iterations produced a different model structure.
     - ``other_data``: A repositioned data loader raised an error or returned a different batch.
     - ``new_host``: This host has replaced another one of the same name.

@@ -45,6 +45,10 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy, *, may_hide_check
     settings = attempt.settings
     is_same_run = continues_run(settings, engine.learned)
     record = SetupRecord(engine.learned.get(setup_paths.RECORD_KEY, "") if is_same_run else "")
+    hints = attempt.hashes.retry_hints
+    if record.text and (fact := hints.previous.get("series")):
+        record.add(f"{fact}\n")
+    attempt.contents.paths.on_series = lambda fact: hints.record(series=fact)
     _, began_s = engine.learned.get(places.RUN_START_KEY, (None, settings.job_began_s))
 
     def is_in_setup() -> bool:
@@ -61,7 +65,6 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy, *, may_hide_check
         CheckpointHider(functools.partial(places.is_loop_output, engine), is_in_setup, is_refused).install()
         _log_retry(settings, "without the checkpoints that the program saved")
     if is_same_run and not strategy.hides_checkpoints and (settings.has_set_up_failed or not record.text):
-        hints = attempt.hashes.retry_hints
         suspects = _SuspectFolders(began_s, lambda path: hints.record(refused=record.key(path)))
         path_calls.intercept(table.HIDDEN_OUTPUTS, suspects)
     attempt.contents.paths.start(record)

@@ -25,11 +25,11 @@ class Setup:
         self.record = None
         self.began_s = 0
 
-    def first(self, source, journal=None):
+    def first(self, source, journal=None, record=None):
         self._program.write_text(f"import _posixshmem, glob, os, pathlib, shutil, subprocess, sys\n{source}\n")
         engine = SimpleNamespace(learned={})
         recorder = SetupRecorder(engine)
-        recorder.start(SetupRecord(), journal)
+        recorder.start(record or SetupRecord(), journal)
         try:
             return runpy.run_path(str(self._program), run_name="train")
         finally:
@@ -84,6 +84,16 @@ def test_a_setup_that_fails_on_leftovers_passes_again(setup, source):
         setup.plain()
     setup.again()
     assert Path("out/step10/model.pt").read_text() == "weights"
+
+
+@pytest.mark.parametrize(
+    "number", ["len(glob.glob('runs/exp*'))", "next(n for n in range(9) if not os.path.exists(f'runs/exp{n}'))"]
+)
+def test_a_setup_that_numbers_its_folders_does_not_go_back_to_the_first(setup, number):
+    source = f"number = {number}\nos.makedirs(f'runs/exp{{number}}')"
+    setup.first(source)
+    assert setup.first(source, record=setup.record)["number"] == 1
+    assert setup.again()["number"] == 2
 
 
 def test_the_setup_sees_what_it_has_made_again(setup):

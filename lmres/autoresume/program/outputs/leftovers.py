@@ -9,7 +9,8 @@ checkpoint, a segment of shared memory. Each call gets the answer that the recor
 * A listing omits the names that it did not have before.
 
 A path stays visible if it cannot be a leftover: it is older than the run, another user owns it, another process has it
-open for writing, or this attempt has already rewritten it.
+open for writing, or this attempt has already rewritten it. If the setup is known to take a new numbered folder at each
+start, its earlier ones stay visible too. It would otherwise go back to the first, which is no longer the newest.
 """
 
 import errno
@@ -73,7 +74,7 @@ class LeftoverHider(path_calls.PathListener):
         return PROCEED
 
     def _is_missing(self, path: str, key: str) -> bool:
-        if key not in self._record.misses or path in self._recreated:
+        if key not in self._record.misses or path in self._recreated or self._record.is_in_series(path):
             return False
         limit = self._record.misses[key]
         if limit is not None and self._misses[key] >= limit:  # another rank or a subprocess has created it by now
@@ -95,7 +96,9 @@ class LeftoverHider(path_calls.PathListener):
         def is_shown(name: str | bytes) -> bool:
             text = os.fsdecode(name)
             path = f"{call.path}/{text}"
-            return digest(text) in first_names or path in self._recreated or not self._is_leftover(path, is_listed=True)
+            if digest(text) in first_names or path in self._recreated or self._record.is_in_series(path):
+                return True
+            return not self._is_leftover(path, is_listed=True)
 
         if call.function == "listdir":
             return list(filter(is_shown, call.run()))

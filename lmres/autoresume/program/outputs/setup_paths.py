@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import os
 import posix
+import re
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -32,6 +33,7 @@ MAX_LISTED_NAMES = 64
 MAX_WRITTEN_PATHS = 64
 _CACHING_PACKAGES = ("torch", "triton")
 _KERNEL_FOLDERS = ("/proc/", "/sys/")
+_DIGITS = re.compile(r"\d+")
 _scandir = posix.scandir
 
 
@@ -46,12 +48,14 @@ class SetupRecord:
         misses: How many lookups missed a path before the setup found it. None if the setup never did.
         created: The paths that the setup has created with a call that fails if they exist.
         listings: The digests of the names in the first listing of a folder.
+        series: The numbered folders of which a later setup has created a new one, by ``series_key``, and their parents.
     """
 
     def __init__(self, text: str = "") -> None:
         self.misses: dict[str, int | None] = {}
         self.created: set[str] = set()
         self.listings: dict[str, frozenset[str]] = {}
+        self.series: set[str] = set()
         self.text = ""
         self._start_folder = os.path.realpath("/proc/self/cwd") + "/"
         for line in text.splitlines(keepends=True):
@@ -61,6 +65,15 @@ class SetupRecord:
     def key(self, path: str) -> str:
         """Return the key of an absolute path. It does not depend on the folder in which a host starts the program."""
         return digest(f"{path}/".removeprefix(self._start_folder))
+
+    def series_key(self, path: str) -> str:
+        """Return a key that the names in a folder share if they differ only in their numbers."""
+        folder, _, name = path.rpartition("/")
+        return self.key(f"{folder}/{_DIGITS.sub('#', name)}")
+
+    def is_in_series(self, path: str) -> bool:
+        """Return whether each setup takes a new name at or directly below this path."""
+        return bool(self.series) and not self.series.isdisjoint((self.key(path), self.series_key(path)))
 
     def add(self, line: str) -> None:
         match line.split():
@@ -72,6 +85,8 @@ class SetupRecord:
                 self.created.add(key)
             case ["listed", key, *names]:
                 self.listings[key] = frozenset(names)
+            case ["series", *keys]:
+                self.series.update(keys)
         self.text += line
 
 
@@ -94,11 +109,14 @@ class SetupRecorder(path_calls.PathListener):
 
     Attributes:
         written: The absolute paths that the setup has tried to create or write, one for each folder and function.
+        on_series: Receives the fact that this setup has taken a new name, which its retry must know.
     """
 
     def __init__(self, engine: Memory) -> None:
         self.on_stop: list[Callable[[], None]] = []
         self.written: dict[tuple[str, str], str] = {}
+        self.on_series: Callable[[str], None] = lambda fact: None
+        self._is_repeated = False
         self._engine = engine
         self._record: SetupRecord | None = None
         self._journal: Path | None = None
@@ -110,6 +128,7 @@ class SetupRecorder(path_calls.PathListener):
         """Start recording. Call it after the other patches of file functions, so that it sees the program's view."""
         self._record = record
         self._journal = journal
+        self._is_repeated = bool(record.created)
         path_calls.intercept(table.SETUP_PATHS, self)
 
     def finish(self) -> None:
@@ -149,6 +168,12 @@ class SetupRecorder(path_calls.PathListener):
             self._append(record, f"found {key} {misses}")
         if call.access is Access.CREATE and key not in record.created:
             self._add(record, path, f"created {key}")
+            folder, _, name = path.rpartition("/")
+            is_next = self._is_repeated and call.function == "mkdir" and _DIGITS.search(name)
+            if is_next and path_calls.is_program_call(_CACHING_PACKAGES):
+                fact = f"series {record.series_key(path)} {record.key(folder)}"
+                if fact not in record.text and self._add(record, path, fact):
+                    self.on_series(fact)
         elif call.access is Access.LIST and key not in record.listings and self._has_room(record, path):
             with contextlib.suppress(OSError), _scandir(path) as entries:
                 names = [digest(entry.name) for entry in itertools.islice(entries, MAX_LISTED_NAMES + 1)]
