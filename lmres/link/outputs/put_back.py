@@ -148,7 +148,7 @@ class Restorer:
             is_own = (entry.is_own or entry.path in self._record.setup_files) and not rules.has_live_writers
             return is_own or entry.path in rules.deleted or is_cleared(folder)
 
-        wanted = self._without_flags(list(filter(is_ours, missing)))
+        wanted = self._without_flags(list(filter(is_ours, missing)), is_cleared)
         for index, entry in enumerate(wanted):
             try:
                 self._recreate(entry)
@@ -217,7 +217,7 @@ class Restorer:
 
         return is_cleared
 
-    def _without_flags(self, missing: list[Entry]) -> list[Entry]:
+    def _without_flags(self, missing: list[Entry], is_cleared: Callable[[str], bool]) -> list[Entry]:
         """Leave out the files that only signal something, if the setup is right to delete them."""
         rules = self._rules
 
@@ -225,7 +225,9 @@ class Restorer:
             if not stat.S_ISREG(entry.mode):
                 return False
             if rules.is_new_job and len(missing) == 1 and entry.size < MAX_FLAG_BYTES:
-                return True
+                folder = os.path.dirname(entry.path)
+                is_swept_up = entry.size and folder not in self._record.working_dirs and is_cleared(folder)
+                return rules.has_stopped_itself or not is_swept_up
             is_in_missing_folder = entry.path.rpartition("/")[0] in folders
             is_outdated = rules.has_stopped_itself or entry.is_from_setup(self._record)
             return not entry.size and not is_in_missing_folder and is_outdated

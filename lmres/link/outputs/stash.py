@@ -43,7 +43,7 @@ MAX_COPY_BYTES = 64 << 20
 MAX_SETUP_COPY_BYTES = 8 << 20
 """The limit for a file that the loop has not changed, which is often a cache."""
 MAX_TOTAL_COPY_BYTES = 256 << 20
-MAX_GUESSED_LOGS = 8
+MAX_GUESSED_LOGS = 128
 LOCK_TIMEOUT_S = 120.0
 POLL_S = 0.01
 COPY_SUFFIX = ".copy"
@@ -297,7 +297,7 @@ def remove_released(run: str, record: OutputRecord) -> None:
 
 
 def _guess_logs(found: dict[str, os.stat_result]) -> set[str]:
-    """Return the newest text files. A wrapper may truncate one before a standby knows which files the setup writes."""
+    """Return the text among the newest files. A wrapper may truncate it before a standby knows the setup's files."""
     files = (path for path, status in found.items() if stat.S_ISREG(status.st_mode))
     logs = set()
     for path in heapq.nlargest(MAX_GUESSED_LOGS, files, key=lambda path: found[path].st_mtime_ns):

@@ -110,6 +110,22 @@ def test_a_flag_that_has_stopped_the_earlier_job_stays_deleted(is_new_job: bool)
     assert Path("out/STOP").exists() != is_new_job
 
 
+def test_the_only_file_of_a_cleared_folder_is_no_flag() -> None:
+    sh("mkdir out; echo 1 > out/score")
+    with restart(rules=Rules(is_new_job=True)):
+        sh("rm -r out; mkdir out")
+    assert files() == {"out/score": "1\n"}
+
+
+def test_a_standby_gets_back_a_log_that_it_did_not_know_the_wrapper_truncates() -> None:
+    sh("mkdir out; echo lines > out/log; for i in $(seq 20); do echo > out/$i; done")
+    stashes = stash.keep("run", make_record(""))
+    sh(": > out/log")
+    for each in stashes:
+        Restorer(each, make_record("out", setup_files="out/log"), ALONE, Outcome()).restore_all("1")
+    assert files()["out/log"] == "lines\n"
+
+
 def test_without_hard_links_the_files_are_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EPERM, "Operation not permitted")
