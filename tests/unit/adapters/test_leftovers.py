@@ -12,6 +12,7 @@ import pytest
 
 from lmres.adapters.interpose import patches, table
 from lmres.autoresume.program.outputs import setup_paths
+from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
 from lmres.autoresume.program.outputs.leftovers import LeftoverHider
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.system.linux import mtime_barrier
@@ -94,6 +95,18 @@ def test_a_setup_that_numbers_its_folders_does_not_go_back_to_the_first(setup, n
     setup.first(source)
     assert setup.first(source, record=setup.record)["number"] == 1
     assert setup.again()["number"] == 2
+
+
+def test_a_setup_without_its_checkpoints_can_create_the_link_to_the_best_one(setup):
+    setup.first("if os.path.lexists('best.pt'): os.remove('best.pt')\nos.symlink('initial.pt', 'best.pt')")
+    Path("best.pt").unlink()
+    Path("best.pt").symlink_to("trained.pt")
+    CheckpointHider(lambda path: path.name == "best.pt", lambda: True).install()
+    try:
+        setup.plain()
+    finally:
+        patches.remove(table.HIDDEN_OUTPUTS)
+    assert Path("best.pt").readlink() == Path("trained.pt")
 
 
 def test_the_setup_sees_what_it_has_made_again(setup):

@@ -15,7 +15,7 @@ from lmres.autoresume.program.outputs import path_calls
 from lmres.autoresume.program.outputs.path_calls import PROCEED, PathCall
 
 _CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
-_AFFECTED_FUNCTIONS = ("stat", "lstat", "listdir", "scandir", "mkdir")
+_AFFECTED_FUNCTIONS = ("stat", "lstat", "listdir", "scandir", "mkdir", "link", "symlink")
 
 
 class CheckpointHider(path_calls.PathListener):
@@ -51,6 +51,8 @@ class CheckpointHider(path_calls.PathListener):
         if call.function == "scandir":
             with call.run() as entries:
                 return ScandirResult([each for each in entries if not self._is_hidden(path / os.fsdecode(each.name))])
+        if call.function in ("link", "symlink"):  # the setup has found the name free, and the loop's link stays
+            return None if self._is_hidden(path) else PROCEED
         if call.function == "mkdir":
             if self._is_hidden(path) or (self._is_hidden(path.parent) and path.is_dir()):
                 self._visible_dirs.update((path, *path.parents))
