@@ -136,6 +136,10 @@ def calling_statements(frame: FrameType) -> list[tuple[FrameType, Statement]]:
     return calls
 
 
+class UnsoughtLoop(str):
+    """A reason against seeking that leaves the loop's position in its frame, where a restore can still write it."""
+
+
 def _analyze_stack(innermost: FrameType) -> StackInfo:
     """Find the running loops on a stack, and any construct that prevents seeking to them."""
     depths: dict[int, int] = {}
@@ -165,7 +169,7 @@ def _analyze_stack(innermost: FrameType) -> StackInfo:
         if problem := _find_seek_problem(frame, call_stack[index + 1 :]):
             problems.append((len(loops), problem))
 
-    for num_enclosing_loops, problem in problems:
+    for num_enclosing_loops, problem in sorted(problems, key=lambda entry: isinstance(entry[1], UnsoughtLoop)):
         if num_enclosing_loops < len(loops) or not loops:
             return StackInfo(loops, problem, setup_loops)
     return StackInfo(loops, "", setup_loops)
@@ -186,10 +190,10 @@ def _find_seek_problem(frame: FrameType, callees: Sequence[FrameType]) -> str:
         return _IN_COMPREHENSION
     if not function.has_source:
         if flow.is_in_loop(frame.f_lasti):
-            return f"{name} has no source code available ({code.co_filename})"
+            return UnsoughtLoop(f"{name} has no source code available ({code.co_filename})")
         return ""
     if any(loop.head_offset < 0 for loop in function.active_loops(frame)):
-        return f"the body of the loop in {name} is not on a separate line, or its source file changed"
+        return UnsoughtLoop(f"the body of the loop in {name} is not on a separate line, or its source file changed")
     if is_user_file(code.co_filename) and any(callee.f_code is code for callee in callees) and not code.co_freevars:
         return f"{name} calls itself recursively"
 

@@ -20,6 +20,7 @@ from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
+from lmres.autoresume.program.call_path import UnsoughtLoop
 from lmres.autoresume.program.loaders.mover import LoaderRestorer
 from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume import loop_position, resizing, restore
@@ -166,7 +167,7 @@ class RestorePoint:
             self._require_loop_position(frame, has_variables=self._has_variables and bool(written))
         for restore_rng in rng_restorers:
             restore_rng()
-        self._record_findings(skipped_seek=arguments is not None and move_iterators)
+        self._record_findings(frame, skipped_seek=arguments is not None and move_iterators)
 
         return stepped_optimizer_numbers(writer.stepped_optimizers, targets, engine.objects)
 
@@ -203,6 +204,14 @@ class RestorePoint:
                 f"the position in the loop {running[-1]} could not be restored, so the program would train its"
                 f" {captured.step} steps again on the restored weights"
             )
+
+    def _has_written_position(self, frame: FrameType) -> bool:
+        """Return whether a loop that cannot be sought has got its captured position with the variables."""
+        attempt = self._attempt
+        is_in_frames = isinstance(attempt.engine.loops.inspect_stack(frame).problem, UnsoughtLoop)
+        if not (is_in_frames and self._has_variables and attempt.captured.has_graph):
+            return False
+        return loop_position.has_same_iterators(attempt.captured.graph, attempt.contents.walk(scopes(frame)).graph)
 
     def _check_structure(self, frame: FrameType, *, has_warmup: bool) -> None:
         """Record a fault for each difference from the captured model structure, and resume tracking its changes."""
@@ -250,7 +259,7 @@ class RestorePoint:
         elif changed_settings or (attempt.settings.is_new_job and self.writer.has_new_settings):
             self._schedules.apply(changed_settings, hyperparameters.EpochChange(1, self.writer.mover.length_ratio))
 
-    def _record_findings(self, *, skipped_seek: bool) -> None:
+    def _record_findings(self, frame: FrameType, *, skipped_seek: bool) -> None:
         """Record the remaining reasons why the resume may not be exact, and log the blocked side effects."""
         attempt = self._attempt
         notes = attempt.captured.metadata
@@ -262,13 +271,13 @@ class RestorePoint:
             if findings.differences and attempt.verifier.accept != "any":  # the old number of ranks loses nothing
                 raise ReshardRefused(f"{change}, and {join_findings(findings.differences)}")
             findings.equivalences.insert(0, f"{change}, so the global batch and the data order may differ")
-        if skipped_seek and notes.unsought:
+        if skipped_seek and notes.unsought and not self._has_written_position(frame):
             findings.differences.append(notes.unsought)
         elif skipped_seek:  # the loops have got their positions back
-            findings.unverified.append(LOOP_NOT_FOUND)
+            findings.unverified.append(notes.unsought or LOOP_NOT_FOUND)
         findings.unverified += incompatibilities(attempt.engine.objects.roots, "exactness", "position")
         if attempt.engine.refusal_reason:
-            findings.differences.append(attempt.engine.refusal_reason)
+            findings.unverified.append(attempt.engine.refusal_reason)
 
         if attempt.contents.has_edited_source(notes.set_up):
             environment_changes.append("source")

@@ -10,6 +10,7 @@ from lmres.adapters.snapshots.writer import Assumption
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments, StepListener
 from lmres.adapters.verification.step_hashes import StepHashes
+from lmres.autoresume.program.call_path import UnsoughtLoop
 from lmres.autoresume.program.engine import ITERATION_START_KEY, ProgramEngine
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.snapshots.background import BackgroundWork
@@ -96,7 +97,8 @@ class ProgramSource(SnapshotSource):
         return f"the position in the training loop cannot be restored: {problem}" if problem else ""
 
     def inexact_reason(self) -> str:
-        return self._seek_problem() or self._contents.forecast.reason
+        is_restorable = isinstance(self._engine.loops.problem, UnsoughtLoop)
+        return ("" if is_restorable else self._seek_problem()) or self._contents.forecast.reason
 
     def defer_reason(self, frame: FrameType) -> str:
         return self._handlers.defer_reason(frame) or self.background.defer_reason()

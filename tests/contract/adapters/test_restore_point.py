@@ -8,7 +8,6 @@ import pytest
 from tests.contract.resume_kit import PROGRAMS, Start
 
 UNSOUGHT = [
-    ("no_source", "has no source"),
     ("map", "steps run inside map()"),
     ("recursion", "recurse calls itself"),
     ("opaque", "seen (a HASH)"),
@@ -16,17 +15,27 @@ UNSOUGHT = [
 
 
 @pytest.mark.parametrize(("kind", "says"), UNSOUGHT)
-def test_it_is_named_at_the_first_capture_and_continues_all_the_same(program: Start, kind: str, says: str) -> None:
+def test_it_is_named_at_the_first_capture_and_continues_only_if_accepted(program: Start, kind: str, says: str) -> None:
     trial = program("unsought.py", kind)
     recorded = trial.recorded(5)
     told = recorded.noted("unsought")
     assert len(told) == 1 + (kind == "recursion"), "the first step shows only that there is no loop"
     assert says in told[-1][1]
     assert recorded.notes[0].index(told[0]) < recorded.notes[0].index(recorded.noted("captured")[0])
-    resumed = trial.resumed(5)
+    ((_, message, error),) = trial.live("resume", "default", step=5, images=trial.images).noted("failure")
+    assert error == "Incomplete" and says in message
+    resumed = trial.resumed(5, settings={"accept": "any"})
     level, reason = resumed.level
     assert level == "state" and says in reason
     assert resumed.last_words == recorded.last_words
+
+
+@pytest.mark.parametrize("kind", ["no_source", "for_without_source"])
+def test_a_loop_without_source_gets_its_position_with_the_variables(program: Start, kind: str) -> None:
+    trial = program("unsought.py", kind)
+    recorded = trial.recorded(5)
+    assert not recorded.noted("unsought")
+    assert trial.resumed(5).last_words == recorded.last_words
 
 
 def test_a_plain_loop_is_not_named(program: Start) -> None:

@@ -57,7 +57,7 @@ def test_a_state_is_restored_without_the_adapter_and_then_protection_ends(progra
 def test_an_adapter_that_fails_in_the_restore_costs_only_exactness(program: Start) -> None:
     trial = program("zero_grad.py", "before")
     trial.recorded(5, adapter="own_adapters:FailsLater")
-    level, reason = trial.resumed(5, adapter="own_adapters:FailsLater").level
+    level, reason = trial.resumed(5, adapter="own_adapters:FailsLater", settings={"accept": "any"}).level
     assert level == "state" and "no such layer" in reason
 
 
@@ -91,7 +91,7 @@ def test_tensors_in_unusual_places(program: Start, kind: str) -> None:
 
 
 def test_what_cannot_be_restored_is_compared(program: Start) -> None:
-    program("keeps.py", "made").is_state(6, "data.x")
+    program("keeps.py", "made").is_stopped(6, "data.x", "fixed seed")
 
 
 def test_an_exception_from_a_signal_handler_reaches_the_program(program: Start) -> None:

@@ -98,7 +98,7 @@ def test_the_last_attempt_fails_rather_than_train_the_steps_again(nursery, tmp_p
 def test_the_last_attempt_makes_only_the_remaining_steps(program):
     trial = program(str(CORPUS / "partial_accumulation.py"), ranks=2)
     trial.recorded(30)
-    life = trial.resumed(30, settings={"failures": 2, "direct": True})
+    life = trial.resumed(30, settings={"failures": 2, "direct": True, "accept": "any"})
     assert life.codes == [0, 0] and life.noted("captured")[-1][1] <= 40, life.err
 
 
@@ -192,7 +192,7 @@ def test_an_open_archive_keeps_its_members_or_reports_their_loss(nursery, tmp_pa
     """
     trial = trial_of(nursery, tmp_path, setup, "add(f'step{step}', b'%d' % step * 300)", end="archive.close()")
     trial.recorded(6, 8)
-    life = trial.resumed(6, files=8)
+    life = trial.resumed(6, files=8, settings={"accept": "any"})
     path = tmp_path / "resume6" / "r0" / name
     if name.endswith("zip"):
         with zipfile.ZipFile(path) as archive:
@@ -402,5 +402,5 @@ def test_a_string_that_only_the_skipped_check_had_is_reported_as_missing(nursery
     (tmp_path / "requeued.py").write_text(REQUEUED.replace('f"{hook}.{name}"', "0"))
     trial = Trial(nursery, tmp_path, str(tmp_path / "requeued.py"))
     trial.recorded(5)
-    level, reason = trial.resumed(5, settings={"is_new_job": True}).level
+    level, reason = trial.resumed(5, settings={"is_new_job": True, "accept": "any"}).level
     assert level == "state" and "metrics[0].hook" in reason

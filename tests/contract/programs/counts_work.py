@@ -14,7 +14,10 @@ class Counting(TorchDispatchMode):
         return function(*args, **(kwargs or {}))
 
 
-LEDGER = os.open(os.environ["LEDGER"], os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+LEDGER = os.open(
+    os.environ["LEDGER"] if os.environ.get("LMRES_GENERATION") == "2" else os.devnull,
+    os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
+)
 
 
 def main():

@@ -1,7 +1,7 @@
 """Batches are padded to their longest sample, so their shapes differ between steps and between ranks.
 
 The first argument selects the wrapper. ``--evaluate``: rank 0 evaluates alone. ``--fails``: a forward without gradients
-fails. Each forward adds a byte to the file ``FORWARDS``, in C, where lmres cannot leave it out.
+fails. After a restart, each forward adds a byte to the file ``FORWARDS``, in C, where lmres cannot leave it out.
 """
 
 import ctypes
@@ -22,7 +22,10 @@ kind = sys.argv[1]
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 path = os.environ["FORWARDS"] + str(rank) if "FORWARDS" in os.environ else os.devnull
-os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), COUNTER)
+os.dup2(
+    os.open(path if os.environ.get("LMRES_GENERATION") == "2" else os.devnull, os.O_WRONLY | os.O_CREAT | os.O_TRUNC),
+    COUNTER,
+)
 
 
 class Named(dict):

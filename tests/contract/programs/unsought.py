@@ -35,6 +35,9 @@ def recurse():
 if kind == "no_source":
     exec("def rounds():\n    while step < 10:\n        train()")
     globals()["rounds"]()
+elif kind == "for_without_source":
+    exec("def rounds():\n    for _ in range(10):\n        train()")
+    globals()["rounds"]()
 elif kind == "map":
     any(map(train, range(10)))
 elif kind == "recursion":
