@@ -111,6 +111,7 @@ class OutputKeeper(StepListener):
             has_live_writers=settings.is_of_replica,
             deleted=self.deleted,
             is_new_job=settings.is_new_job,
+            snapshot_s=max((snapshot_s for snapshot_s, _ in self._engine.lost_times), default=0.0),
             is_same_setup=not (settings.is_new_job or settings.is_update or settings.follows_rejected_update),
         )
         self._restorers = [Restorer(each, self._record, rules, self._outcome, self._mark_progress) for each in stashes]

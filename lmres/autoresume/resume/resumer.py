@@ -569,7 +569,8 @@ class Resumer(ResumeListener):
                 state.warmup_controller = controller
 
     def _restore_open_files(self) -> None:
-        has_stopped_itself = self._settings.is_new_job and bool(self._attempt.captured.call_path.exit)
+        has_left_loop = self._settings.is_new_job and bool(self._attempt.captured.call_path.exit)
+        has_stopped_itself = has_left_loop and self._attempt.stop.cause != "clock"  # no file was the cause then
         stateful_files.restore_open_files(self._outputs, has_stopped_itself=has_stopped_itself)
 
     def _copy_previous_outputs(self, writer: VariableWriter, changes: SetupChanges) -> None:

@@ -43,7 +43,8 @@ class Rules:
     Attributes:
         has_live_writers: Whether other replicas have kept training, so that no path counts as the program's own.
         deleted: The paths that the setup is known to have deleted.
-        is_new_job: Whether a small file that alone is missing is a flag of the earlier job, and stays deleted.
+        is_new_job: Whether a small file that alone is missing may be a flag of the earlier job, and stays deleted.
+        snapshot_s: The Unix time of the snapshot. A file that the loop has trained beside is no such flag.
         is_same_setup: Whether the setup is meant to compute what the earlier one did.
         has_stopped_itself: Whether an empty file may have made the earlier job leave its loop, and stays deleted.
         starts_anew: Returns whether the writer that has opened a path cannot continue after the contents of the second
@@ -53,6 +54,7 @@ class Rules:
     has_live_writers: bool = False
     deleted: Collection[str] = ()
     is_new_job: bool = False
+    snapshot_s: float = 0.0
     is_same_setup: bool = False
     has_stopped_itself: bool = False
     starts_anew: Callable[[str, str], bool] = lambda path, old: (
@@ -148,7 +150,7 @@ class Restorer:
             is_own = (entry.is_own or entry.path in self._record.setup_files) and not rules.has_live_writers
             return is_own or entry.path in rules.deleted or is_cleared(folder)
 
-        wanted = self._without_flags(list(filter(is_ours, missing)), is_cleared)
+        wanted = self._without_flags(list(filter(is_ours, missing)))
         for index, entry in enumerate(wanted):
             try:
                 self._recreate(entry)
@@ -217,7 +219,7 @@ class Restorer:
 
         return is_cleared
 
-    def _without_flags(self, missing: list[Entry], is_cleared: Callable[[str], bool]) -> list[Entry]:
+    def _without_flags(self, missing: list[Entry]) -> list[Entry]:
         """Leave out the files that only signal something, if the setup is right to delete them."""
         rules = self._rules
 
@@ -225,9 +227,7 @@ class Restorer:
             if not stat.S_ISREG(entry.mode):
                 return False
             if rules.is_new_job and len(missing) == 1 and entry.size < MAX_FLAG_BYTES:
-                folder = os.path.dirname(entry.path)
-                is_swept_up = entry.size and folder not in self._record.working_dirs and is_cleared(folder)
-                return rules.has_stopped_itself or not is_swept_up
+                return rules.has_stopped_itself or entry.modified_ns > rules.snapshot_s * 1e9
             is_in_missing_folder = entry.path.rpartition("/")[0] in folders
             is_outdated = rules.has_stopped_itself or entry.is_from_setup(self._record)
             return not entry.size and not is_in_missing_folder and is_outdated

@@ -6,6 +6,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -110,9 +111,9 @@ def test_a_flag_that_has_stopped_the_earlier_job_stays_deleted(is_new_job: bool)
     assert Path("out/STOP").exists() != is_new_job
 
 
-def test_the_only_file_of_a_cleared_folder_is_no_flag() -> None:
+def test_a_small_file_from_before_the_snapshot_is_no_flag() -> None:
     sh("mkdir out; echo 1 > out/score")
-    with restart(rules=Rules(is_new_job=True)):
+    with restart(rules=Rules(is_new_job=True, snapshot_s=time.time() + 1)):
         sh("rm -r out; mkdir out")
     assert files() == {"out/score": "1\n"}
 

@@ -89,7 +89,7 @@ class _Tolerance:
             if error.errno not in (errno.EEXIST, errno.ENOTEMPTY) or len(args) <= path_index:
                 raise
             path = _absolute(args[path_index])
-            if path in self._recreated_paths or not self._is_from_lost_step(path):
+            if path in self._recreated_paths or not self._is_from_lost_step(path, is_target=path_index > 0):
                 raise
 
             self._recreated_paths.add(path)
@@ -137,8 +137,12 @@ class _Tolerance:
                 return any(modified_s > snapshot_s for snapshot_s, _ in self._engine.lost_times)
         return False
 
-    def _is_from_lost_step(self, path: Path) -> bool:
-        return self._engine.is_lost(str(path)) and all(self._engine.is_lost(str(entry)) for entry in path.rglob("*"))
+    def _is_from_lost_step(self, path: Path, *, is_target: bool) -> bool:
+        entries = [path, *path.rglob("*")]
+        files = [entry for entry in entries if not entry.is_dir()]
+        if is_target and files:  # putting its files back has changed the time of a folder
+            entries = files
+        return all(self._engine.is_lost(str(entry)) for entry in entries)
 
     def _was_renamed_in_lost_step(self, target: Path) -> bool:
         # The time of the rename itself is gone, because the link in the stash has changed it.
