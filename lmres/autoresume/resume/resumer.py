@@ -157,6 +157,8 @@ class Resumer(ResumeListener):
         self._step = restored.step
         self._on_restored = on_restored
         self._on_failure = fail
+        self._has_loaded_last_save = False
+        """Whether the setup has loaded this job's checkpoint of the snapshot's step, which may leave its loop empty."""
         self._move_iterators = settings.resume != "env"
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
         self._undoes_load = False
@@ -406,7 +408,7 @@ class Resumer(ResumeListener):
         with self._fail_on_error():
             state = self._seeking
             was_loop_empty = state.writer is not None and not state.writer.written and not state.warmup_steps
-            if was_loop_empty and self._undoes_load:
+            if was_loop_empty and (self._undoes_load or self._has_loaded_last_save):
                 self._give_up_undoing()
             if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
                 if self._engine.end_listener is not None:
@@ -602,6 +604,10 @@ class Resumer(ResumeListener):
         settings = self._settings
         is_newer = step > self._step
         is_chosen = attempt.must_use_snapshot or not self._move_iterators or attempt.resharding is not None
+        if step == self._step and not (is_chosen or settings.is_new_job):
+            self._has_loaded_last_save = True
+            is_first_try = not (settings.failures or self._strategy.hides_checkpoints)
+            self._may_hide_checkpoint = ranks.is_primary() and is_first_try and not changes.old_setup.has_loaded
         if is_chosen or settings.failures >= LAST_ATTEMPT or not (is_newer or step == 1):
             return False
 
