@@ -80,6 +80,7 @@ PARTS = {
     "no detection": "detection: {enabled: false}\n",
     "no capture": "checkpoint: {enabled: false}\n",
     "no pinning": "workers: {code: disk}\n",
+    "two calls": "",
     "declared": "workers: {resume: declared}\n",
     "quorum": "mode: quorum\n",
     "no policy": None,
@@ -166,6 +167,8 @@ def measure(name: str, part: str, *, starts: int, blocks: int, warm_s: float, to
     """Start both runs ``starts`` times. Equal processes differ by some percent, depending on where their memory is."""
     script, env = PROGRAMS.get(name) or gpt(int(name))
     more = PARTS[part]
+    if part in ("two calls", "declared"):
+        env = {**env, "TRIAL_DECLARES": "1"}
     policy = None if more is None else f"schema_version: 1\nobserve: {{log_level: debug}}\n{more}"
     pairs = []
     shown = []

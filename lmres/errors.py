@@ -65,6 +65,10 @@ class ConfigError(LmresError):
     exit_code = ExitCode.BAD_CONFIGURATION
 
 
+class CallError(ConfigError):
+    """The program omits or misuses ``Session.restore`` or ``Session.end_step``. End the run; fix the program."""
+
+
 class InternalError(LmresError):
     """A bug in lmres terminated a worker. The training program is not at fault; please report the traceback."""
 

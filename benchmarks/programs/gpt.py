@@ -4,6 +4,7 @@
 ``lmres/drill/program.py``.
 """
 
+import importlib
 import math
 import os
 import time
@@ -66,7 +67,8 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     data = torch.randint(VOCABULARY, (1 << 18,))
     torch.manual_seed(dist.get_rank())
-    step = 0
+    session = importlib.import_module("lmres").session() if os.environ.get("TRIAL_DECLARES") else None
+    step = session.restore() if session else 0
     while True:
         starts = torch.randint(len(data) - LENGTH - 1, (batch,))
         x = torch.stack([data[i : i + LENGTH] for i in starts])
@@ -79,6 +81,8 @@ def main() -> None:
         optimizer.step()
         optimizer.zero_grad(set_to_none=True)
         step += 1
+        if session:
+            session.end_step(step)
         print("step", step, os.getpid(), time.time(), flush=True)
         if step % 10 == 0 and not math.isfinite(loss.item()):
             raise SystemExit("the loss is not finite")

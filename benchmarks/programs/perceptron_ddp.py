@@ -29,10 +29,15 @@ def main() -> None:
         model.load_state_dict(weights)
         optimizer.load_state_dict(moments)
     replicated = DistributedDataParallel(model)
+    session = importlib.import_module("lmres").session() if os.environ.get("TRIAL_DECLARES") else None
+    if session:
+        done = session.restore(done)
     for step in range(done + 1, 1 << 30):
         data.loss(replicated).backward()
         optimizer.step()
         optimizer.zero_grad()
+        if session:
+            session.end_step(step)
         print("step", step, os.getpid(), time.time(), flush=True)
         if checkpoint and step % int(os.environ["TRIAL_SAVE_EVERY"]) == 0 and dist.get_rank() == 0:
             torch.save((step, model.state_dict(), optimizer.state_dict()), f"{checkpoint}.new")

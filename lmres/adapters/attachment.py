@@ -5,7 +5,8 @@ import atexit
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
+from types import FrameType
+from typing import Protocol, TypeVar
 
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.detectors.detector import DetectorContext
@@ -38,7 +39,7 @@ from lmres.adapters.steps.listeners import StepListener
 from lmres.adapters.steps.patches import ForwardPatch, patch_steps
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
-from lmres.errors import ResumeError, VaultError
+from lmres.errors import CallError, ResumeError, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
@@ -46,7 +47,7 @@ from lmres.link.settings import ResumeSettings
 INTERNAL_CALL_TIMEOUT_S = 30.0
 """The base limit on how long one internal call may block the program. Like a pause, it is extended for large states."""
 _Engine = TypeVar("_Engine", bound=StepEngine)
-Failure = ResumeError | VaultError
+Failure = ResumeError | VaultError | CallError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,13 +95,23 @@ class _AdapterView(ReleasedCheckpointer):
         self._verifier.record_difference(reason)
 
 
+class ProgramCalls(Protocol):
+    """Carries out the calls of ``Session`` that concern the training state. See ``declared.calls.DeclaredCalls``."""
+
+    def before_add_state(self) -> None: ...
+    def restore(self, own_step: int, frame: FrameType) -> int: ...
+    def end_step(self, step: int, frame: FrameType) -> None: ...
+    def checkpoint(self) -> None: ...
+
+
 class Attachment(abc.ABC):
     """The components that protect this worker. Each mode of resuming has a subclass.
 
-    A subclass takes only the context. It creates the engine and the contents, and calls ``_protect`` at the end.
+    A subclass takes only the context. It creates the engine and the contents, and calls ``protect`` at the end.
     """
 
     checkpointer: Checkpointer
+    calls: ProgramCalls
 
     def __init__(self, context: WorkerContext, engine: StepEngine, contents: StateContents) -> None:
         settings = context.settings
@@ -138,7 +149,7 @@ class Attachment(abc.ABC):
         reason = f"the program's replicas can differ by design: {reason}"
         self.context.reporter.report_comparison_status(reason, armed=False)
 
-    def _protect(self, source: SnapshotSource, *listeners: StepListener) -> None:
+    def protect(self, source: SnapshotSource, *listeners: StepListener) -> None:
         """Begin to take snapshots of ``source``. The further listeners run after it, and before the checkpointer."""
         engine = self.engine
         guard = self.guard
@@ -165,7 +176,7 @@ class Attachment(abc.ABC):
         self.checkpointer = Checkpointer(engine, guard, reporter, schedule, source, collection, writer, self.verifier)
         hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier, writer)
 
-        if settings.steps_made:
+        if settings.steps_made and not engine.has_declared_steps:
             engine.listeners.add(self.start_step)
         engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, reporter, schedule))
         engine.listeners.add(NumericsReadings(engine, guard, self.numerics.monitor), self.numerics)
@@ -215,10 +226,9 @@ class Attachment(abc.ABC):
         if self.resumer is not None:
             self.resumer.on_explicit_start()
 
-    def on_state_added(self, name: str) -> None:
-        """Handle the registration of an object with ``Session.add_state``."""
-        if self.engine.resumer is not None:
-            self.engine.resumer.on_state_added(name)
+    def stop_following(self) -> RestoredSnapshot | None:
+        """Stop finding the program's steps, because it declares them. Return a snapshot that awaits its restore."""
+        return None
 
     # -- the end of the process ----------------------------------------------------------------------------------------
 

@@ -6,8 +6,11 @@
 
 from __future__ import annotations
 
+import operator
 import os
-from typing import Any, ClassVar
+import sys
+from collections.abc import Sequence
+from typing import Any, ClassVar, SupportsIndex
 
 from lmres.adapters.runtime import agent_link
 
@@ -23,15 +26,18 @@ class Session:
 
     @property
     def step(self) -> int:
-        """The number of optimizer steps completed since the beginning of the run."""
+        """The number of steps completed since the beginning of the run: of optimizers, or as ``end_step`` says."""
+        attachment = self._inner.attachment
+        if attachment is not None and attachment.engine.has_declared_steps and attachment.engine.phase == "live":
+            return int(attachment.engine.ended_step)
         return self._inner.step
 
     @property
     def resume_step(self) -> int:
         """The step from which this generation of workers resumed, or 0 on a fresh start.
 
-        Under ``workers.resume: declared`` the program must start its loop at this step. Otherwise it may, or lmres
-        advances the loop to it.
+        A program that calls ``restore`` starts its loop at the step which that method returns. Any other program may
+        start at this one, or lmres advances the loop to it.
         """
         return int(os.environ.get("LMRES_RESUME_STEP", "0"))
 
@@ -71,28 +77,75 @@ class Session:
         """Report progress during long work without optimizer steps, so that the work is not mistaken for a hang."""
         self._inner.mark_progress()
 
-    def add_state(self, name: str, obj: object) -> None:
+    def add_state(self, name: str, obj: object, *, fields: Sequence[str] | None = None) -> None:
         """Capture and restore ``obj`` together with the training state.
 
-        Call this before the first training forward pass. It has no effect if the worker is not protected. Under
-        ``workers.resume: declared`` it restores the object at once, so call it before you iterate over a loader.
+        Call this before ``restore``, or else before the first training forward pass. It has no effect if the worker is
+        not protected.
 
         Args:
             name: The name to store the object under. It must be the same in every run of the program.
-            obj: A tensor, a random generator, or an object with ``state_dict`` and ``load_state_dict``.
+            obj: A tensor or array, a random generator, a data loader, an object with ``state_dict`` and
+                ``load_state_dict``, or a dict, list or object of plain values and tensors. It is restored in place.
+            fields: Store only these attributes or keys of ``obj``, as plain values.
 
         Raises:
             ValueError: If ``obj`` is anything else, or the name is already used for a different object.
         """
-        attachment = self._inner.attachment
-        if register_state({} if attachment is None else attachment.contents.added_states, name, obj) and attachment:
-            attachment.on_state_added(name)
+        from lmres.adapters.declared.states import register  # this module must not import torch
 
-    def checkpoint(self) -> None:
-        """Capture the state before the next step. Call this in the same step on all ranks."""
         attachment = self._inner.attachment
         if attachment is not None:
-            attachment.checkpointer.capture_soon()
+            attachment.calls.before_add_state()
+        register({} if attachment is None else attachment.contents.added_states, name, obj, fields)
+
+    def restore(self, step: int = 0) -> int:
+        """Restore the newest snapshot now, and return the step from which the training loop must continue.
+
+        This restores the models, optimizers, schedulers, gradient scalers, global random generators and registered
+        objects. Call it once on all ranks, directly before the loop. The program must then call ``end_step``.
+
+        Args:
+            step: The step of the program's own checkpoint, if it has loaded one. If that is newer than the snapshot,
+                nothing is restored.
+
+        Returns:
+            The number of completed steps, which is the same on all ranks.
+
+        Raises:
+            TypeError: If ``step`` is no integer.
+            ValueError: If ``step`` is negative.
+        """
+        step = step_number("restore", step)
+        attachment = self._inner.attachment
+        if self._inner.replicas is not None:  # a replica heals like an unchanged program
+            return step
+        if attachment is not None:
+            return int(attachment.calls.restore(step, sys._getframe(1)))
+        from lmres.adapters.declared.steps import agree_on_own_step
+
+        return agree_on_own_step(step, has_snapshot=False)
+
+    def end_step(self, step: int) -> None:
+        """Declare that ``step`` steps are complete. Snapshots hold the state of such a call, and of no other moment.
+
+        Call this on all ranks, at a point from which the program could continue if ``restore`` returned ``step``.
+        Its arguments are checked like those of ``restore``.
+        """
+        if type(step) is not int or step < 0:
+            step = step_number("end_step", step)
+        attachment = self._inner.attachment
+        if attachment is not None and self._inner.replicas is None:
+            attachment.calls.end_step(step, sys._getframe(1))
+
+    def checkpoint(self) -> None:
+        """Capture the state before the next step. Call this in the same step on all ranks.
+
+        With ``end_step``, that is the state of the next call or, between two steps, of the previous one.
+        """
+        attachment = self._inner.attachment
+        if attachment is not None:
+            attachment.calls.checkpoint()
 
 
 def _quorum_session() -> Any:
@@ -100,24 +153,13 @@ def _quorum_session() -> Any:
     return worker_session.replicas if worker_session is not None else None
 
 
-def register_state(states: dict[str, object], name: str, obj: object) -> bool:
-    """Add an object to ``states`` for ``add_state``, and return whether it is new. Raises ValueError like that."""
-    from lmres.adapters.capture import rng  # this module must not import torch
-
-    is_generator = rng.is_generator(obj)
-    is_stateful = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
-    if not (hasattr(obj, "data_ptr") or is_generator or is_stateful):
-        raise ValueError(
-            f"add_state({name!r}): expected a tensor, a random generator, or an object with state_dict and"
-            f" load_state_dict, found a {type(obj).__name__}"
-        )
-    if name not in states:
-        states[name] = rng.GeneratorState(obj) if is_generator and not is_stateful else obj
-        return True
-    registered = states[name]
-    if (registered.generator if isinstance(registered, rng.GeneratorState) else registered) is not obj:
-        raise ValueError(f"add_state({name!r}): this name is already used for another object")
-    return False
+def step_number(method: str, step: SupportsIndex) -> int:
+    """Return the step that a method of ``Session`` was given, as an integer. Raises like ``restore``."""
+    if not hasattr(type(step), "__index__"):
+        raise TypeError(f"session.{method}: expected the number of completed steps, found {step!r:.80}")
+    if operator.index(step) < 0:
+        raise ValueError(f"session.{method}: expected the number of completed steps, found {step}")
+    return operator.index(step)
 
 
 def attached_session() -> Session | None:

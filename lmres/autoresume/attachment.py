@@ -7,7 +7,8 @@ from collections.abc import Sequence
 import torch
 
 from lmres.adapters.attachment import Attachment, WorkerContext
-from lmres.adapters.declared.resumer import DeclaredResumer, read_snapshot
+from lmres.adapters.declared.calls import DeclaredCalls
+from lmres.adapters.declared.metadata import DeclaredReader
 from lmres.adapters.steps.guard import Activity
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
@@ -31,11 +32,11 @@ class ProgramAttachment(Attachment):
 
     engine: ProgramEngine
     contents: ProgramContents
+    calls: DeclaredCalls
 
     def __init__(self, context: WorkerContext) -> None:
         settings = context.settings
         engine = context.create_engine(ProgramEngine)
-        engine.allow_capture_at_forward(settings.resume == "env")
         tensorboard.install(engine)
         ExperimentTrackers(engine)
         contents = ProgramContents(engine, LoaderTracker(engine))
@@ -50,7 +51,7 @@ class ProgramAttachment(Attachment):
         handlers = SignalChangeTracker(engine, contents, self.signals)
         self._source = ProgramSource(engine, self.guard, contents, self.hashes, handlers)
         self.user_checkpoints.register_save_hook(self._source.background.on_save)
-        self._protect(self._source, DataSourceCounting(engine, self.guard, contents))
+        self.protect(self._source, DataSourceCounting(engine, self.guard, contents))
         self.user_checkpoints.on_saved_contents = self._on_saved_contents
         if not settings.is_of_replica:
             engine.watch_other_forwards(self._on_other_forward)
@@ -60,14 +61,14 @@ class ProgramAttachment(Attachment):
             engine, self.checkpointer, self.numerics, contents, context.reporter, self.signals, handlers
         )
         engine.set_end_listener(self.training_end)
+        self.calls = DeclaredCalls(self)
 
     def resume(self, restored: RestoredSnapshot, settings: ResumeSettings | None = None) -> None:
         """Prepare to restore a snapshot, with the context's settings unless others are given."""
         self.contents.paths.stop()
-        captured = read_snapshot(self.context, restored)
+        captured = DeclaredReader(restored, self.context.reporter.mark_progress, self.context.on_failure)
         if captured.is_declared:  # it has no variables and no position in the loop
-            self.resumer = DeclaredResumer(self, captured)
-            self.engine.set_resumer(self.resumer)
+            self.calls.expect(captured.restored)
             return
         self.resumer = Resumer(
             self.engine,
@@ -91,8 +92,24 @@ class ProgramAttachment(Attachment):
         super().install_adapters()
 
     def start_at_step(self) -> None:
-        self.engine.allow_capture_at_forward(True)
+        self.engine.capture_at_forwards()
         super().start_at_step()
+
+    def stop_following(self) -> RestoredSnapshot | None:
+        engine = self.engine
+        unrestored = None
+        if isinstance(self.resumer, Resumer):
+            unrestored = self.resumer.hand_over()
+        if engine.steps and engine.is_protected:  # these were steps of the setup
+            self.checkpointer.withdraw(range(1, engine.steps + 1))
+            self.checkpointer.flush()
+        self.contents.paths.stop()
+        self.contents.inputs.stop()
+        self.contents.passes.stop()
+        engine.listeners.clear()
+        self.user_checkpoints.clear_hooks()
+        self.user_checkpoints.read_scalars = set
+        return unrestored
 
     def _before_first_load(self) -> set[tuple[str, object]]:
         """Record the packages' globals, and return the names and values of the program's scalar variables."""
@@ -120,4 +137,4 @@ class ProgramAttachment(Attachment):
         self._source.alignment.on_call(module, arguments)
 
     def _end_training(self) -> bool:
-        return self.training_end.has_completed_loop
+        return self.calls.on_exit() if self.calls.is_active else self.training_end.has_completed_loop

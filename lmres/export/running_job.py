@@ -51,8 +51,7 @@ class RunningJob:
             raise NoSuchRun(f"{self.where} is over ({run_state(view).reason}); pass DIRECTORY to read its checkpoints")
         if not Checkpointing.from_policy(run_policy(view.config)).enabled:
             raise ConfigError(
-                f"{self.where} takes no snapshots: it has no policy, or its policy disables checkpoint.enabled "
-                "or workers.resume"
+                f"{self.where} takes no snapshots: it has no policy, or its policy disables checkpoint.enabled"
             )
 
         self._vaults = RunVaults.from_view(run, view)

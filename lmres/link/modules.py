@@ -101,8 +101,6 @@ class ImportOrderRecorder:
 
     def __init__(self, on_partial_list: Callable[[list[str]], None] | None = None) -> None:
         self.entries: dict[object, str] = {}
-        self.withholds_values = False
-        """Whether to report only that a variable has changed, so that the fork server cannot preset it."""
         self._on_partial_list = on_partial_list
         self._sent_entries = 0
         self._installed_prefixes: tuple[str, ...] = ()
@@ -203,7 +201,7 @@ class ImportOrderRecorder:
 
         is_secret = any(word in name.upper() + b"_" for word in _SECRET_MARKERS) or b"@" in value
         # A warm worker cannot tell which of its preloaded modules a cold start would import before this change.
-        if self._is_warm or self.withholds_values or is_secret or len(value) > _MAX_VALUE_BYTES:
+        if self._is_warm or is_secret or len(value) > _MAX_VALUE_BYTES:
             return entry
         return f"{entry}:{value.hex()}"
 

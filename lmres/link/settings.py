@@ -9,7 +9,7 @@ from typing import Literal
 
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 
-ResumeMode = Literal["auto", "env", "declared", "none"]
+ResumeMode = Literal["auto", "declared"]
 Acceptance = Literal["equivalent", "exact", "any"]
 
 USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
@@ -140,6 +140,12 @@ class ResumeSettings:
     def reruns_numerical_fault(self) -> bool:
         """Whether the worker will repeat steps in which a numerical fault may have begun."""
         return self.resume_step < self.careful_until
+
+    @property
+    def must_use_snapshot(self) -> bool:
+        """Whether the snapshot must be restored even if a user checkpoint of a later step exists."""
+        is_planned = self.is_rehearsal or self.is_update or self.repeats_rejected_steps
+        return is_planned or self.distrusts_log or self.reruns_numerical_fault
 
     def withholds(self, step: int) -> bool:
         """Return whether ``step`` is one of ``withheld_steps``."""

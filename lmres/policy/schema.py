@@ -148,12 +148,11 @@ class Workers(Section):
     disable: tuple[Intervention, ...] = setting(
         (), "Optional interventions to turn off, by their names in the table of patches."
     )
-    resume: Literal["auto", "framework", "hop", "env", "declared", "fast_forward", "none"] = setting(
+    resume: Literal["auto", "declared"] = setting(
         "auto",
-        "auto: seek to the saved position in the training loop; declared: the program starts its loop at"
-        " LMRES_RESUME_STEP and registers its data"
-        " loader, and lmres does not touch its variables (restart mode only); env: the program starts its loop there,"
-        " and its variables are restored as with auto; none: take no snapshots. The other values are aliases of auto.",
+        "auto: seek to the saved position in the training loop, unless the program calls session.restore and"
+        " session.end_step; declared: the program must make these calls, and the code that resumes unchanged programs"
+        " is never loaded (restart mode only).",
     )
 
 

@@ -101,9 +101,7 @@ def replica_env(
     policy = replace(policy, observe=replace(policy.observe, webhook=None))  # the webhook URL may be a secret
     settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
     env[REPLICA_VARIABLE] = f"{_ATTACH_FUNCTION} {msgspec.json.encode(settings).decode()}"
-    if policy.workers.resume != "env":  # only "env" exposes the stored step to the program
-        env.update(step_zero_env)
-    return env
+    return {**env, **step_zero_env}
 
 
 def replica_rdzv_conf(options: AgentOptions) -> str:

@@ -447,6 +447,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         report_cannot_seek=note("unsought"),
         report_comparison_status=lambda reason, armed: note("compared")(reason),
         report_loop_end=lambda step, is_stopped: note("stopped" if is_stopped else "loop_ended")(step),
+        report_program_start=lambda step, loaded: note("began")(step),
         report_user_save=lambda path: None,
         report_user_load=lambda path, written_s: None,
         requested_pause_step=lambda: 0,
@@ -491,7 +492,9 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         _watch(note("watch"))
 
     if os.environ.pop("KIT_SESSION", ""):
-        worker.current = lambda: SimpleNamespace(attachment=attachment, watch=None, mark_progress=lambda: None)
+        worker.current = lambda: SimpleNamespace(
+            attachment=attachment, watch=None, replicas=None, mark_progress=lambda: None
+        )
     return attachment
 
 

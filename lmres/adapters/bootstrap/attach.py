@@ -68,13 +68,6 @@ def attach(worker_fds: str | None) -> None:
     # The program may change its environment before it imports torch.
     agent_address, checkpoint_config, watch_config, replica_config = map(os.environ.get, _AGENT_VARIABLES)
 
-    if names.is_declared_mode(checkpoint_config):
-        from lmres.adapters.declared.step_reads import step_reads
-
-        step_reads.install()
-        if worker_session is not None:  # a warm start that presets a variable must patch ``__import__`` to check it
-            worker_session.import_order.withholds_values = True
-
     def on_torch_import(_torch: ModuleType) -> None:
         """Install lmres before ``import torch`` returns to the program, if this is the training process."""
         if os.getpid() != pid:

@@ -35,6 +35,7 @@ from lmres.adapters.capture.state import ItemMetadata, ShardSpec
 from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.adapters.capture.subclasses import primary_tensor
 from lmres.adapters.capture.tensors import REPLICATE, shard_spec_of
+from lmres.adapters.capture.values import decode
 from lmres.adapters.spi.registry import sharded_by
 from lmres.errors import CaptureError, ReshardRefused
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, donor_rank
@@ -79,6 +80,7 @@ class Resharding:
         # Verifying a digest reads a whole part. Separate readers limit that to the parts whose tensors are used.
         self._layout_reader = StoredStep(self._source)
         self._shard_reader = StoredStep(self._source)
+        self._assigned_ranks = range(rank, self.old_world_size, world_size)
         self._missing_in_donor: set[str] = set()
         self._item_metadata: dict[str, ItemMetadata] = donor.meta["items"] | donor.meta["changing_items"]
 
@@ -90,7 +92,7 @@ class Resharding:
         self._divisors = [divisor for divisor in range(1, self.old_world_size) if self.old_world_size % divisor == 0]
         self.loaded = donor
         with self._refuse_on_error():
-            self._check_layout(rank)
+            self._check_layout()
             self.loaded = self._add_missing_items(donor)
 
     # -- messages
@@ -140,15 +142,15 @@ class Resharding:
 
     # -- the old layout
 
-    def _check_layout(self, rank: int) -> None:
-        """Validate the old ranks that are assigned to the new rank ``rank``.
+    def _check_layout(self) -> None:
+        """Validate the old ranks that are assigned to this rank.
 
         Every new rank also checks the last old rank, which reveals most unsupported layouts.
 
         Raises:
             CaptureError: An old rank had different tensors than rank 0, or two ranks had different bytes for one box.
         """
-        assigned_ranks = range(rank, self.old_world_size, self.world_size)
+        assigned_ranks = self._assigned_ranks
         ranks_to_check = dict.fromkeys((self.old_world_size - 1, *assigned_ranks))
         differing_ranks = [old_rank for old_rank in ranks_to_check if not self._are_replicas(0, old_rank)]
         if not differing_ranks and not any("shard" in metadata for metadata in self._item_metadata.values()):
@@ -264,6 +266,23 @@ class Resharding:
         self._item_metadata = self._item_metadata | added_metadata
         meta |= {"extra_tensors": list(extra.items()), "changing_items": meta["changing_items"] | added_metadata}
         return replace(donor, meta=meta, tensors=tensors)
+
+    def differs_between_ranks(self, name: str) -> bool:
+        """Return whether an added state, apart from its shards, differs on the old ranks that this rank validates."""
+        reader = self._layout_reader
+
+        def describe(old_rank: int) -> object:
+            header = reader.header(old_rank)
+            items: list[str] = []
+            encoded = dict(header.meta["states"]).get(name)
+            decode(encoded, lambda item, _: items.append(item) or torch.empty(0))  # type: ignore[func-returns-value]
+            whole = (item for item in items if header.entries[item].spec is None)
+            return encoded, [reader.digest(old_rank, item, is_checked=False) for item in whole]
+
+        with self._refuse_on_error():
+            assigned_ranks = [old_rank for old_rank in self._assigned_ranks if old_rank]
+            expected = describe(0) if assigned_ranks else None
+            return any(describe(old_rank) != expected for old_rank in assigned_ranks)
 
     # -- the new layout
 

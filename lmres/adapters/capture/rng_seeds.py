@@ -25,7 +25,7 @@ RngStates: TypeAlias = dict[str, tuple[object, Callable[[], object]]]
 """Maps a generator's name to its state and to a function that restores that state."""
 
 
-def collect_states(named_generators: Mapping[str, Any]) -> RngStates:
+def collect_states(named_generators: Mapping[str, Any], *, with_numpy: bool = True) -> RngStates:
     """Return the states of the global RNGs and of ``named_generators``, which are keyed by variable path."""
     rng_states: RngStates = {}
 
@@ -38,7 +38,7 @@ def collect_states(named_generators: Mapping[str, Any]) -> RngStates:
         for index, generator in enumerate(torch.cuda.default_generators):
             add(f"{_CUDA_PREFIX}{index}", generator.get_state(), generator.set_state)
     numpy = sys.modules.get("numpy")
-    if numpy is not None:
+    if numpy is not None and with_numpy:
         add("numpy", numpy.random.get_state(), numpy.random.set_state)
 
     for path, generator in named_generators.items():
@@ -106,15 +106,17 @@ def _cuda_digests(digest_by_name: Mapping[str, str]) -> set[str]:
 
 
 def rank_local_restorers(
-    local_digests: Mapping[str, str], donor_digests: Mapping[str, str]
+    local_digests: Mapping[str, str],
+    donor_digests: Mapping[str, str],
+    named_generators: Mapping[str, Any] | None = None,
 ) -> list[Callable[[], object]]:
-    """Return functions that restore the current state of each global RNG that the donor seeded differently.
+    """Return functions that restore the current state of each RNG that the donor seeded differently.
 
     See ``has_same_seed`` for the digests.
     """
     return [
         restore
-        for name, (_, restore) in collect_states({}).items()
+        for name, (_, restore) in collect_states(named_generators or {}).items()
         if not has_same_seed(name, local_digests, donor_digests)
     ]
 

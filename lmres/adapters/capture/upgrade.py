@@ -19,7 +19,8 @@ format release     differences from the next row
 11     0.7.0       no training identity or code versions; no setup loops, late objects and hooks, or DDP hook states
 12     0.8.0       stores the strings of the setup instead of their digests (``variables.withheld``)
 13     0.9.0       no snapshots without variables (``adapters.declared``)
-14     0.10.0      no next batch, orders of lists, record of outputs or globals of packages; no large containers
+14     0.10.0      no next batch, orders of lists, record of outputs or globals of packages; no large containers;
+                   snapshots without variables are from the next forward pass (``declared.metadata``)
 15     0.11.0
 ====== =========== ===================================================================================================
 

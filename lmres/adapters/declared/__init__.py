@@ -1,1 +1,1 @@
-"""Resume a program that starts its loop at the resume step by itself (``workers.resume: declared``)."""
+"""Protect a program that calls ``Session.restore`` and ``Session.end_step``."""

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
+import msgspec
+import torch
+
+from lmres.adapters.capture import rng
 from lmres.adapters.snapshots.arrival import ArrivingState
 from lmres.adapters.snapshots.metadata import StateMetadata
 
-RngPoint = Literal["", "step", "fetch"]
-EARLY_RNG = "generators before the batch"
-"""The blob with the global RNG states from which the next batch was drawn."""
-EARLY_SUFFIX = " (before the batch)"
-"""Appended to the name of an added state, for its value before the next batch was fetched."""
+_EARLY_RNG = "generators before the batch"
+_EARLY_SUFFIX = " (before the batch)"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,14 +23,16 @@ class DeclaredMetadata(StateMetadata):
 
     is_declared: bool = False
     """Whether the snapshot was taken in this mode. It then has none of the program's variables."""
-    is_final: bool = False
-    """Whether the snapshot was taken at the end of the program, instead of at a forward pass."""
-    rng_point: RngPoint = ""
-    """When ``EARLY_RNG`` was read: after the optimizer step, or at a loader's fetch. Empty if it is not stored."""
+    unregistered: Sequence[str] = ()
+    """What the program's state is known to have beyond the snapshot (``audit``)."""
+    data: Mapping[str, str] = field(default_factory=dict)
+    """Digests of the setup's data (``setup_data``)."""
+    stored_at_exit: Sequence[str] = ()
+    """The registered objects that the program may have changed between ``end_step`` and the snapshot."""
 
 
 class DeclaredReader(ArrivingState):
-    """Reads a snapshot of any mode for a program that starts its loop at the resume step."""
+    """Reads a snapshot of any mode for ``Session.restore``."""
 
     @functools.cached_property
     def metadata(self) -> DeclaredMetadata:
@@ -43,20 +46,23 @@ class DeclaredReader(ArrivingState):
         except (TypeError, ValueError):
             return False
 
-    @property
-    def _call_path(self) -> tuple[object, object]:
-        """The running loops and the exit statement of a snapshot of an unchanged program. Both may be empty."""
-        running, _, *exit_statement = self.raw_metadata.get("route", ((), ()))
-        return running, any(exit_statement)
+    # Format 14 took its snapshots at the next forward pass, with a copy of what the fetch of the batch had advanced.
 
-    @property
-    def is_at_forward(self) -> bool:
-        """Whether the snapshot was taken at the forward pass of the next step, after its batch was fetched."""
-        running, _ = self._call_path
-        return not (self.metadata.is_final or running)
+    def select_states_before_batch(self) -> None:
+        """Replace each added state with its value before the next batch, if there is one. Needs the tensors."""
+        stored = dict(self.loaded.meta["states"])
+        states = [
+            (name, stored.get(name + _EARLY_SUFFIX, value))
+            for name, value in stored.items()
+            if not name.endswith(_EARLY_SUFFIX)
+        ]
+        self.loaded = replace(self.loaded, meta={**self.loaded.meta, "states": states})
 
-    @property
-    def is_final(self) -> bool:
-        """Whether the training had ended, so that the program's loop may be empty."""
-        _, has_exit = self._call_path
-        return self.metadata.is_final or bool(has_exit)
+    def restore_rng_before_batch(self) -> None:
+        """Set the global generators to their states before the next batch, if the snapshot has these."""
+        if _EARLY_RNG not in self.item_names:
+            return
+        on_host, on_device = msgspec.msgpack.decode(self.read_blob(_EARLY_RNG))
+        rng.set_rng(rng.unpack(on_host))
+        if on_device is not None and torch.cuda.is_initialized():
+            torch.cuda.set_rng_state(torch.frombuffer(bytearray(on_device), dtype=torch.uint8))

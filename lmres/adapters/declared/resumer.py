@@ -1,82 +1,39 @@
-"""Restore a snapshot into a program that starts its loop at the resume step by itself.
-
-========================================== =============================================================================
-when                                       what is restored
-========================================== =============================================================================
-before the program runs                    the global RNG states of the run's first start, so that the setup is the same
-in ``Session.add_state``                   that object; a data source as it was before the next batch (``batch_start``)
-before a model is evaluated or saved       the models
-at the first fetch of an added loader, or  the global RNG states before the next batch, if the program draws between a
-else at a read of the resume step          step and the next forward pass
-at the first training forward pass         everything, except for the iterable objects
-========================================== =============================================================================
-
-Nothing but the added states is restored before an optimizer exists. After the end of a training the loop may be empty,
-so the models are then also restored when an optimizer is created, and at a read of the resume step.
-"""
+"""Restore a snapshot of any mode in ``Session.restore``, unless the program's own checkpoint is newer."""
 
 import contextlib
 import functools
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
-from types import FrameType
 
-import torch
-
-from lmres.adapters.attachment import Attachment, WorkerContext
-from lmres.adapters.capture import restore, rng, rng_seeds, values
-from lmres.adapters.capture.layout import LoadedSnapshot
-from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.declared.batch_start import LoaderFetches, is_iterable, is_weights, write_global_rng
-from lmres.adapters.declared.metadata import EARLY_RNG, EARLY_SUFFIX, DeclaredReader
-from lmres.adapters.declared.next_batch import NEXT_BATCH, is_same_sample, sample_batch
-from lmres.adapters.declared.source import START_ADVICE, UNREAD_STEP, describe_setup
-from lmres.adapters.declared.step_reads import step_reads
+from lmres.adapters.attachment import Attachment
+from lmres.adapters.capture import rng, rng_seeds
+from lmres.adapters.declared import setup_data, steps
+from lmres.adapters.declared.audit import describe_unregistered
+from lmres.adapters.declared.loaders import LoaderState
+from lmres.adapters.declared.metadata import DeclaredReader
+from lmres.adapters.declared.states import named_generators, prepare_resize
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.snapshots import restoring
-from lmres.adapters.spi.registry import exposed_state, incompatibilities
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
+from lmres.adapters.spi.registry import incompatibilities
 from lmres.adapters.steps.engine import ResumeListener
-from lmres.adapters.steps.listeners import ForwardArguments, StepListener
-from lmres.adapters.steps.registry import REGISTRY_NAMES
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.first_batch import FirstBatch
 from lmres.adapters.verification.update_report import limit_lines, refuse_state_loss
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import ResumeError, StateError, StateMismatch, VaultError
-from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.messages import UpdatedSettings
 from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
-GENERATOR_SEEDS_KEY = "first states of the added generators"
-"""Key in ``learned`` for a digest of each added generator's state at its registration."""
 _ADD_STATE_ADVICE = "register the data loader, and other objects that the loop changes, with session.add_state"
 _STRATEGY = "restoring the declared state"
-_OBJECT_KINDS = (*REGISTRY_NAMES, "generators", "extra_tensors")
-
-
-def read_snapshot(context: WorkerContext, restored: RestoredSnapshot) -> DeclaredReader:
-    """Open a snapshot that may still be in transfer. Raises ``VaultError`` if it is lost or cannot be read."""
-    return DeclaredReader(restored, context.reporter.mark_progress, context.on_failure)
-
-
-class _OptimizerWatch(StepListener):
-    """Calls a function whenever the program has created an optimizer."""
-
-    def __init__(self, callback: Callable[[], None]) -> None:
-        self._callback = callback
-
-    def on_new_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        self._callback()
 
 
 class DeclaredResumer(ResumeListener):
-    """Restores a snapshot of any mode at the points in the table above. Create it before the program runs.
+    """Holds a snapshot until the program asks for it. The setup then draws the random numbers of the first start.
 
     Raises:
         StateError: If the snapshot cannot be read.
@@ -102,29 +59,10 @@ class DeclaredResumer(ResumeListener):
             )
         self._shares_snapshot = bool(self._resharding and self._resharding.shares_donor)
         """Whether another rank continues from the same snapshot, and so must not draw the same random numbers."""
-        self._has_restored_models = False
-        self._has_early_rng = False
-        self._kept_states: set[str] = set()
-        """The added states that the restore at the forward pass leaves as they are."""
-        self._fetches = LoaderFetches(attachment.contents.added_states)
-
         try:
             self._restore_metadata()
         except (KeyError, TypeError, ValueError) as error:
             raise StateError(f"the state of step {self._step} cannot be read: {error!r}") from error
-        step_reads.install()
-        step_reads.on_read = self._on_step_read
-        attachment.user_checkpoints.register_save_hook(lambda _: self._restore_models_early())
-        self._engine.listeners.add(_OptimizerWatch(self._on_new_optimizer))
-
-    @property
-    def _is_waiting(self) -> bool:
-        """Whether the restore is still to come, and the training thread is in the program's code."""
-        return self._engine.resumer is self and self._engine.outside()
-
-    @property
-    def _has_optimizers(self) -> bool:
-        return bool(self._engine.objects.optimizers) or not self._captured.loaded.meta["optimizers"]
 
     @contextlib.contextmanager
     def _fail_on_error(self) -> Iterator[None]:
@@ -156,157 +94,50 @@ class DeclaredResumer(ResumeListener):
             is_shared=self._shares_snapshot,
         )
 
-    # -- during the setup ----------------------------------------------------------------------------------------------
+    def restore(self, own_step: int, tracked_names: Collection[str], data: Mapping[str, str]) -> int:
+        """Start the training from the snapshot or from the user checkpoint, and return its step.
 
-    def on_state_added(self, name: str) -> None:
-        added = self._attachment.contents.added_states[name]
-        stored = dict(self._captured.loaded.meta["states"])
-        if name not in stored:
-            return  # the restore reports it
-        if self._shares_snapshot and isinstance(added, rng.GeneratorState):
-            first_digest = self._engine.learned.get(GENERATOR_SEEDS_KEY, {}).get(name)
-            if first_digest != generator_digest(added):  # each rank has a seed of its own
-                self._kept_states.add(name)
-                return
-        if is_iterable(added) or not self._captured.is_at_forward:
-            self._kept_states.add(name)
-        if is_iterable(added):
-            self._fetches.install()
-            self._fetches.listener = self._on_fetch
-
-        with self._fail_on_error(), rng.preserve_rng():
-            value = stored.get(name + EARLY_SUFFIX, stored[name])
-            items: dict[str, torch.Tensor] = {}
-            values.decode(value, lambda item, _: items.setdefault(item, torch.empty(0, device="cpu")))
-            loaded = self._with_generators(list(items), is_small=not is_weights(added), states=[(name, value)])
-            problems = self._findings.differences if name in self._kept_states else []  # otherwise it is tried again
-            restore.apply(TrainingState(states={name: added}), loaded, problems, self._resharding)
-
-    def _with_generators(self, items: list[str], *, is_small: bool, states: list[object]) -> LoadedSnapshot:
-        """Return the part of the snapshot that has only the global generators, and these added states with their items.
-
-        A small part can be read while the rest of the snapshot is still being fetched.
+        Args:
+            own_step: The step of the user checkpoint that this rank has loaded, or 0.
+            tracked_names: The names under which the program has registered optimizers, schedulers or scalers.
+            data: Digests of the setup's data.
         """
-        captured = self._captured
-        if not is_small or self._resharding is not None:
-            captured.await_tensors()
-        meta = captured.loaded.meta
-        items = [*items, meta["rng"]["cpu"], *(item for _, item in meta["rng"]["cuda"])]
-        selected = {**meta, **{kind: [] for kind in _OBJECT_KINDS}, "extra_states": [], "states": states}
-        return LoadedSnapshot(meta=selected, tensors=dict(zip(items, captured.small_tensors(items), strict=True)))
-
-    @contextlib.contextmanager
-    def _on_fetch(self, name: str) -> Iterator[None]:
-        self._fetches.listener = None
-        if self._is_waiting and self._captured.metadata.rng_point != "step":
-            self._restore_early_rng()
-        yield
-
-    def _on_step_read(self) -> None:
-        if not self._is_waiting or not self._has_optimizers:
-            return
-        if self._captured.is_final:
-            self._restore_models_early(again=True)
-        if self._captured.metadata.rng_point != "fetch" and not self._has_early_rng:
-            self._restore_early_rng()
-
-    def _restore_early_rng(self) -> None:
-        """Set the global generators to the states from which the next batch was drawn, or would have been."""
-        if self._shares_snapshot:
-            return
         with self._fail_on_error():
-            if self._captured.metadata.rng_point:
-                write_global_rng(self._captured.read_blob(EARLY_RNG))
-            elif not self._captured.is_at_forward:
-                restore.apply(TrainingState(), self._with_generators([], is_small=True, states=[]), [])
+            self._reporter.report_seeking()
+            self._captured.await_on_all_ranks()
+            step = steps.agree_on_own_step(own_step, has_snapshot=True)
+            if step > self._step and not self._settings.must_use_snapshot:
+                self._engine.learned[NO_REPEATED_STEPS_KEY] = True
+                self._attachment.verifier.report_user_checkpoint(step, self._step)
+                self._engine.start_training(step)
             else:
-                return
-        self._has_early_rng = True
+                self._findings.user_checkpoint_step = step
+                self._compare_data(data)
+                self._restore(tracked_names)
+        del self._captured, self._resharding  # release the snapshot's memory
+        return self._engine.steps
 
-    def _on_new_optimizer(self) -> None:
-        if self._is_waiting and self._captured.is_final:
-            self._restore_models_early(again=True)
-
-    def before_module(self, module: torch.nn.Module) -> None:
-        is_evaluation = not (torch.is_grad_enabled() and module.training)
-        if is_evaluation and not self._has_restored_models and next(module.parameters(), None) is not None:
-            self._restore_models_early()
-
-    def _restore_models_early(self, *, again: bool = False) -> None:
-        """Restore only the models. A mismatch is ignored, because the program may not have built them all yet."""
-        if not self._is_waiting or not self._has_optimizers or (self._has_restored_models and not again):
-            return
-        with self._fail_on_error(), rng.preserve_rng():
-            self._captured.await_tensors()
-            found = restoring.find_targets(self._captured, self._engine.objects, search_heap=True, may_unwrap=True)
-            meta = self._captured.loaded.meta
-            models = [model for model in found["roots"] if model is not MISSING]
-            selected = {**meta, **{kind: [] for kind in (*_OBJECT_KINDS, "states")}, "grads": {}}
-            selected["roots"] = meta["roots"]
-            if len(models) == len(meta["roots"]):
-                with exposed_state(models), contextlib.suppress(restore.Misfit):
-                    loaded = replace(self._captured.loaded, meta=selected)
-                    restore.apply(TrainingState(roots=tuple(models)), loaded, [], self._resharding)
-                    self._has_restored_models = True
-
-    # -- the first training forward pass -------------------------------------------------------------------------------
-
-    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
-        if self._has_optimizers:
-            with self._fail_on_error():
-                self._check_start(arguments)
-                self._check_batch(arguments)
-                self._restore()
-
-    def _check_start(self, arguments: ForwardArguments) -> None:
-        """Raise ``StateMismatch`` if the program has evidently started at step 0, and record any doubt about that."""
-        first_batch = FirstBatch(self._engine)
-        first_batch.on_forward(arguments)
-        has_sources = bool(self._attachment.contents.added_states)
-        repeats_first_batch = bool(first_batch.is_unchanged())
-        knows_step = step_reads.has_read or ranks.env_rank() != 0 or _is_in_arguments(self._step)
-        if not knows_step and repeats_first_batch and not has_sources:
-            raise StateMismatch(
-                f"{UNREAD_STEP}, and begins with its first batch again. It would train its first {self._step} steps a"
-                f" second time on the restored weights. {START_ADVICE}"
-            )
-        if not knows_step:
-            self._findings.unverified.append(f"{UNREAD_STEP}, so it may train {self._step} steps too many")
-        elif repeats_first_batch:
-            self._findings.unverified.append(f"the program begins with its first batch again: {_ADD_STATE_ADVICE}")
-
-    def _check_batch(self, arguments: ForwardArguments) -> None:
-        """Record a difference if another batch has followed the snapshot in the process that took it."""
-        item = self._captured.item_names.get(NEXT_BATCH)
-        current = sample_batch(arguments)
-        if item is None or current is None or self._resharding is not None:
-            return
-        (stored,) = self._captured.small_tensors([item])
-        if not is_same_sample(stored, current):
-            self._findings.differences.append(
-                f"the batch of step {self._step + 1} differs from the one before the restart: {_ADD_STATE_ADVICE}"
+    def _compare_data(self, data: Mapping[str, str]) -> None:
+        metadata = self._captured.metadata
+        if self._resharding is None and not self._settings.is_update:
+            has_same_machine = metadata.set_up.machine == self._attachment.contents.setup_metadata.machine
+            self._findings.data = setup_data.compare(
+                metadata.data, data, is_new_job=self._settings.is_new_job, has_same_machine=has_same_machine
             )
 
-    def _restore(self) -> None:
+    def _restore(self, tracked_names: Collection[str]) -> None:
         attachment = self._attachment
         engine = self._engine
         captured = self._captured
-        self._captured.await_tensors()
-        self._reporter.report_seeking()
         start_s = time.perf_counter()
-        engine.objects.drop_drafts()
-        attachment.contents.setup_metadata = describe_setup(engine)
         overridden = self._compare_setups()
+        self._note_known_gaps()
         earlier_findings = len(self._findings.differences)
 
-        rng_restorers = []
-        if self._shares_snapshot:
-            local_seeds = attachment.contents.setup_metadata.generators
-            rng_restorers = rng_seeds.rank_local_restorers(local_seeds, captured.metadata.set_up.generators)
-        keeps_rng = self._has_early_rng and not captured.is_at_forward  # the batch was drawn after the snapshot
+        rng_restorers = self._rank_local_restorers()
         device_waits.wait_for_all_streams()
-        with rng.preserve_rng() if keeps_rng else contextlib.nullcontext():
-            targets = self._load_state()
+        targets = self._load_state(tracked_names)
+        captured.restore_rng_before_batch()
         if self._settings.is_update:
             not_restored = self._findings.differences[earlier_findings:]
             refuse_state_loss(not_restored, self._settings)
@@ -330,39 +161,57 @@ class DeclaredResumer(ResumeListener):
         attachment.verifier.on_restored(self._step, attachment.contents.fingerprint(with_buffers=True), _STRATEGY)
         if self._resharding is None:
             attachment.checkpointer.reserve_for(restored)
-
         stepped = restoring.stepped_optimizer_numbers(captured.metadata.stepped, targets, engine.objects)
-        self.stop()
         engine.start_training(self._step, stepped)
-        del self._captured, self._resharding  # release the snapshot's memory
 
-    def _load_state(self) -> restoring.RestoreTargets:
+    def _rank_local_restorers(self) -> list[Callable[[], object]]:
+        """Return functions that undo the restore of the generators that a new rank has seeded unlike its donor."""
+        if not self._shares_snapshot:
+            return []
+        contents = self._attachment.contents
+        return rng_seeds.rank_local_restorers(
+            contents.setup_metadata.generators,
+            self._captured.metadata.set_up.generators,
+            named_generators(contents.added_states),
+        )
+
+    def _load_state(self, tracked_names: Collection[str]) -> restoring.RestoreTargets:
         captured = self._captured
         contents = self._attachment.contents
-        meta = dict(captured.loaded.meta)
-        meta["states"] = [
-            (name, value)
-            for name, value in meta["states"]
-            if name not in self._kept_states and not name.endswith(EARLY_SUFFIX)
-        ]
-        if not captured.is_at_forward:  # the loop may have dropped the gradients before its forward pass
-            meta["grads"] = {}
-        captured.loaded = replace(captured.loaded, meta=meta)
-
         objects = self._engine.objects
+        captured.select_states_before_batch()
+        stored = dict(captured.loaded.meta["states"])
+        for name in tracked_names:
+            stored.pop(name, None)
+        captured.loaded = replace(captured.loaded, meta={**captured.loaded.meta, "states": list(stored.items())})
+        if self._resharding is not None:
+            prepare_resize(contents.added_states, stored, self._resharding)
+
         targets = restoring.find_targets(captured, objects, search_heap=True, may_unwrap=self._resharding is not None)
-        states = {name: added for name, added in contents.added_states.items() if name not in self._kept_states}
         restoring.load_state(
             captured,
             targets,
             objects,
             self._findings.differences,
-            states=states,
+            states=contents.added_states,
             tensors={},
             expose_state=contents.expose_framework_state,
             resharding=self._resharding,
         )
         return targets
+
+    def _note_known_gaps(self) -> None:
+        """Record what the snapshot is known, or likely, to lack."""
+        findings = self._findings
+        metadata = self._captured.metadata
+        if metadata.unregistered:
+            findings.differences.append(describe_unregistered(metadata.unregistered))
+        if not metadata.is_declared:
+            findings.unverified.append("the snapshot is of an unchanged program, whose variables are not restored")
+        findings.unverified += (f"{name!r} was stored as the program left it" for name in metadata.stored_at_exit)
+        states = self._attachment.contents.added_states.values()
+        if any(isinstance(state, LoaderState) and state.source.num_workers for state in states):
+            findings.has_random_workers = True
 
     def _compare_setups(self) -> list[str]:
         """Record how this process differs from the one that took the snapshot, and return the overridden settings.
@@ -397,43 +246,16 @@ class DeclaredResumer(ResumeListener):
                 self._attachment.verifier.call_after_step(
                     functools.partial(write_log_line, f"lmres: {self._resharding.summary()}")
                 )
-        if not self._captured.metadata.is_declared:
-            findings.unverified.append("the snapshot is of an unchanged program, whose variables are not restored")
+        findings.host_change = restoring.describe_host_change(self._captured, current, self._attachment.hashes)
         if earlier.machine != current.machine:
             findings.environment_changes.append("machine")
         return [f"{line}, but the restored state overrides that" for line in changed]
 
-    # -- other events --------------------------------------------------------------------------------------------------
-
-    def on_step_in_loop(self) -> None:
-        with self._fail_on_error():
-            raise ResumeError(f"the program ran an optimizer step before it could resume at step {self._step}")
-
     def on_program_end(self) -> None:
-        if not self._engine.objects.optimizers.count:  # the program has only printed its usage
-            return
-        if not (self._captured.is_final and self._has_restored_models):
-            self._attachment.context.on_failure(
-                StateMismatch(f"the program ended before it could resume at step {self._step}")
-            )
-        restored = self._captured.restored
-        self._reporter.report_restored(self._step, restored.source, restored.bytes, 0.0)
-        self._reporter.report_loop_end(self._step, is_stopped=False)
-
-    def stop(self) -> None:
-        step_reads.on_read = lambda: None
-        self._fetches.listener = None
-
-
-def generator_digest(added: rng.GeneratorState) -> str:
-    return rng_seeds.state_digests(rng_seeds.collect_states({"added": added.generator}))["added"]
+        if self._engine.objects.optimizers.count:  # otherwise the program has only printed its usage
+            self._attachment.context.on_failure(steps.missing_calls(has_restored=False))
 
 
 def _as_json(value: object) -> object:
     """Return a setting as it is after it has been stored, where a tuple becomes a list."""
     return [_as_json(item) for item in value] if isinstance(value, (list, tuple)) else value
-
-
-def _is_in_arguments(step: int) -> bool:
-    """Return whether a wrapper script may have passed the step on the command line."""
-    return any(argument.rpartition("=")[2] == str(step) for argument in sys.argv[1:])

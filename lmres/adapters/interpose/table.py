@@ -16,7 +16,6 @@ IMPORTED = "once it is imported"
 BOTH_MODES = "both"
 AUTO = "auto"
 """The mode of a patch that a worker never has under ``workers.resume: declared``."""
-DECLARED = "declared"
 
 ESSENTIAL = ""
 """The name of a patch that cannot be turned off by itself."""
@@ -414,22 +413,21 @@ REPLAY_WARNINGS = Patch(
     reason="torch reports them only through a warning",
 )
 
-# -- a program that starts at its resume step --------------------------------------------------------------------------
+# -- a program that calls ``Session.restore`` --------------------------------------------------------------------------
 
-STEP_READS = Patch(
-    "os.environ.encodekey .decodekey",
+REGISTERED_LOADERS = Patch(
+    "torch.utils.data.dataloader.DataLoader.__iter__ torchdata.stateful_dataloader.StatefulDataLoader._get_iterator",
     name=ESSENTIAL,
-    mode=DECLARED,
-    when=DURING_SETUP,
-    purpose="notice whether the program reads its resume step; also in the other modes, to resume from such a snapshot",
-    reason="reading an environment variable has no hook",
+    when="after `session.restore`, if a data loader is registered",
+    purpose="continue the pass of a registered data loader, without drawing random numbers",
+    reason="data loaders have no hooks",
 )
-EXIT_CODE = Patch(
-    "sys.exit",
+WEIGHT_LOADS = Patch(
+    "torch.nn.Module.load_state_dict",
     name=ESSENTIAL,
-    mode=DECLARED,
-    purpose="take no final snapshot of a program that exits with an error",
-    reason="an exit handler is not told the exit code",
+    when="after `session.restore`",
+    purpose="take the snapshot of the last step before the program loads other weights",
+    reason="a hook would be copied and pickled with the model",
 )
 
 # -- after a failure ---------------------------------------------------------------------------------------------------

@@ -84,6 +84,15 @@ class Checkpointer(StepListener):
         """The current snapshot interval, in steps."""
         return self._schedule.tuner.interval
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether a capture is pending, so that a write to the parameters could tear it."""
+        return self._writer.state is WriterState.COPYING
+
+    def has_snapshot(self, step: int) -> bool:
+        """Return whether ``step`` is the newest sealed snapshot, and is in the current vault."""
+        return self.saved_step == step and self._schedule.is_in_vault(step)
+
     def reserve_for(self, restored: RestoredSnapshot) -> None:
         """Reserve buffers of a restored snapshot's size, so that the very next step can be captured."""
         with contextlib.suppress(VaultError):  # the next capture hits the same error and reports it
@@ -108,6 +117,11 @@ class Checkpointer(StepListener):
         """
         self._source.on_boundary(step, capture_point)
         return self._forced.take(step, capture_point, wait_for_replication=True)
+
+    def on_jump(self, previous_step: int, step: int) -> None:
+        """Make up for a snapshot that was due at a step number which the program has left out."""
+        if self._schedule.tuner.next_due_step(previous_step + 1) < step:
+            self.capture_soon()
 
     def on_user_save(self) -> None:
         """Schedule a snapshot after a user checkpoint, so that the newest snapshot is not older than the checkpoint."""
@@ -216,6 +230,13 @@ class Checkpointer(StepListener):
             self._guard.run(lambda: self._writer.withdraw(steps))
         if self._writer.state is WriterState.COPYING:
             self._guard.run(self._writer.seal_if_done, Activity.SNAPSHOTS)
+
+    def on_torn_copy(self, step: int) -> None:
+        """Withdraw the pending capture, whose parameters the program has changed, and let later copies block."""
+        copier = self._writer.copier
+        if not copier.blocking:
+            copier.blocking = True
+            self.withdraw([step])
 
     def withdraw_failed_batch(self) -> None:
         """Withdraw a pending capture that may hold the batch on which the program has just failed.

@@ -19,13 +19,16 @@ from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.metadata import StateReader
+from lmres.adapters.snapshots.arrival import ArrivingState
+from lmres.adapters.snapshots.metadata import SetupMetadata, StateReader
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.spi.registry import managed_modules
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.adapters.verification import ranks
 from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
+from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import ReshardRefused, StateMismatch
 from lmres.gemini.reading import StepSource
@@ -99,6 +102,22 @@ def restore_engine_state(
         contents.restore_initial_rng(captured.initial_rng)
 
 
+def describe_host_change(captured: ArrivingState, setup: SetupMetadata, hashes: StepHashes) -> str:
+    """Return a clause such as "rank 1 has moved from a to b" if this rank's data may differ, or an empty string."""
+    notes = captured.metadata
+    old_node = notes.set_up.node
+    if old_node and old_node != setup.node:
+        return f"rank {ranks.env_rank()} has moved from {old_node} to {setup.node}"
+
+    # A replacement can have the old name, as a pod does. Its vault began empty, and had to fetch the snapshot.
+    hints = hashes.retry_hints
+    is_fetched = captured.restored.source in ("peer", "replica") and not hashes.read(notes.process, "batches")
+    if is_fetched or hints.previous.get("new_host"):
+        hints.record(new_host=True)
+        return f"rank {ranks.env_rank()} runs on a new instance of {setup.node}"
+    return ""
+
+
 def find_targets(
     captured: StateReader,
     objects: ProgramObjects,
@@ -129,10 +148,17 @@ def find_targets(
             for index, obj in zip(missing_indices, unmatched, strict=True):
                 targets[kind][index] = obj
 
+    optimized = {
+        item: id(parameter)
+        for saved, optimizer in zip(meta["optimizers"], targets["optimizers"], strict=False)
+        if search_heap and optimizer is not MISSING
+        for items, group in zip(saved["groups"], optimizer.param_groups, strict=False)
+        for item, parameter in zip(items, group["params"], strict=False)
+    }
     models = targets["roots"]
     for index, model in enumerate(models):
         if model is MISSING and search_heap:
-            candidates = _find_matching_modules(meta["roots"][index], models, objects)
+            candidates = _find_matching_modules(meta["roots"][index], models, objects, optimized)
             available = [module for module in candidates if not is_matched(module)]
             if available:
                 models[index] = available[0]
@@ -142,15 +168,26 @@ def find_targets(
 
 
 def _find_matching_modules(
-    captured: Mapping[str, Any], matched_models: Sequence[torch.nn.Module], objects: ProgramObjects
+    captured: Mapping[str, Any],
+    matched_models: Sequence[torch.nn.Module],
+    objects: ProgramObjects,
+    optimized: Mapping[str, int],
 ) -> list[torch.nn.Module]:
     """Search the heap for modules with the parameter names of a captured model. Return the best candidate first.
 
-    Modules that the program has called rank highest, then modules that an optimizer trains, then outermost modules.
+    Modules rank highest if their parameters have the same places in the optimizers. Then follow those that the program
+    has called, those that an optimizer trains, and the outermost ones.
+
+    Args:
+        captured: The captured model.
+        matched_models: The live models that stand for other captured ones, or ``MISSING``.
+        objects: The registry of the program's training objects.
+        optimized: For each item that an optimizer trains, the id of the live parameter at that place.
     """
     expected_names = {restore.strip_wrapper_prefixes(name) for name, _ in captured["parameters"]}
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
     trained_ids = {id(parameter) for group in groups for parameter in group["params"]}
+    expected_ids = {optimized[item] for _, item in captured["parameters"] if item in optimized}
     matched_ids = {id(module) for root in matched_models if root is not MISSING for _, module in walk_modules(root)}
 
     candidates = []
@@ -167,7 +204,8 @@ def _find_matching_modules(
         if parameters and set(map(restore.strip_wrapper_prefixes, parameters)) == expected_names:
             was_called = module in objects.roots
             is_trained = not trained_ids.isdisjoint(map(id, parameters.values()))
-            priority = (was_called, is_trained, len(submodules))
+            is_in_place = not expected_ids.isdisjoint(map(id, parameters.values()))
+            priority = (is_in_place, was_called, is_trained, len(submodules))
             candidates.append((priority, module))
 
     candidates.sort(key=lambda candidate: candidate[0], reverse=True)

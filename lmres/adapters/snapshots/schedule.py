@@ -170,6 +170,10 @@ class SnapshotSchedule:
         if step == self._last_step:
             self._holder_pid = None
 
+    def is_in_vault(self, step: int) -> bool:
+        """Return whether ``step`` is the last captured step, and was neither withdrawn nor lost with its vault."""
+        return step == self._last_step and self._holder_pid == self._vault.pid
+
     def record_force_failure(self) -> None:
         """Record that a forced snapshot failed. Forced snapshots become best-effort until a snapshot is sealed."""
         self._may_force = False

@@ -3,7 +3,6 @@
 import abc
 from collections.abc import Callable, Sequence
 from types import FrameType
-from typing import ClassVar
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import CollectedState, TrainingState
@@ -14,10 +13,9 @@ from lmres.adapters.steps.listeners import CapturePoint, StepListener
 class SnapshotSource(StepListener, abc.ABC):
     """Decides where in a step a snapshot is taken, and what it holds. It is notified before the checkpointer."""
 
-    parts: ClassVar[Sequence[str]]
+    parts: Sequence[str]
     """What the snapshots hold, for the event ``protection_armed``."""
 
-    @abc.abstractmethod
     def prepare_capture(self) -> None:
         """Make a capture possible at the pending step boundary, if there is one."""
 

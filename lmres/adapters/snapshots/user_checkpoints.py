@@ -64,6 +64,10 @@ class UserCheckpointHooks:
         """
         self._training_save_hooks.insert(0, hook)
 
+    def clear_hooks(self) -> None:
+        self._save_hooks = []
+        self._training_save_hooks = []
+
     def assume_load(self) -> None:
         """Treat this rank's setup as having loaded a user checkpoint, because another rank did."""
         if self.variables_before_load is None:

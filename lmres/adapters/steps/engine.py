@@ -10,6 +10,9 @@ A step that a gradient scaler skips is counted, because the program counts it to
 begins when an optimizer steps for the second time. Each step is followed by one *step boundary*, which is handled at
 the next training forward. A subclass that knows the program's loops can handle it earlier, at the loop head.
 
+After ``declare_steps``, only the program says where its steps end. ``start_training`` then ends the setup, and
+``end_step`` completes a step and handles its boundary. The step in progress counts from its first update on, as above.
+
 Two kinds of programs do not produce these events by themselves:
 
 * A CUDA graph runs no Python code. ``graphed_steps`` repeats the recorded events at each replay.
@@ -71,9 +74,6 @@ class ResumeListener:
     def on_program_end(self) -> None:
         """Handle a successful exit of the program."""
 
-    def on_state_added(self, name: str) -> None:
-        """Handle the registration of an object with ``Session.add_state``."""
-
     def on_explicit_start(self) -> None:
         """Handle the program's declaration that it starts its loop at the resume step by itself."""
 
@@ -118,16 +118,17 @@ class StepEngine(InternalCode, ReleasedEngine):
         self.lost_times: Sequence[tuple[float, float]] = []
         self.phase: Phase = "setup"
         self.steps = 0
+        self.has_declared_steps = False
+        self.ended_step = 0
+        """With declared steps, the last completed one."""
         self.step_state = EngineStepState()
         self.objects = ProgramObjects()
         self.boundaries = BoundaryTracker()
         self.skips = SkippedSteps(skipped_ranges, self.objects)
-        self.captures_at_forward = False
-        """Whether a snapshot may be taken if the next boundary is at a forward."""
         self.on_training_forward: Callable[[FrameType], None] | None = None
         """Called at each training forward, even if the worker is not protected."""
         self.on_other_forward: Callable[[torch.nn.Module, ForwardArguments], None] | None = None
-        """Called for each outermost module call that is not a training forward, while the rank may be passive."""
+        """Called for each outermost module call that is not a training forward, until this rank trains."""
         self.is_passive = False
         """Whether this rank has no optimizer step, and derives its steps from those of other ranks."""
         self.checkpointer: AddedStates | None = None
@@ -145,6 +146,8 @@ class StepEngine(InternalCode, ReleasedEngine):
         self._is_known_forward: Callable[[FrameType], bool] = bool
         self._is_known_step: Callable[[FrameType], bool] = bool
         """These two return whether the event is in the training loop as before, so that it need not be located."""
+        self._on_missing_call: Callable[[], None] | None = None
+        self._undeclared_steps = 0
         self._on_step = on_step
         self._on_problem = on_problem
         self._on_disabled: Callable[[], None] | None = None
@@ -162,6 +165,11 @@ class StepEngine(InternalCode, ReleasedEngine):
     def has_loop_started(self) -> bool:
         """Whether a training forward has run in the training loop."""
         return self.phase == "live" and bool(self.objects.optimizers.count)
+
+    @property
+    def has_updated(self) -> bool:
+        """With declared steps, whether an optimizer has stepped since the last completed one."""
+        return self.steps != self.ended_step
 
     @property
     def attempts(self) -> int:
@@ -216,11 +224,11 @@ class StepEngine(InternalCode, ReleasedEngine):
         self._graphs = listener
         self.listeners.wake()
 
-    def allow_capture_at_forward(self, is_allowed: bool, /) -> None:
-        self.captures_at_forward = is_allowed
-
     def watch_training_forwards(self, callback: Callable[[FrameType], None]) -> None:
         self.on_training_forward = callback
+
+    def watch_other_forwards(self, callback: Callable[[torch.nn.Module, ForwardArguments], None] | None) -> None:
+        self.on_other_forward = callback
 
     def set_eval_is_training(self, *, enabled: bool) -> None:
         self.step_state.eval_is_training = enabled
@@ -237,9 +245,71 @@ class StepEngine(InternalCode, ReleasedEngine):
         self.phase = "live"
         self.resumer = None
         self.steps = step
+        self.ended_step = step
         self.step_state.start_at(step, stepped_optimizers)
         if not needs_verification:
             self._give_up_if_refused()
+
+    # -- steps that the program declares -------------------------------------------------------------------------------
+
+    def declare_steps(self, on_missing_call: Callable[[], None]) -> None:
+        """Stop counting optimizer steps, and return to the setup. See ``require_end_step`` for the argument."""
+        self.has_declared_steps = True
+        self.phase = "setup"
+        self.steps = 0
+        self.on_other_forward = None
+        self.require_end_step(on_missing_call)
+
+    def require_end_step(self, on_missing_call: Callable[[], None] | None) -> None:
+        """Call a function if an optimizer trains twice before the next ``end_step``. None lifts the requirement."""
+        self._on_missing_call = on_missing_call
+        self._undeclared_steps = 0
+        self.step_state.stepped_optimizers = set()
+
+    def end_step(self, step: int, frame: FrameType) -> None:
+        """Complete a declared step, and handle its boundary."""
+        has_updated = self.steps != self.ended_step
+        self.steps = step
+        self.ended_step = step
+        if self.inside >= DISABLED_DEPTH:
+            return
+        state = self.step_state
+        listeners = self.listeners
+        self._on_missing_call = None
+        state.has_forward = False
+        optimizer_number = state.pop_boundary() or _NO_OPTIMIZER
+        if step >= listeners.due_step or time.monotonic() >= listeners.due_s:
+            listeners.wake()
+        if self.skips.last_step and not has_updated:
+            self._undo_skipped_forwards()
+        self._dispatch_step()
+        if not listeners.is_quiet:
+            self._plan()
+        if not listeners.is_quiet:
+            self._on_boundary(optimizer_number, (frame, None))
+
+    def _on_declared_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+        state = self.step_state
+        number = _NO_OPTIMIZER if optimizer is None else self.objects.optimizers.record_use(optimizer, self.ended_step)
+        if not state.has_forward:
+            state.eval_is_training = True
+        elif self._on_missing_call is not None and state.record_step(number):
+            self._undeclared_steps += 1
+            if self._undeclared_steps > 1:
+                self._on_missing_call()
+        if self.phase != "live":
+            state.steps_since_forward += 1
+            state.has_forward = False
+            return
+
+        is_new_step = self.steps == self.ended_step
+        if is_new_step or not state.has_forward:
+            state.steps_since_forward += 1
+        self.steps = self.ended_step + 1
+        state.last_optimizer = number
+        if not self.listeners.is_quiet or self.objects.optimizers.count > 1:
+            self.boundaries.record_step(number, had_forward=is_new_step)
+        self._dispatch_update(optimizer, is_new_step=is_new_step)
 
     # -- the program's events, in the order of a step ------------------------------------------------------------------
 
@@ -318,6 +388,12 @@ class StepEngine(InternalCode, ReleasedEngine):
 
     def _on_first_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
         """Handle the first training forward of a step."""
+        if self.has_declared_steps:
+            self.step_state.has_forward = True
+            if self.phase == "live":
+                self._dispatch_forward(frame, arguments, is_in_loop=True)
+            return
+
         is_in_loop = (self.listeners.is_quiet and self._is_known_forward(frame)) or self._locate_forward(frame)
         if self.resumer is not None:
             self.resumer.on_forward(frame, arguments, is_in_loop=is_in_loop)
@@ -332,6 +408,9 @@ class StepEngine(InternalCode, ReleasedEngine):
             self.step_state.last_optimizer = None
         else:
             self._reach_forward(frame, arguments, is_in_loop=is_in_loop)
+        self._dispatch_forward(frame, arguments, is_in_loop=is_in_loop)
+
+    def _dispatch_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         for listener, on_forward in self.listeners.on_forward:
             if listener.is_due:
                 on_forward(frame, arguments, is_in_loop=is_in_loop)
@@ -364,6 +443,7 @@ class StepEngine(InternalCode, ReleasedEngine):
         if self._graphs is not None:
             self._graphs.record_backward(tensors, accumulates_grad=accumulates_grad)
             return
+        self.step_state.backwards += 1
         if accumulates_grad and not self.step_state.has_forward:
             self.infer_forward()
         is_before_steps = accumulates_grad and not self.step_state.attempts and self.is_protected
@@ -417,6 +497,10 @@ class StepEngine(InternalCode, ReleasedEngine):
         state.attempts += 1
         if self.steps + 1 >= listeners.due_step or time.monotonic() >= listeners.due_s:
             listeners.wake()
+        if self.has_declared_steps:
+            self._on_declared_update(optimizer)
+            return
+
         frame = sys._getframe(1)
         is_in_loop = (listeners.is_quiet and self._is_known_step(frame)) or self._locate_step(frame)
         if self.resumer is not None:
@@ -443,23 +527,28 @@ class StepEngine(InternalCode, ReleasedEngine):
             if self.phase == "setup" or not had_forward:
                 state.eval_is_training = True
         self._dispatch_update(optimizer, is_new_step=is_new_step)
+        if is_new_step:
+            self._dispatch_step()
         if not listeners.is_quiet:
             self._plan()
         if self._after_update is not None:
             self._after_update()
 
     def _dispatch_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
-        if self.skips.last_step and self.steps <= self.skips.last_step + 1:
-            self.run_or_give_up(
-                "failed to restore the module buffers after a skipped step", self.skips.on_step, self.steps
-            )
+        if self.skips.last_step:
+            self._undo_skipped_forwards()
         if self.phase == "live":
             for listener, after_update in self.listeners.after_update:
                 if listener.is_due:
                     after_update(optimizer, is_new_step=is_new_step)
-        if not is_new_step:
-            return
 
+    def _undo_skipped_forwards(self) -> None:
+        if self.steps <= self.skips.last_step + 1:
+            self.run_or_give_up(
+                "failed to restore the module buffers after a skipped step", self.skips.on_step, self.steps
+            )
+
+    def _dispatch_step(self) -> None:
         if self.phase == "live":
             for listener, on_step in self.listeners.on_step:
                 if listener.is_due:
@@ -498,6 +587,8 @@ class StepEngine(InternalCode, ReleasedEngine):
         if optimizer is None and self.phase != "live":  # a framework is initializing the optimizer state
             return False
 
+        if self.has_declared_steps:
+            return self.phase == "live" and self.ended_step + 1 in self.skips
         if not optimizer:
             optimizer = self._counted_optimizer() if self._counted_optimizer is not None else None
         step = self.steps
@@ -510,7 +601,7 @@ class StepEngine(InternalCode, ReleasedEngine):
         stepped = self.step_state.stepped_optimizers
         return not stepped or self.objects.optimizers.record_use(optimizer, self.steps) in stepped
 
-    # -- what a subclass refines if it knows the program's loops -------------------------------------------------------
+    # -- what a subclass implements to find the steps of a program that does not declare them --------------------------
 
     def _locate_forward(self, frame: FrameType) -> bool:
         """Return whether a training forward may run in the training loop, which cannot precede the optimizers."""
@@ -524,7 +615,7 @@ class StepEngine(InternalCode, ReleasedEngine):
         """Handle the boundary at the first training forward of a step, unless it was already handled."""
         optimizer_number = self.step_state.pop_boundary()
         if optimizer_number is not None:
-            self._on_boundary(optimizer_number, (frame, arguments) if self.captures_at_forward else None)
+            self._on_boundary(optimizer_number, None)
 
     def _locate_step(self, frame: FrameType) -> bool:
         """Return whether an optimizer step belongs to the training loop. During a resume, none does."""

@@ -105,6 +105,10 @@ class ListenerSchedule:
     """
 
     def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Remove all listeners."""
         self.all: list[StepListener] = []
         self.on_boundary: _Handlers = []
         self.on_forward: _Handlers = []
@@ -121,6 +125,7 @@ class ListenerSchedule:
 
     def add(self, *listeners: StepListener) -> None:
         for listener in listeners:
+            listener.is_due = True
             self.all.append(listener)
             if not listener.is_always_due:
                 self._scheduled.append(listener)

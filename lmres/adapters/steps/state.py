@@ -10,11 +10,13 @@ class EngineStepState(MultiOptimizerCounter):
 
     Attributes:
         attempts: The number of outermost optimizer steps in this process, including those that changed nothing.
+        backwards: The number of backward passes in this process.
         started_at: The step at which this process started training, or None before that.
     """
 
     __slots__ = (
         "attempts",
+        "backwards",
         "eval_is_training",
         "has_forward",
         "is_evaluating",
@@ -26,6 +28,7 @@ class EngineStepState(MultiOptimizerCounter):
     def __init__(self) -> None:
         super().__init__()
         self.attempts = 0
+        self.backwards = 0
         self.started_at: int | None = None
         self.eval_is_training = False
         """Whether forwards in eval mode count as training, because the program steps without any other forwards."""

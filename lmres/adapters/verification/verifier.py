@@ -117,6 +117,8 @@ class ResumeFindings:
     """Whether a dataset has yielded other batches before its position than in the captured process."""
     machine_change: str = ""
     """How the processor or the libraries of the new host differ."""
+    has_random_workers: bool = False
+    """Whether a data loader is known to be at its position, but its workers may draw other random numbers."""
     is_edited: bool = False
     """Whether the user has changed the source or a setting since the snapshot."""
     user_checkpoint_step: int = 0
@@ -129,8 +131,8 @@ class ResumeFindings:
 
     @property
     def has_random_data(self) -> bool:
-        """Whether even the run's first batch has changed, so that the data is random or the user has replaced it."""
-        return self.has_same_first_batch is False and not self.user_checkpoint_step
+        """Whether the data is random or the user has replaced it, which shows in the run's first batch."""
+        return self.has_random_workers or (self.has_same_first_batch is False and not self.user_checkpoint_step)
 
 
 class _Vote(NamedTuple):
@@ -442,7 +444,9 @@ class ResumeVerifier:
                 not finding.startswith(_NON_DATA_FINDINGS) for finding in unverified
             )
         else:
-            may_be_bad_copy = bool(findings.host_change) and not self._settings.is_new_job
+            may_be_bad_copy = bool(findings.host_change) and not (
+                self._settings.is_new_job or findings.has_random_workers
+            )
             data_may_differ = outcome.has_different_batch and findings.has_random_data and not may_be_bad_copy
         is_explained = (
             bool(findings.environment_changes)
@@ -460,7 +464,8 @@ class ResumeVerifier:
             deviation = join_findings([outcome.deviation, *causes, *filter(None, [findings.deviation_advice])])
 
         has_other_batch = findings.has_other_last_batches or (outcome.has_different_batch and not can_retry_data)
-        is_host_cause = has_other_batch and not (findings.is_edited or findings.environment_changes)
+        has_other_cause = findings.is_edited or findings.environment_changes or findings.has_random_workers
+        is_host_cause = has_other_batch and not has_other_cause
         return _Vote(
             differences=differences,
             possible_differences=join_findings(findings.possible_differences) if self._level is None else "",

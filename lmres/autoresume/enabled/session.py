@@ -6,11 +6,16 @@ program waits for the rest of the copy before its next optimizer step. A thread 
 
 The last step is captured when the program leaves its loop (``iterations``), or at SIGTERM (``termination``). After an
 exception, it is saved from a ``bookmark``, because a state from the middle of an iteration would change the training.
+
+Once the program has called ``restore``, nothing is traced, and each ``end_step`` is the end of an iteration.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -27,14 +32,18 @@ from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState, TrainingState
+from lmres.adapters.declared import steps
+from lmres.adapters.declared.loaders import TorchLoaderState
+from lmres.adapters.declared.states import prepare_resize, register
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.numbers.inspection import has_nan
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.session import Session, register_state
+from lmres.adapters.session import Session, step_number
 from lmres.autoresume.enabled.bookmark import Bookmarks
+from lmres.autoresume.enabled.declared import DeclaredSteps
 from lmres.autoresume.enabled.files import (
     CheckpointFiles,
     RankCheckpoint,
@@ -44,8 +53,9 @@ from lmres.autoresume.enabled.files import (
 )
 from lmres.autoresume.enabled.iterations import IterationTracker, Place
 from lmres.autoresume.enabled.termination import DeferredTermination
+from lmres.autoresume.enabled.undo import RestoreUndo
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
-from lmres.errors import CaptureError
+from lmres.errors import CallError, CaptureError
 from lmres.gemini.files.storage_path import to_storage_path
 from lmres.gemini.memory import MemoryRefused, measure_headroom
 from lmres.gemini.protocol.inventory import donor_rank
@@ -190,8 +200,11 @@ class EnabledSession(Session):
         self._rng_resets: list[Callable[[], object]] = []
         """Functions that undo the restore of those random number generators that must keep this rank's seed."""
 
+        self._declared: DeclaredSteps | None = None
+        self._undo = RestoreUndo(is_needed=any(optimizer.state for optimizer in optimizers))
         self._resume_step = self._restore()
         self._step = self._resume_step
+        self._restored_weights = self._read_weights() if self._restored is not None else None
         if files.ranks.world_size > 1:
             try:
                 replica_key = fingerprint(models)
@@ -213,12 +226,20 @@ class EnabledSession(Session):
         )
         self._install_hooks(optimizers)
 
+    def _read_weights(self) -> object:
+        """Return a fingerprint of the models, or None if they have none."""
+        with contextlib.suppress(CaptureError):
+            return fingerprint(self._state.roots)
+        return None
+
     def _restore(self) -> int:
         """Restore the newest complete checkpoint and return its step, or return 0 if there is no checkpoint."""
         ranks = self._files.ranks
         initial_rng_states = rng_seeds.collect_states({})
 
         def apply_checkpoint(checkpoint: RankCheckpoint) -> None:
+            if self._restored is None:
+                self._undo.keep(self._state)
             self._restored = checkpoint
             self._apply_restored(self._state)
 
@@ -267,7 +288,7 @@ class EnabledSession(Session):
         def step(scaler: torch.amp.GradScaler, optimizer: object, *args: object, **kwargs: object) -> object:
             previous_step = self._step
             result = original(scaler, optimizer, *args, **kwargs)
-            if optimizer is last_optimizer and self._step == previous_step:
+            if optimizer is last_optimizer and self._step == previous_step and self._declared is None:
                 self._after_step()  # the scaler has skipped this step, but the program's loop counts it
             return result
 
@@ -300,20 +321,95 @@ class EnabledSession(Session):
         if worker is not None:
             worker.mark_progress()
 
-    def add_state(self, name: str, obj: Any) -> None:
-        register_state(self._added_states, name, obj)
+    def add_state(self, name: str, obj: Any, *, fields: Sequence[str] | None = None) -> None:
+        if self._declared is not None:
+            raise CallError(steps.LATE_STATE)
+        register(self._added_states, name, obj, fields)
+        state = self._added_states[name]
+        if isinstance(state, TorchLoaderState):
+            state.track(name, log_once)
         if self._restored is None:
             return
         if name in dict(self._restored.loaded.meta["states"]):
-            self._apply_restored(TrainingState(states={name: self._added_states[name]}))
+            self._undo.keep(TrainingState(states={name: state}))
+            self._apply_restored(TrainingState(states={name: state}))
         else:
             log_once(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
+
+    def restore(self, step: int = 0) -> int:
+        own_step = step_number("restore", step)
+        if self._declared is not None:
+            raise CallError(steps.SECOND_RESTORE)
+        own_step = steps.agree_on_own_step(own_step, has_snapshot=self._restored is not None)
+        if own_step > self._resume_step and self._restored is not None:
+            self._undo_restore(own_step)
+        self._undo.drop()
+        self._tracing.stop()
+        self._iterations.stop()
+        self._copier.blocking = True  # the program may swap its weights directly after ``end_step``
+        self._declared = DeclaredSteps(self._state.roots, self._state.optimizers, self._added_states)
+        if self._restored is not None:  # the setup may have changed the state since ``enable``
+            stored = dict(self._restored.loaded.meta["states"])
+            if self._restored.resharding is not None:
+                prepare_resize(self._added_states, stored, self._restored.resharding)
+            states = {name: state for name, state in self._added_states.items() if name in stored}
+            self._apply_restored(replace(self._state, states=states))
+
+        self._resume_step = max(self._resume_step, own_step)
+        self._step = self._resume_step
+        self._last_capture_step = self._step
+        self._declared.look(sys._getframe(1), self._step)
+        return self._step
+
+    def _undo_restore(self, own_step: int) -> None:
+        """Return to the newer checkpoint that the program has loaded, unless it has done so after ``enable``."""
+        if self._read_weights() == self._restored_weights:
+            if not self._undo.is_complete:
+                raise CallError(
+                    f"session.restore({own_step}): lmres.enable has replaced that checkpoint with the older one of step"
+                    f" {self._resume_step}. Load your checkpoint after lmres.enable and session.add_state"
+                )
+            self._undo.apply()
+        self._restored = None
+
+    def end_step(self, step: int) -> None:
+        step = step_number("end_step", step)
+        declared = self._declared
+        has_updated = declared is not None and declared.updates > 0
+        steps.check_step(step, self._step, has_restored=declared is not None, has_updated=has_updated)
+        if declared is None:
+            return
+        declared.has_ended_step = True
+        declared.updates = 0
+        if step > self._step:
+            self._step = step
+            self._run_guarded(functools.partial(self._end_declared_step, declared, sys._getframe(1)))
+            if self._is_stopping:
+                self._terminate()
+
+    def _end_declared_step(self, declared: DeclaredSteps, frame: FrameType) -> None:
+        self._thread = threading.current_thread()
+        if not declared.has_bookmark:  # the setup has installed the program's handlers by now
+            self._termination.install()
+        declared.has_bookmark = True
+        declared.bookmark.set()
+        self._finish_capture()
+        self._is_stopping = self._termination.is_due(self._step)
+        if self._is_stopping:
+            self._save_now()
+        elif self._is_capture_due():
+            declared.look(frame, self._step)
+            self._capture()
+            self._finish_capture()
 
     def checkpoint(self) -> None:
         """Request a checkpoint at the end of the iteration that contains the next optimizer step.
 
         All ranks must call this in the same step.
         """
+        declared = self._declared
+        if declared is not None and declared.has_bookmark and not declared.updates:
+            self._run_guarded(lambda: self._save_declared_step(declared))
         self._is_capture_requested = True
 
     def detach(self) -> None:
@@ -355,7 +451,8 @@ class EnabledSession(Session):
             self._files.finish()
 
     def _may_defer_signal(self) -> bool:
-        return self._is_busy or (self._is_enabled and self._iterations.place is not Place.OUTSIDE)
+        is_in_loop = self._declared is not None or self._iterations.place is not Place.OUTSIDE
+        return self._is_busy or (self._is_enabled and is_in_loop)
 
     def _on_overdue_signal(self) -> None:
         if not self._is_busy:  # otherwise the next event of the loop ends the process
@@ -375,6 +472,9 @@ class EnabledSession(Session):
         Args:
             is_interrupted: Whether an exception or a signal has ended the loop, instead of the program's own logic.
         """
+        if self._declared is not None:
+            self._save_declared_step(self._declared)
+            return
         place = self._iterations.place
         bookmark = self._bookmarks.get()
         has_only_weights = not self._added_states
@@ -393,6 +493,17 @@ class EnabledSession(Session):
             self._save_now(bookmark)
         elif has_only_weights and not is_interrupted:  # the loop was left at the top of its body
             self._save_now(self._collect(discard_gradients=True))
+
+    def _save_declared_step(self, declared: DeclaredSteps) -> None:
+        self._finish_capture(block=True)
+        if self._last_capture_step == self._step:
+            return
+        if declared.updates or declared.bookmark.is_lost():
+            log_once(f"the last step, {self._step}, is not saved, because the weights have changed since its end_step")
+            return
+        with declared.bookmark.applied() as states:
+            state = replace(self._state, states={**self._added_states, **states})
+            self._save_now(self._collector.collect(state, discard_gradients=True))
 
     def _save_now(self, snapshot: CollectedState | None = None) -> None:
         """Capture the current state or a given one, even if the previous write is slow, and start writing it."""
@@ -421,6 +532,10 @@ class EnabledSession(Session):
             self._is_busy = was_busy
 
     def _after_step(self, *_: object) -> None:
+        if self._declared is not None:
+            self._declared.on_update()
+            return
+        self._undo.drop()
         self._step += 1
         self._run_guarded(self._follow_iteration)
 
@@ -433,17 +548,21 @@ class EnabledSession(Session):
         self._trace_if_due()
         self._iterations.rearm()
 
-    def _trace_if_due(self) -> None:
-        """Schedule a capture for the end of this iteration if a checkpoint was requested or the interval is reached."""
+    def _is_capture_due(self) -> bool:
+        """Return whether a checkpoint was requested or the interval is reached."""
         if self._is_capture_requested:
             self._is_capture_requested = self._files.admit_request()
-        if not self._is_capture_requested:
-            if self._pending is not None or self._files.is_writing:
-                return
-            step_s = (time.monotonic() - self._last_capture_s) / (self._step - self._last_capture_step)
-            if self._step % checkpoint_interval(write_s=self._files.write_s, step_s=step_s):
-                return
+        if self._is_capture_requested:
+            return True
+        if self._pending is not None or self._files.is_writing:
+            return False
+        step_s = (time.monotonic() - self._last_capture_s) / (self._step - self._last_capture_step)
+        return not self._step % checkpoint_interval(write_s=self._files.write_s, step_s=step_s)
 
+    def _trace_if_due(self) -> None:
+        """Schedule a capture for the end of this iteration if one is due."""
+        if not self._is_capture_due():
+            return
         self._has_iteration_ended = False
         trace_iteration_end(self._tracing, lambda: self._run_guarded(self._capture), self._iterations.rearm)
 

@@ -73,6 +73,8 @@ class ProgramEngine(StepEngine):
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
         self.loops = LoopTracker(self._on_loop_exit, lambda: self.learned.update({ITERATION_START_KEY: self.steps}))
+        self.captures_at_forward = False
+        """Whether snapshots are taken at a forward, because the program starts its loop at the resume step itself."""
         self.replica: ReplicaListener | None = None
         self.end_listener: TrainingEndListener | None = None
         self.listeners.add(_LoopInspection(self))
@@ -86,7 +88,7 @@ class ProgramEngine(StepEngine):
 
     @property
     def has_loop_started(self) -> bool:
-        return self.loops.has_started
+        return super().has_loop_started if self.has_declared_steps else self.loops.has_started
 
     def restore_metadata(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
         super().restore_metadata(learned, lost_times)
@@ -96,11 +98,16 @@ class ProgramEngine(StepEngine):
         frames = (frame for frame in program_stack(sys._getframe()) if module_of(frame) == module)
         return [(frame.f_code.co_name, scope_of(frame).variables()) for frame in frames]
 
+    def capture_at_forwards(self) -> None:
+        self.captures_at_forward = True
+
+    def declare_steps(self, on_missing_call: Callable[[], None]) -> None:
+        super().declare_steps(on_missing_call)
+        self.end_listener = None
+        self._stop_tracing()
+
     def set_end_listener(self, listener: TrainingEndListener) -> None:
         self.end_listener = listener
-
-    def watch_other_forwards(self, callback: Callable[[torch.nn.Module, ForwardArguments], None]) -> None:
-        self.on_other_forward = callback
 
     def become_passive(self, step_loop: StatementId) -> None:
         """Accept steps without an optimizer from ``on_other_forward``. Each is a pass or several of ``step_loop``."""
@@ -117,6 +124,8 @@ class ProgramEngine(StepEngine):
     def start_training(self, step: int, stepped_optimizers: Sequence[int] = ()) -> None:
         has_resumed = self.resumer is not None
         super().start_training(step, stepped_optimizers)
+        if self.has_declared_steps:
+            return
         self.loops.setup.record_variables(sys._getframe())
         if has_resumed and self.is_protected:
             self.loops.watch_current_loop()

@@ -93,10 +93,8 @@ class ReplicaEngine:
 
         counter.use_external_count(0)
         self._settings = replace(settings, adapter=adapter)
-        # Healing always transfers the state at the loop head, even if the program can start its loop at a given step.
-        settings = replace(self._settings, resume="auto")
         attachment = build(
-            settings,
+            self._settings,
             vault,
             None,
             self.reporter,
@@ -298,9 +296,8 @@ class ReplicaEngine:
             self.catch_up(donors, received)
         elif state is not None:  # as after a restart
             self._engine.set_resume_step(state.step)
-            resume = "auto" if SnapshotReader(state).call_path.running else self._settings.resume
             distrusts_log = not self._settings.must_repeat_results
-            self._attachment.resume(state, replace(self._settings, resume=resume, distrusts_log=distrusts_log))
+            self._attachment.resume(state, replace(self._settings, distrusts_log=distrusts_log))
         self.stored_snapshot = None
 
     def catch_up(self, donors: Donors, received: DonorState | None = None) -> None:

@@ -77,13 +77,6 @@ class ResumeAttempt:
         return not (ranks.is_primary() or self.verifier.is_local_only)
 
     @property
-    def must_use_snapshot(self) -> bool:
-        """Whether the snapshot must be restored even if a user checkpoint of a later step exists."""
-        settings = self.settings
-        is_planned = settings.is_rehearsal or settings.is_update or settings.repeats_rejected_steps
-        return is_planned or settings.distrusts_log or settings.reruns_numerical_fault
-
-    @property
     def stop(self) -> LoopStop:
         """Why the previous job left its training loop at the snapshot's step."""
         learned = self.engine.learned if self.settings.is_new_job else {}

@@ -39,7 +39,7 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     recorder.start(record, journal)
 
 
-def prepare_resume(attempt: ResumeAttempt, strategy: Strategy, *, may_hide_checkpoints: bool) -> None:
+def prepare_resume(attempt: ResumeAttempt, strategy: Strategy) -> None:
     """Prepare a setup that leads to a restore."""
     engine = attempt.engine
     settings = attempt.settings
@@ -61,7 +61,7 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy, *, may_hide_check
     if strategy.hides_leftovers:
         LeftoverHider(record, began_s, is_in_setup).install()
         _log_retry(settings, _FIRST_SETUP)
-    elif strategy.hides_checkpoints and may_hide_checkpoints:
+    elif strategy.hides_checkpoints:
         CheckpointHider(functools.partial(places.is_loop_output, engine), is_in_setup, is_refused).install()
         _log_retry(settings, "without the checkpoints that the program saved")
     if is_same_run and not strategy.hides_checkpoints and (settings.has_set_up_failed or not record.text):

@@ -33,7 +33,7 @@ from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.outputs import OutputKeeper
-from lmres.adapters.snapshots.restoring import prepare_resharding, restore_engine_state
+from lmres.adapters.snapshots.restoring import describe_host_change, prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.steps.engine import ResumeListener
@@ -49,7 +49,6 @@ from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.resume import hiding, newer_checkpoint, restore, setup_data, stateful_files, warmup
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.deferred_reads import DeferredReads
-from lmres.autoresume.resume.host_change import describe_host_change
 from lmres.autoresume.resume.identity import IdentityCheck
 from lmres.autoresume.resume.loaded_step import infer_loaded_step
 from lmres.autoresume.resume.old.writer import LegacyWriter
@@ -66,7 +65,7 @@ from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state
 from lmres.autoresume.variables.nodes import Kind
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
-from lmres.errors import ResumeError, StateError, StateMismatch
+from lmres.errors import CallError, ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, ResumeSettings
 from lmres.system.advice import option_names
@@ -159,7 +158,7 @@ class Resumer(ResumeListener):
         self._on_failure = fail
         self._has_loaded_last_save = False
         """Whether the setup has loaded this job's checkpoint of the snapshot's step, which may leave its loop empty."""
-        self._move_iterators = settings.resume != "env"
+        self._move_iterators = True
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
         self._undoes_load = False
         """Whether the snapshot is restored even if the loaded user checkpoint is newer. See ``newer_checkpoint``."""
@@ -210,7 +209,7 @@ class Resumer(ResumeListener):
             stateful_files.back_up_before_setup(
                 captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
             )
-        hiding.prepare_resume(attempt, self._strategy, may_hide_checkpoints=self._move_iterators)
+        hiding.prepare_resume(attempt, self._strategy)
 
         call_path = self._call_path_to_follow(captured.call_path)
         self._seeker: Seeker = Seeker(
@@ -222,7 +221,7 @@ class Resumer(ResumeListener):
             after_blocked_call=self._replace_placeholders,
         )
 
-        if not (call_path.running and self._move_iterators):  # the ranks may not meet again before the restore
+        if not call_path.running:  # the ranks may not meet again before the restore
             captured.await_tensors()
 
         user_checkpoints.register_save_hook(sandbox.before_save)
@@ -240,7 +239,7 @@ class Resumer(ResumeListener):
         Raises:
             ResumeError: If an update would lose the position in the loop, which the old code can still restore.
         """
-        can_seek = self._move_iterators and captured.running
+        can_seek = captured.running
         # A snapshot taken at the loop exit always needs its call path, because no forward pass may follow.
         if captured.exit or (can_seek and not self._settings.direct):
             return captured
@@ -271,7 +270,7 @@ class Resumer(ResumeListener):
         if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._step:
             return False
         needs_snapshot = (
-            state.attempt.must_use_snapshot or self._settings.accept == "exact" or self._settings.is_finished
+            state.attempt.settings.must_use_snapshot or self._settings.accept == "exact" or self._settings.is_finished
         )
         return self._move_iterators and not needs_snapshot
 
@@ -335,6 +334,21 @@ class Resumer(ResumeListener):
         if self._warmup_controller is not None:
             self._warmup_controller.stop()
         self._sandbox.end(restore_files=restore_files)
+
+    def hand_over(self) -> RestoredSnapshot:
+        """End this resume, because the program restores the snapshot itself. Return that snapshot.
+
+        Raises:
+            CallError: If the program's setup is over.
+        """
+        if not isinstance(self._state, _InSetup):
+            raise CallError("session.restore was called after the training loop had begun. Call it before the loop")
+        attempt = self._attempt
+        self.stop(restore_files=True)
+        attempt.deferred_reads.end()
+        attempt.captured.await_tensors()
+        self._state = None
+        return attempt.captured.restored
 
     # -- called by the seeker; see ``SeekListener`` --------------------------------------------------------------------
 
@@ -520,7 +534,9 @@ class Resumer(ResumeListener):
         # The baseline walk samples the tensors that the restore does not fill, so they must be read first.
         attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
         setup_walk = contents.take_baseline(frame)
-        attempt.verifier.findings.host_change = describe_host_change(attempt)
+        attempt.verifier.findings.host_change = describe_host_change(
+            attempt.captured, contents.setup_metadata, attempt.hashes
+        )
         setup_walk = setup_data.restore_orders(attempt, frame, setup_walk)
         schedules = HyperparameterUpdater(engine.objects, setup_walk.objects)
 
@@ -603,7 +619,7 @@ class Resumer(ResumeListener):
         attempt = self._attempt
         settings = self._settings
         is_newer = step > self._step
-        is_chosen = attempt.must_use_snapshot or not self._move_iterators or attempt.resharding is not None
+        is_chosen = attempt.settings.must_use_snapshot or not self._move_iterators or attempt.resharding is not None
         if step == self._step and not (is_chosen or settings.is_new_job):
             self._has_loaded_last_save = True
             is_first_try = not (settings.failures or self._strategy.hides_checkpoints)
@@ -649,7 +665,7 @@ class Resumer(ResumeListener):
         """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
         attempt = self._attempt
         is_at_loop_exit = step == self._step and attempt.captured.call_path.exit
-        if is_at_loop_exit and writer is not None and self._move_iterators and not attempt.must_use_snapshot:
+        if is_at_loop_exit and writer is not None and self._move_iterators and not attempt.settings.must_use_snapshot:
             # The program must begin as under plain torchrun if the snapshot would end its loop.
             is_needed = ranks.is_primary() and attempt.stop.needs_user_checkpoint(writer.setup_differences)
             (any_rank_needs_it,) = ranks.reduce_any([is_needed], "stop")
@@ -737,7 +753,7 @@ class Resumer(ResumeListener):
                 attempt.deferred_reads.read_all()
                 step = infer_step()
             step = max(1, step)
-        if attempt.must_use_snapshot or not self._move_iterators:
+        if attempt.settings.must_use_snapshot or not self._move_iterators:
             step = min(step, self._step)
         if step > self._step:  # the other ranks train as soon as they know this step
             attempt.captured.await_tensors()
@@ -755,7 +771,7 @@ class Resumer(ResumeListener):
         is_ahead = (
             iterations > 0
             and self._attempt.user_checkpoints.variables_before_load is not None
-            and not (self._attempt.must_use_snapshot or self._undoes_load)
+            and not (self._attempt.settings.must_use_snapshot or self._undoes_load)
         )
         if is_ahead:
             self._use_user_checkpoint(self._step + iterations)

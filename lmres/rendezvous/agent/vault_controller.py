@@ -37,7 +37,7 @@ from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
 from lmres.gemini.protocol.slowdown import SlowdownEstimate
-from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, USER_CHECKPOINT_MOVED_DATA, ResumeMode, ResumeSettings
+from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, USER_CHECKPOINT_MOVED_DATA, ResumeSettings
 from lmres.policy.schema import policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.set_aside import SetAsideStates
@@ -749,17 +749,11 @@ class _PlanCommands:
         vault.assign(replace(command, late=self._first_vault is not vault))
 
 
-def _worker_resume_mode(setting: str) -> ResumeMode:
-    modes: dict[str, ResumeMode] = {"env": "env", "declared": "declared", "none": "none"}
-    return modes.get(setting, "auto")
-
-
 def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimate | None = None) -> ResumeSettings:
     """Build the snapshot and resume settings that the plan's workers receive through their environment."""
     checkpoint = context.policy.checkpoint
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps
-    resume = context.policy.workers.resume
     directory = durable_directory(context.policy)
     folder = run_folder(directory, context.vault_name(plan.group)) if directory else None
     is_state_invalid = failure_traits(plan.failure_class).invalidates_state and not plan.rehearsal
@@ -787,7 +781,7 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         vault=str(context.state_dir / SOCKET_NAME),
         run_id=context.vault_name(plan.group),
         generation=plan.origin,
-        resume=_worker_resume_mode(resume),
+        resume=context.policy.workers.resume,
         resume_step=plan.recovery_step,
         interval_steps=interval if isinstance(interval, int) else 0,
         overhead_budget=checkpoint.overhead_budget,

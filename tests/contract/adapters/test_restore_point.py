@@ -71,7 +71,7 @@ def test_what_a_loop_does_before_its_forward_is_done_once(program: Start, kind: 
 
 def test_a_restore_at_the_first_forward_replaces_no_checkpoint(program: Start) -> None:
     trial = program("first_round.py", "saves")
-    recorded, resumed = trial.recorded(8, resume="env"), trial.resumed(8, resume="env")
+    recorded, resumed = trial.recorded(8), trial.resumed(8, settings={"direct": True})
     assert resumed.last_words == recorded.last_words
     assert resumed.files == recorded.files and "replaced2.pt" in resumed.files[0]
 

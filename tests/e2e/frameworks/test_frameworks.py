@@ -72,7 +72,7 @@ def test_replicas_go_on_without_the_first_one(tmp_path: Path) -> None:
 
 
 def test_the_trainer_continues_after_its_evaluation_and_its_checkpoint(nursery: Nursery, tmp_path: Path) -> None:
-    program, policy = ("with_transformers.py", "FOLDER", "--stock"), "workers: {warm: false, resume: framework}\n"
+    program, policy = ("with_transformers.py", "FOLDER", "--stock"), "workers: {warm: false}\n"
     with with_agents(nursery, tmp_path, program, policy=policy, env={"HOLD_AT": "14"}) as run:
         run.kill_when_held("a", "b")
         run.assert_bitwise()

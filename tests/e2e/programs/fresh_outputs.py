@@ -3,6 +3,7 @@
 The last rank dies once after each step in ``KILLS``. The setup fails in the generations of ``FAILS_IN``.
 """
 
+import importlib
 import json
 import os
 import select
@@ -61,7 +62,8 @@ def end_epoch(epoch, loss):
 
 if os.environ.get("LMRES_GENERATION") in os.environ.get("FAILS_IN", "").split():
     raise RuntimeError("the setup fails once")
-start = int(os.environ["LMRES_RESUME_STEP"]) if os.environ.get("DECLARED") else 0
+session = importlib.import_module("lmres").session() if os.environ.get("DECLARED") else None
+start = session.restore() if session else 0
 for step in range(start + 1, 51):
     optimizer.zero_grad()
     loss = (model(torch.full((4, 8), step / 50)) - 1).pow(2).mean()
@@ -70,6 +72,9 @@ for step in range(start + 1, 51):
     print(step, file=log)
     if rank == 0 and step % 10 == 0:
         end_epoch(step // 10 - 1, loss.item())
+    if session:
+        log.flush()
+        session.end_step(step)
     if "LMRES_GENERATION" in os.environ:
         select.select([], [], [], 0.04)
     if is_last and str(step) in os.environ.get("KILLS", "").split() and is_first_time(f"killed{step}"):

@@ -24,9 +24,9 @@ AGE = 130
 
 
 @contextmanager
-def aged(folder: Path, resume: str, names: str = "ab", *, more: str = "", nproc: int = 1, **env: str) -> Iterator[Run]:
+def aged(folder: Path, names: str = "ab", *, more: str = "", nproc: int = 1, **env: str) -> Iterator[Run]:
     """``more``: settings of ``checkpoint``."""
-    policy = f"workers: {{resume: {resume}}}\ncheckpoint: {{interval_steps: 10, {more}}}\n"
+    policy = f"checkpoint: {{interval_steps: 10, {more}}}\n"
     with training(folder, *names, program="quorum_aged.py", policy=policy, nproc=nproc, env=env, run_id="aged") as run:
         yield run
     for rank in range(2 * nproc):
@@ -72,20 +72,20 @@ def check_sought(note: dict[str, Any]) -> None:
     assert note["run"] == 1 and note["step"] > AGE, note
 
 
-@pytest.mark.parametrize(("resume", "nproc", "workers"), [("auto", 1, "1"), ("auto", 2, "0"), ("none", 1, "0")])
-def test_a_replica_seeks_and_does_so_again(tmp_path: Path, resume: str, nproc: int, workers: str) -> None:
-    with aged(tmp_path, resume, nproc=nproc, WORKERS=workers) as run:
+@pytest.mark.parametrize(("enabled", "nproc", "workers"), [(True, 1, "1"), (True, 2, "0"), (False, 1, "0")])
+def test_a_replica_seeks_and_does_so_again(tmp_path: Path, enabled: bool, nproc: int, workers: str) -> None:
+    with aged(tmp_path, more=f"enabled: {enabled}", nproc=nproc, WORKERS=workers) as run:
         victims: list[int] = []
         for _ in range(2):
             victims.append(wait_captured(run, nproc, max(AGE, len(run.notes(0)))))
             os.kill(victims[-1], signal.SIGKILL)
             check_sought(first_after(run, nproc, *victims))
         run.end()
-        assert bool(run.agents.all_events("checkpoint_captured")) == (resume == "auto")
+        assert bool(run.agents.all_events("checkpoint_captured")) == enabled
 
 
 def test_a_replica_seeks_on_a_new_node(tmp_path: Path) -> None:
-    with aged(tmp_path, "auto", "abs") as run:
+    with aged(tmp_path, "abs") as run:
         first = wait_captured(run, 1, AGE)
         run.wait_standby()
         lost = run.holder(first)
@@ -94,9 +94,8 @@ def test_a_replica_seeks_on_a_new_node(tmp_path: Path) -> None:
         run.end(lost)
 
 
-@pytest.mark.parametrize("resume", ["auto", "env"])
-def test_one_replica_and_then_all_seek(tmp_path: Path, resume: str) -> None:
-    with aged(tmp_path, resume, STARTS_ITSELF="1") as run:
+def test_one_replica_and_then_all_seek(tmp_path: Path) -> None:
+    with aged(tmp_path, STARTS_ITSELF="1") as run:
         victim = wait_captured(run, 1, AGE)
         os.kill(victim, signal.SIGKILL)
         check_sought(back := first_after(run, 1, victim))
@@ -108,12 +107,12 @@ def test_one_replica_and_then_all_seek(tmp_path: Path, resume: str) -> None:
         run.end()
 
 
-@pytest.mark.parametrize(("resume", "files"), [("auto", 2), ("auto", 1), ("env", 1)])
-def test_the_next_job_seeks_the_same_step_on_all_replicas(tmp_path: Path, resume: str, files: int) -> None:
+@pytest.mark.parametrize("files", [2, 1])
+def test_the_next_job_seeks_the_same_step_on_all_replicas(tmp_path: Path, files: int) -> None:
     """``files``: how many of them find their own state."""
     states = tmp_path / "states"
     settings: dict[str, Any] = {"more": f"durable: {{directory: {states}}}", "STARTS_ITSELF": "1"}
-    with aged(tmp_path / "first", resume, **settings) as run:
+    with aged(tmp_path / "first", **settings) as run:
         pids = run.pid(0), wait_captured(run, 1, AGE)
         for node in run.agents.nodes.values():
             node.signal(signal.SIGTERM)
@@ -124,7 +123,7 @@ def test_the_next_job_seeks_the_same_step_on_all_replicas(tmp_path: Path, resume
         shutil.rmtree(folder)
     shutil.copytree(tmp_path / "first" / "notes", tmp_path / "next" / "notes")
     settings["more"] = f"durable: {{directory: {states}, interval_steps: 20, keep: 1000}}"
-    with aged(tmp_path / "next", resume, **settings) as run:
+    with aged(tmp_path / "next", **settings) as run:
         run.lost = pids
         notes = [first_after(run, rank, *pids) for rank in range(2)]
         check_sought(notes[0])

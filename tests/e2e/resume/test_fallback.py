@@ -83,7 +83,7 @@ def test_a_cache_of_the_setup_is_no_checkpoint(tmp_path: Path) -> None:
     with running(tmp_path, "faulty.py", "--cache", "FOLDER/tokens.pt", nnodes="2:2", env=env, policy=policy) as run:
         a, b = run.kill_when_held("a", "b")
         assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "rather than train again from step 0" in a.log
-        assert "workers.resume: declared" in a.log.splitlines()[-1]
+        assert "session.restore" in a.log.splitlines()[-1]
 
 
 def test_a_loop_that_does_not_get_its_position_back_is_not_run_again(tmp_path: Path) -> None:

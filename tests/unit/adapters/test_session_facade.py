@@ -2,6 +2,7 @@
 
 import mmap
 import socket
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -22,6 +23,7 @@ class Inner:
     def __init__(self, attachment: Any = None) -> None:
         self.attachment = attachment
         self.step = 12
+        self.replicas = None
         self.attached = True
 
 
@@ -70,7 +72,7 @@ def test_protected_while_the_engine_has_a_checkpointer() -> None:
     assert not found.protected
 
 
-@pytest.mark.parametrize("refused", [3, "text", None, {"a": 1}, [torch.zeros(1)], object()])
+@pytest.mark.parametrize("refused", [3, "text", None, {"a": object()}, (1, 2), object()])
 def test_objects_that_cannot_be_added(refused: Any) -> None:
     for inner in (Inner(), Inner(attachment())):
         with pytest.raises(ValueError, match=r"add_state\('it'\).*tensor"):
@@ -89,6 +91,32 @@ def test_added_states() -> None:
         found.add_state("tensor", torch.zeros(2))
 
 
+def test_plain_values_are_restored_in_place() -> None:
+    made = attachment()
+    count = torch.zeros(())
+    values, trainer = {"tokens": count, "best": 1.0}, SimpleNamespace(epoch=1, log=print)
+    of(Inner(made)).add_state("values", values)
+    of(Inner(made)).add_state("trainer", trainer, fields=["epoch"])
+    made.contents.added_states["values"].load_state_dict({"tokens": torch.tensor(7.0), "best": 0.5})
+    made.contents.added_states["trainer"].load_state_dict({"epoch": 3})
+    assert (count.item(), values["best"], trainer.epoch) == (7.0, 0.5, 3)
+    assert made.contents.added_states["trainer"].state_dict() == {"epoch": 3}
+    with pytest.raises(ValueError, match=r"log.*fields="):
+        of(Inner(made)).add_state("whole", trainer)
+
+
+@pytest.mark.parametrize(("step", "error"), [(1.0, TypeError), (None, TypeError), (-1, ValueError)])
+def test_a_step_is_a_count(step: Any, error: type[Exception]) -> None:
+    for call in (of(Inner()).restore, of(Inner()).end_step):
+        with pytest.raises(error, match="number of completed steps"):
+            call(step)
+
+
+def test_without_protection_the_program_keeps_its_own_step() -> None:
+    assert of(Inner()).restore(torch.tensor(20)) == 20
+    of(Inner()).end_step(21)
+
+
 def test_without_protection_adding_and_capturing_do_nothing() -> None:
     of(Inner()).add_state("it", torch.zeros(1))
     of(Inner()).checkpoint()
@@ -97,7 +125,7 @@ def test_without_protection_adding_and_capturing_do_nothing() -> None:
 def test_checkpoint_asks_for_the_next_boundary() -> None:
     made = attachment()
     of(Inner(made)).checkpoint()
-    made.checkpointer.capture_soon.assert_called_once_with()
+    made.calls.checkpoint.assert_called_once_with()
 
 
 def test_progress_on_the_page() -> None:

@@ -112,7 +112,7 @@ def test_agents_compare_the_values_of_variables(monkeypatch: pytest.MonkeyPatch)
         *(("checkpoint.durable.directory", text, None) for text in ("None", "none", "", None)),
         ("checkpoint.durable.directory", "./none", "./none"),
         ("adapter", "None", None),
-        ("workers.resume", "None", "none"),
+        ("workers.resume", "Declared", "declared"),
         ("workers.warm", "No", False),
         ("workers.preload", "on", True),
         ("observe.log_level", "DEBUG", "debug"),

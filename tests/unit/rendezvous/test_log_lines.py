@@ -40,7 +40,7 @@ def test_the_line_comes_again_only_if_training_goes_on_with_less(caplog):
 
 @pytest.mark.parametrize(
     ("text", "remedy"),
-    [(None, "policy=FILE"), ("checkpoint: {enabled: false}", "enabled: true"), ("workers: {resume: none}", "auto")],
+    [(None, "policy=FILE"), ("checkpoint: {enabled: false}", "enabled: true")],
 )
 def test_protection_that_is_off_is_said_so(caplog, text, remedy):
     warn_if_snapshots_disabled(policy())

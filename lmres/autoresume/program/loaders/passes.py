@@ -467,6 +467,7 @@ class LoaderTracker:
     """Patches torch's DataLoader iterators to track their passes. Iterating over it yields the live iterators."""
 
     def __init__(self, engine: Memory) -> None:
+        self._is_stopped = False
         self._next_restore: tuple[PendingLoaderRestore, int] | None = None
         self._retained_batches = HELD_BATCHES
         self._on_error: Callable[[], None] = lambda: None
@@ -483,6 +484,10 @@ class LoaderTracker:
 
     def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))
+
+    def stop(self) -> None:
+        """Track no further pass."""
+        self._is_stopped = True
 
     def pass_counts(self, objects: Sequence[object]) -> list[tuple[int, int]]:
         """Return the index and the pass count of each dataset among ``objects`` that counts its passes.
@@ -549,7 +554,8 @@ class LoaderTracker:
         def call(iterator: LoaderIterator, loader: DataLoader, *args: object, **kwargs: object) -> None:
             # fastai creates these iterators for its own loader class, which is not tracked. Without workers, its
             # dataset iterators are captured through the object graph.
-            if self._engine.is_protected and isinstance(loader, DataLoader) and "sampler" in vars(loader):
+            is_tracking = self._engine.is_protected and not self._is_stopped
+            if is_tracking and isinstance(loader, DataLoader) and "sampler" in vars(loader):
                 self._start_pass(iterator, loader, rng.pack(rng.get_rng()))
                 if (old_ledger := get_ledger(iterator)) is not None:  # a resume has stopped the earlier workers
                     old_ledger.undo_since_mark()

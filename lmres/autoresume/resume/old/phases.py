@@ -46,8 +46,8 @@ def refuse_resume(step: int, reason: str) -> NoReturn:
     """Raise ``StateMismatch`` for a legacy snapshot that cannot be resumed, with advice for the user."""
     raise StateMismatch(
         f"cannot resume: an older lmres version saved the state of step {step} without loop positions, and {reason}."
-        " The state is unchanged. Finish the run with that version, or set workers.resume: env and start the loop at"
-        " LMRES_RESUME_STEP"
+        " The state is unchanged. Finish the run with that version, or let the program call"
+        " session.restore and session.end_step"
     )
 
 

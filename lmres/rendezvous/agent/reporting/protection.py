@@ -243,8 +243,6 @@ def warn_if_snapshots_disabled(policy: Policy | None) -> None:
 
     if policy is None:
         remedy = f"{option_names().add_conf('policy=FILE')}; the line 'schema_version: 1' is a complete policy"
-    elif policy.checkpoint.enabled:
-        remedy = "set workers.resume: auto"
     else:
         remedy = "set checkpoint.enabled: true"
     log.warning("no training state is kept: %s. To keep it, %s", consequence, remedy)

@@ -35,7 +35,7 @@ log = logging.getLogger("lmres")
 FIRST_STEP_TIMEOUT_MS = 120_000
 """How long to wait for a step of a program that has never reported any, and so may not use a torch optimizer."""
 LOST_STEPS_ADVICE = (
-    "To lose no steps, set workers.resume: env and start the loop at LMRES_RESUME_STEP, or let the program save its own"
+    "To lose no steps, call session.restore and session.end_step in the program, or let the program save its own"
     " checkpoints; register further state with lmres.session().add_state(name, object)"
 )
 

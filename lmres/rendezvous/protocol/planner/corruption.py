@@ -62,7 +62,7 @@ def comparison_disabled_reason(policy: Policy) -> str:
         return ""
     if Checkpointing.from_policy(policy).enabled:
         return ""
-    return "snapshots are disabled (see checkpoint.enabled and workers.resume in the policy)"
+    return "snapshots are disabled (see checkpoint.enabled in the policy)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

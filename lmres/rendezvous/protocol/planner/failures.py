@@ -215,6 +215,8 @@ def _check_progress_limits(
     Returns:
         The reason and the exit code for stopping the run, or None if it may restart.
     """
+    if fallback.is_call_error(cause):
+        return fallback.full_headline(cause), ExitCode.BAD_CONFIGURATION
     limit = rules.policy.no_progress_limit
     if outage is not None:
         reason = network.give_up_reason(rules.view, outage, min_failures=limit)

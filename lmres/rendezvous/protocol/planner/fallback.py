@@ -46,7 +46,7 @@ from lmres.scout.evidence import is_address_in_use
 from lmres.scout.failures import failure_traits
 
 DECLARED_ADVICE = (
-    "If the program can start its loop at a given step, workers.resume: declared resumes it without seeking"
+    "A program that calls session.restore and session.end_step resumes without seeking"
     ' (see the guide "Your own trainer")'
 )
 RESUME_ERROR = "lmres.errors.ResumeError"
@@ -65,6 +65,7 @@ VERIFICATION_FAILED = "lmres.errors.Unproved"
 """Reported if a resume fails verification."""
 STATE_DAMAGED = "lmres.errors.StateError"
 """Reported if a worker finds no complete copy of its snapshot."""
+_CALL_ERROR = "lmres.errors.CallError"
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
 """Reported if a worker must restart because all other replica groups are restarting."""
 _PROGRAM_ERROR = "lmres.errors.ProgramError"
@@ -227,7 +228,8 @@ def reset_fallback(newest: Plan, reason: str = "") -> FallbackChoice:
 
 def full_headline(cause: Cause) -> str:
     """Return the cause's headline, with the full message of a resume error instead of the truncated detail."""
-    if _is_resume_error(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
+    is_own_message = _is_resume_error(cause) or is_call_error(cause)
+    if is_own_message and cause.exception is not None and cause.exception.message not in cause.detail:
         cause = replace(cause, detail=cause.exception.message)
     return cause.headline()
 
@@ -369,6 +371,11 @@ def is_quorum_restart(newest: Plan, cause: Cause | None) -> bool:
     A second such exit in a row is treated as an ordinary failure.
     """
     return _has_raised(cause, _STATE_LOST) and not _has_raised(newest.cause, _STATE_LOST)
+
+
+def is_call_error(cause: Cause | None) -> bool:
+    """Return whether the program omits or misuses the calls of its session, as every attempt would."""
+    return _has_raised(cause, _CALL_ERROR)
 
 
 def is_reshard_refusal(cause: Cause | None) -> bool:

@@ -94,7 +94,7 @@ def resume_problem(view: StoreView, newest: Plan) -> str:
 def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpointing) -> str:
     """Return why the workers cannot pause and restart without losing steps, or an empty string if they can."""
     if not checkpointing.enabled:
-        return "the state is not protected: no policy is given, or it disables checkpoint or workers.resume"
+        return "the state is not protected: no policy is given, or it sets checkpoint.enabled: false"
     if view.awaited_update() is not None:
         return _AWAITS_UPDATE
     if newest.fallback.stays_unprotected:
@@ -293,7 +293,7 @@ def rollback_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkp
             " stop the job, move the checkpoint directories of the newer steps away, and restart the job"
         )
     if not checkpointing.enabled:
-        return "no snapshots are taken: no policy is given, or it disables checkpoint or workers.resume"
+        return "no snapshots are taken: no policy is given, or it sets checkpoint.enabled: false"
     if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"
     return ""

@@ -76,7 +76,7 @@ class Checkpointing:
         """Extract the settings from a policy. Without a policy, the workers run without lmres and take no snapshots."""
         if policy is None:
             return Checkpointing()
-        enabled = policy.checkpoint.enabled and policy.workers.resume != "none"
+        enabled = policy.checkpoint.enabled
         durable = policy.checkpoint.durable
         return Checkpointing(
             enabled=enabled,

@@ -1,4 +1,4 @@
-"""Run ``examples/own_trainer.py`` with these arguments, and end with a digest of its weights and its optimizer.
+"""Run ``examples/own_trainer.py`` with these arguments, and end with a digest of its state and its best weights.
 
 The steps are slow until the file ``stop`` appears in FINAL_DIR. The file ``RANK nan`` makes one loss NaN. Each worker
 writes what lmres has done to its interpreter into ``seen-RANK``.
@@ -16,15 +16,14 @@ from pathlib import Path
 
 if "FAKECUDA_SEED" in os.environ:
     import fakecuda  # noqa: F401
+import torch
 import torch.nn.functional as F
 from common import finish
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 EXAMPLES = Path(__file__).parents[4] / "examples"
 FOLDER = Path(os.environ["FINAL_DIR"])
 RANK = os.environ["RANK"]
-optimizers = set()
 
 
 def patched_functions():
@@ -53,7 +52,7 @@ def cross_entropy(*arguments, right=F.cross_entropy):
     if "STEP_S" in os.environ and not (FOLDER / "stop").exists():
         time.sleep(float(os.environ["STEP_S"]))
     loss = right(*arguments)
-    if (FOLDER / f"{RANK} nan").exists():
+    if loss.requires_grad and (FOLDER / f"{RANK} nan").exists():
         (FOLDER / f"{RANK} nan").unlink()
         return loss * float("nan")
     return loss
@@ -68,8 +67,11 @@ def instead_of_gru(gru, inputs):
 if "FAKECUDA_SEED" in os.environ:
     nn.GRU.forward = instead_of_gru
 F.cross_entropy = cross_entropy
-register_optimizer_step_post_hook(lambda optimizer, *_: optimizers.add(optimizer))
 sys.path.insert(0, str(EXAMPLES))
-runpy.run_path(str(EXAMPLES / "own_trainer.py"), run_name="__main__")
-(optimizer,) = optimizers
-finish(nn.Module(), optimizer, optimizer.param_groups[0]["params"][0].device.type)
+sys.argv += ["--out", os.environ.get("OUT", str(FOLDER / "out"))]
+trainer = runpy.run_path(str(EXAMPLES / "own_trainer.py"))["main"]()
+best = torch.load(trainer.arguments.out / "best.pt")
+results = nn.Module()
+for number, tensor in enumerate([*trainer.average.values.values(), *best.values()]):
+    results.register_buffer(str(number), tensor)
+finish(results, trainer.optimizer, trainer.device, trainer.progress)

@@ -1,0 +1,84 @@
+"""Hash the tensors and arrays that the setup has built, so that a new host with other data is noticed.
+
+``verification.host_data`` decides what a difference means. After the load of a user checkpoint, only datasets count,
+because any other variable may have come from that checkpoint. The same holds for any object with a ``state_dict``.
+"""
+
+import sys
+from collections.abc import Mapping
+from types import FrameType
+from typing import Any
+
+import torch
+import xxhash
+from torch.utils.data import DataLoader, Dataset
+
+from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops
+from lmres.adapters.declared import variables
+from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.verification.host_data import MAX_OBJECTS, DataReport
+
+MIN_ELEMENTS = 64
+SAMPLED_ELEMENTS = 1 << 16
+MAX_DATASETS = 32
+
+
+def describe_data(frame: FrameType, objects: ProgramObjects, *, has_loaded: bool) -> dict[str, str]:
+    """Return the type, the shape and a digest of the largest tensors and arrays in host memory, by path."""
+    skipped = set(map(id, (*objects.optimizers, *objects.schedulers)))
+    walked = variables.walk(variables.frame_variables(frame), skipped)
+    found = [(path, obj) for path, obj, owners in walked if _is_data(obj) and not (owners and _is_array(obj))]
+    arrays = [] if has_loaded else [(path, obj) for path, obj in found if _is_array(obj)]
+    datasets = [(path, obj) for path, obj in found if not _is_array(obj)]
+    skipped = set(map(id, (obj for _, obj in datasets)))
+    for _ in range(MAX_DATASETS):
+        if not datasets:
+            break
+        path, dataset = datasets.pop(0)
+        attributes = [(f"{path}.{name}", value) for name, value in getattr(dataset, "__dict__", {}).items()]
+        for inner_path, obj, _ in variables.walk(attributes, skipped):
+            if _is_data(obj):
+                (arrays if _is_array(obj) else datasets).append((inner_path, obj))
+
+    arrays.sort(key=lambda pair: -pair[1].nbytes)
+    with plain_tensor_ops():
+        return {path: _describe(array) for path, array in arrays[:MAX_OBJECTS]}
+
+
+def _is_data(obj: object) -> bool:
+    return issubclass(type(obj), (Dataset, DataLoader)) or _is_array(obj)
+
+
+def _is_array(obj: Any) -> bool:
+    if type(obj) is torch.Tensor:
+        is_dense = obj.is_cpu and obj.layout is torch.strided and not (obj.is_nested or obj.is_quantized)
+        return bool(is_dense and obj.is_contiguous() and not obj.requires_grad and obj.numel() >= MIN_ELEMENTS)
+    is_numpy = "numpy" in sys.modules and type(obj) is sys.modules["numpy"].ndarray
+    return bool(is_numpy and obj.flags.c_contiguous and obj.dtype.kind in "biuf" and obj.size >= MIN_ELEMENTS)
+
+
+def _describe(array: Any) -> str:
+    flat = array.reshape(-1)
+    sample = flat[:: len(flat) // SAMPLED_ELEMENTS | 1]
+    data = as_bytes(sample.contiguous()) if isinstance(sample, torch.Tensor) else sample.tobytes()
+    return f"{str(array.dtype).removeprefix('torch.')} {list(array.shape)} with hash {xxhash.xxh3_64_hexdigest(data)}"
+
+
+def compare(
+    earlier: Mapping[str, str], current: Mapping[str, str], *, is_new_job: bool, has_same_machine: bool
+) -> DataReport:
+    """Compare two results of ``describe_data``.
+
+    Args:
+        earlier: That of the process which took the snapshot.
+        current: That of this process.
+        is_new_job: Whether the user may have changed the data in between.
+        has_same_machine: Otherwise the same files may give other floating-point numbers, which do not count.
+    """
+    paths = [path for path in current if path in earlier and (has_same_machine or "float" not in current[path])]
+    changed = {
+        path: f"{path} was {earlier[path]}, is {current[path]}" for path in paths if earlier[path] != current[path]
+    }
+    return DataReport(
+        changed=changed, unchanged=[path for path in paths if path not in changed] if is_new_job else None
+    )
