@@ -59,6 +59,8 @@ def write_case(program: Program, case: Path) -> None:
 
     # Preloading lets the first workers be forked too. It has no effect on a recovery.
     policy = f"schema_version: 1\nworkers.preload: true\ncheckpoint.interval_steps: {program['interval']}\n"
+    if program["form"] == "declared":
+        policy += "workers.resume: declared\n"
     (case / "policy.yaml").write_text(policy)
     for name in ("clean", "work"):
         (case / name).mkdir()

@@ -53,6 +53,7 @@ AXES: dict[str, dict[str, float]] = {
     "point": {"step": 5, "backward": 2, "outputs": 1, "epoch": 1, "end": 0.5},
     "launcher": {"lmres_run": 2, "torchrun": 1},
     "directory": {"yes": 3, "no": 2},
+    "form": {"unchanged": 1, "two_calls": 0, "declared": 0},
     "interval": {"auto": 2, "3": 2, "7": 3, "10": 1, "13": 1},
 }
 """The choices of each axis, with their weights. The axis ``outputs`` has several choices at once."""
@@ -114,4 +115,6 @@ def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
         choices["ranks"] = "1"  # each rank would run the script's commands
     if "lose_host" in FAULTS[choices["fault"]][1]:
         choices["launcher"] = "torchrun"  # agents on one machine need their own node ids
+    if choices["form"] != "unchanged" and choices["fault"] in ("deadline", "stop_file"):
+        choices["directory"] = "yes"  # the two calls do not tell an early exit from the end of the training
     return Program(seed, choices)

@@ -4,7 +4,7 @@
 attribute, depending on the program's structure. ``weight`` is the relative frequency of a choice.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +25,10 @@ class Snippet:
     load: str = ""
     wrapper: str = ""
     """A shell script that torchrun starts instead of the program."""
+    added: str = ""
+    """The object that a program with the two calls registers, in place of ``save`` and ``load``."""
+    flush: str = ""
+    """What such a program does before ``end_step``."""
 
 
 FOLDERS = {
@@ -123,6 +127,7 @@ DATA = {
         setup="$rng = np.random.default_rng(SEED + RANK)",
         value="(make_batch($table, $rng.choice(len($table), BATCH)) for _ in range(STEPS))",
         save="$rng.bit_generator.state",
+        added="$rng",
         load="$rng.bit_generator.state = part",
     ),
     "shuffling_loader": Snippet(
@@ -133,6 +138,7 @@ DATA = {
         $loader = torch.utils.data.DataLoader($shard, BATCH, shuffle=True)
         """,
         value="$loader",
+        added="$loader",
     ),
     "sampler": Snippet(
         weight=2,
@@ -140,6 +146,7 @@ DATA = {
         setup=_SAMPLER + "$loader = torch.utils.data.DataLoader(Samples($table), BATCH, sampler=$sampler)",
         epoch="$sampler.set_epoch(epoch)",
         value="$loader",
+        added="$loader",
     ),
     "loader_worker": Snippet(
         definitions=_DATASET,
@@ -147,6 +154,7 @@ DATA = {
         + "$loader = torch.utils.data.DataLoader(Samples($table, 0.1), BATCH, sampler=$sampler, num_workers=1)",
         epoch="$sampler.set_epoch(epoch)",
         value="$loader",
+        added="$loader",
     ),
     "shuffle_buffer": Snippet(
         definitions="""
@@ -237,6 +245,7 @@ STATES = {
         step="$meter.add(value)",
         value="sum($meter.window) / 15 + $meter.count / 100",
         save="vars($meter)",
+        added="$meter",
         load="vars($meter).update(part)",
     ),
     "closure": Snippet(
@@ -262,6 +271,7 @@ STATES = {
         step="SEEN.update(ids.tolist())",
         value="sum(count * count for count in SEEN.values()) / 1000",
         save="dict(SEEN)",
+        added="SEEN",
         load="SEEN.update(part)",
     ),
     "class_attribute": Snippet(
@@ -269,6 +279,7 @@ STATES = {
         step="Statistics.losses.append(value)",
         value="sum(Statistics.losses) / 50",
         save="Statistics.losses",
+        added="Statistics.losses",
         load="Statistics.losses = part",
     ),
     "heap": Snippet(
@@ -276,6 +287,7 @@ STATES = {
         step="heapq.heappushpop($hardest, (value, $step))",
         value="sum(loss for loss, _ in $hardest) / 8",
         save="$hardest",
+        added="$hardest",
         load="$hardest = part",
     ),
     "average_model": Snippet(
@@ -287,6 +299,7 @@ STATES = {
         """,
         value="$shadow[0].weight.abs().mean().item()",
         save="$shadow.state_dict()",
+        added="$shadow",
         load="$shadow.load_state_dict(part)",
     ),
     "tensor": Snippet(
@@ -295,6 +308,7 @@ STATES = {
         step="$sample_losses[ids] += value",
         value="$sample_losses.sum().item() / 200",
         save="$sample_losses",
+        added="$sample_losses",
         load="$sample_losses = part",
     ),
     "package_global": Snippet(
@@ -302,6 +316,7 @@ STATES = {
         step="curriculum.report(value)",
         value="curriculum.difficulty()",
         save="curriculum.state_dict()",
+        added="curriculum",
         load="curriculum.load_state_dict(part)",
     ),
     "large_buffer": Snippet(
@@ -310,6 +325,7 @@ STATES = {
         step="$replay.append(($step, value))",
         value="sum(loss for _, loss in itertools.islice(reversed($replay), 100)) / 50",
         save="$replay",
+        added="$replay",
         load="$replay = part",
     ),
     "large_array": Snippet(
@@ -318,6 +334,7 @@ STATES = {
         step="$priorities[$step * 7919] = value",
         value="float($priorities[::7919].sum()) / 50",
         save="$priorities",
+        added="$priorities",
         load="$priorities = part",
     ),
     "large_dict": Snippet(
@@ -326,6 +343,7 @@ STATES = {
         step='$documents[f"doc{$step * 499}"] = value',
         value='sum($documents[f"doc{k}"] for k in range(0, 30_000, 499)) / 50',
         save="$documents",
+        added="$documents",
         load="$documents = part",
     ),
 }
@@ -443,6 +461,7 @@ OUTPUTS = {
         $rows.writerow(["step", "loss"])
         """,
         step="$rows.writerow([$step, value])",
+        flush="$csv_file.flush()",
         epoch="$csv_file.flush()",
         end="$csv_file.close()",
     ),
@@ -481,6 +500,7 @@ OUTPUTS = {
         $journal.execute("create table if not exists steps (step integer, loss real)")
         """,
         step='$journal.execute("insert into steps values (?, ?)", ($step, value))',
+        flush="$journal.commit()",
         epoch="$journal.commit()",
         end="$journal.close()",
     ),
@@ -620,3 +640,57 @@ LOOPS = {
     ),
 }
 """The shapes of the loop. ``source`` fills the slots in angle brackets."""
+
+_REST_OF_EPOCH = "range($step % STEPS, STEPS)"
+_EPOCH_START = "if $step % STEPS == 0:\n    "
+
+WITH_CALLS = {
+    **{
+        name: replace(DATA[name], value=DATA[name].value.replace("range(STEPS)", _REST_OF_EPOCH))
+        for name in ("random_ids", "numpy_generator")
+    },
+    "randperm": Snippet(
+        setup="$order = None",
+        epoch=_EPOCH_START + "$order = torch.randperm(len($table)).split(BATCH)",
+        value=f"[make_batch($table, $order[at]) for at in {_REST_OF_EPOCH}]",
+        save="$order",
+        load="$order = part",
+    ),
+    "shuffled_list": replace(
+        DATA["shuffled_list"],
+        epoch=_EPOCH_START + DATA["shuffled_list"].epoch,
+        value=f"(make_batch($table, $order[at * BATCH : (at + 1) * BATCH]) for at in {_REST_OF_EPOCH})",
+    ),
+    "loader_worker": replace(DATA["loader_worker"], setup=DATA["loader_worker"].setup.replace(", 0.1)", ")")),
+    "stop_iteration": Snippet(
+        step=LOOPS["stop_iteration"].step.replace(
+            "iter(<batches>)\n                batch = next(batches)", "iter(<batches>)\n                continue"
+        )
+    ),
+    "published_folders": Snippet(
+        epoch=OUTPUTS["published_folders"].epoch.replace(
+            "os.rename(", 'shutil.rmtree(f"{$out}/export-{epoch}", ignore_errors=True)\n        os.rename('
+        )
+    ),
+    "rotation_by_name": Snippet(
+        epoch="""
+        torch.save($net.state_dict(), f"{$out}/recent-{epoch}.pt")
+        Path($out, f"recent-{epoch - 2}.pt").unlink(missing_ok=True)
+        """
+    ),
+    "rotation_by_rename": Snippet(
+        epoch="""
+        if epoch:
+            shutil.copy(f"{$out}/.epoch-{epoch - 1}", f"{$out}/previous.pt")
+        torch.save($net.state_dict(), f"{$out}/current.pt")
+        shutil.copy(f"{$out}/current.pt", f"{$out}/.epoch-{epoch}")
+        """
+    ),
+    "dated": FOLDERS["exist_ok"],
+    "numbered": FOLDERS["exist_ok"],
+}
+"""The choices that differ in a program with ``restore`` and ``end_step``.
+
+Such a program can begin in the middle of an epoch, repeat a step's file operations, and find its output folder again.
+Its loader's workers draw no random numbers, which a resume would change.
+"""

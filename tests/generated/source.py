@@ -15,8 +15,8 @@ from tests.generated.choices import EPOCHS, STEPS, Program
 BATCH = 4
 FEATURES = 6
 _MODULES = (
-    "collections copy csv datetime glob gzip hashlib heapq itertools json logging os queue random shutil signal "
-    "sqlite3 subprocess sys threading time"
+    "collections copy csv datetime glob gzip hashlib heapq itertools json lmres logging os queue random shutil signal "
+    "sqlite3 subprocess sys threading time types"
 )
 _HEAD = """
 from pathlib import Path
@@ -50,6 +50,7 @@ def on_any_rank(flag):
     dist.all_reduce(votes)
     return votes.item() > 0
 """
+_SKIP_BATCHES = "for _ in range($step):\n    next($stream)"
 _STOP_CONDITIONS = {"deadline": "time.time() > $deadline", "stop_file": 'os.path.exists("STOP")'}
 
 
@@ -79,17 +80,21 @@ class _Writer:
 
     def __init__(self, program: Program) -> None:
         self.program = program
-        self.folder = snippets.FOLDERS[program["folder"]]
-        self.data = snippets.DATA[program["data"]]
+        self.has_calls = program["form"] != "unchanged"
+        self.folder = self.choose(snippets.FOLDERS, program["folder"])
+        self.data = self.choose(snippets.DATA, program["data"])
         self.state = snippets.STATES[program["state"]]
         self.update = snippets.UPDATES[program["update"]]
-        self.outputs = [snippets.OUTPUTS[name] for name in program.outputs]
+        self.outputs = [self.choose(snippets.OUTPUTS, name) for name in program.outputs]
         self.checkpoint = program["checkpoint"]
         self.is_complete = self.checkpoint in ("complete", "numbered")
         self.is_ddp = program["ranks"] != "1"
         self.stop_condition = _STOP_CONDITIONS.get(program["fault"])
         self.functions: dict[str, tuple[str, str]] = {}
         """The parameters and the body of each function that uses the training's variables."""
+
+    def choose(self, table: dict[str, snippets.Snippet], name: str) -> snippets.Snippet:
+        return snippets.WITH_CALLS.get(name, table[name]) if self.has_calls else table[name]
 
     def on_rank_0(self, *blocks: str) -> str:
         return _under("if RANK == 0:", *blocks) if self.is_ddp else _lines(*blocks)
@@ -137,7 +142,39 @@ class _Writer:
             self.load(),
             self.if_ddp("dist.barrier()"),
             'faults.point("setup")',
+            self.restore(),
         )
+
+    def restore(self) -> str:
+        if not self.has_calls:
+            return ""
+        parts = {"data": self.data, "state": self.state}
+        variables = {name: snippets.Snippet(save=f"${name}", load=f"${name} = part") for name in self.plain_variables()}
+        variables |= {name: part for name, part in parts.items() if part.load and not part.added}
+        items = ", ".join(f'"{name}": {part.save}' for name, part in variables.items())
+        loads = (re.sub(r"\bpart\b", f'values["{name}"]', part.load) for name, part in variables.items())
+        self.functions["get_variables"] = ("", f"return {{{items}}}")
+        self.functions["set_variables"] = ("values", _lines(*loads))
+        # A checkpoint that lacks state must not replace a snapshot.
+        own_step = "$step" if self.is_complete else "min($step, $session.resume_step or $step)"
+        return _lines(
+            "$session = lmres.session()",
+            _under(
+                "if $session:",
+                "accessors = types.SimpleNamespace(state_dict=$get_variables, load_state_dict=$set_variables)",
+                '$session.add_state("variables", accessors)',
+                *(f'$session.add_state("{name}", {part.added})' for name, part in parts.items() if part.added),
+                f"$step = $session.restore({own_step})",
+            ),
+            "" if self.data.value else _SKIP_BATCHES,
+        )
+
+    def plain_variables(self) -> list[str]:
+        return ["total", "best", *["scale"] * (self.program["feedback"] == "each_epoch")]
+
+    def end_step(self, condition: str) -> str:
+        flush = self.on_rank_0(*(output.flush for output in self.outputs))
+        return _under(f"if {condition}:", flush, "$session.end_step($step)") if self.has_calls else ""
 
     def name_folder(self) -> str:
         if not self.folder.value:
@@ -182,8 +219,8 @@ class _Writer:
             return ""
         rest = []
         if self.is_complete:
-            if not self.data.value:
-                rest.append("for _ in range($step):\n    next($stream)")
+            if not (self.data.value or self.has_calls):
+                rest.append(_SKIP_BATCHES)
             if self.program["feedback"] == "each_epoch":
                 rest.append(self.rescale())
             rest.append('torch.set_rng_state(saved["torch"])\nrandom.setstate(saved["random"])')
@@ -215,7 +252,7 @@ class _Writer:
             self.on_rank_0(*(output.step for output in self.outputs)),
             'faults.point("step", $step)',
         )
-        code = self.call_or_inline("train_step", "batch", body)
+        code = _lines(self.call_or_inline("train_step", "batch", body), self.end_step("$session and $step % STEPS"))
         if self.checkpoint == "on_signal":
             leave = _under(f"if {self.on_any_rank('$interrupted')}:", self.save(), "sys.exit(0)")
             return _lines(code, leave)
@@ -243,15 +280,16 @@ class _Writer:
         )
         if self.is_complete or self.checkpoint == "incomplete":
             body = _lines(body, self.if_ddp("dist.barrier()"), self.save(), self.if_ddp("dist.barrier()"))
-        return self.call_or_inline("end_epoch", "epoch", _lines(body, 'faults.point("epoch", $step)'))
+        body = _lines(body, 'faults.point("epoch", $step)', self.end_step("$session"))
+        return self.call_or_inline("end_epoch", "epoch", body)
 
     def loop(self) -> str:
-        template = snippets.LOOPS[self.program["loop"]].step
+        template = self.choose(snippets.LOOPS, self.program["loop"]).step
         slots = {
             "step": self.step(),
             "epoch": self.epoch(),
             "begin": self.data.epoch,
-            "batches": self.data.value or "itertools.islice($stream, STEPS)",
+            "batches": self.data.value or f"itertools.islice($stream, STEPS{' - $step % STEPS' * self.has_calls})",
             "endless": "$stream",
             "break": "",
             "leave": "",
@@ -262,7 +300,8 @@ class _Writer:
             slots["endless"] = "$repeat_epochs($step // STEPS)"
         if self.stop_condition:
             slots["leave"] = "if $should_stop:\n    break"
-            slots["break"] = f"$should_stop = {self.on_any_rank(self.stop_condition)}\n{slots['leave']}"
+            condition = self.on_any_rank(self.stop_condition) + " and $step % STEPS != 0" * self.has_calls
+            slots["break"] = f"$should_stop = {condition}\n{slots['leave']}"
         code = _fill(template, slots)
         if self.checkpoint == "on_exception":
             return _lines(_under("try:", code), _under("except Exception:", self.save(), "raise"))

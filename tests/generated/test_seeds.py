@@ -15,7 +15,15 @@ SEEDS = (1, 24)
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
-    program = draw(seed)
+    ends_like_a_clean_run(draw(seed), tmp_path)
+
+
+@pytest.mark.parametrize("form", ["two_calls", "declared"])
+def test_a_program_with_the_two_calls_does_so_too(tmp_path, form):
+    ends_like_a_clean_run(draw(0, {"form": form}), tmp_path)
+
+
+def ends_like_a_clean_run(program, tmp_path):
     result = Runner().run(program, tmp_path)
     assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
     assert any(not text.startswith("step 0 ") for text in result.resumes if text.startswith("step ")), result
