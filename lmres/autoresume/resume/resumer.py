@@ -167,10 +167,8 @@ class Resumer(ResumeListener):
 
         reporter.report_state_loaded(restored.bytes)
         captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
-        if restored.reshard_source:
-            resharding = prepare_resharding(captured, restored.reshard_source, settings, reporter)
-        else:
-            resharding = None
+        source = restored.reshard_source
+        resharding = prepare_resharding(captured, source, settings, reporter) if source else None
         # In quorum mode, the snapshot may come directly from another replica group instead of a vault.
         is_borrowed = restored.source == "replica" and restored.origin < 0
         deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
