@@ -97,7 +97,7 @@ def test_an_optimizer_that_is_sharded_only_now_is_refused(job: Job) -> None:
 
 def test_a_policy_that_wants_exactness_refuses(job: Job) -> None:
     job.trained(1, "ddp", "--steps", "3", keep=2)
-    assert "workers.resume" in job.refused(2, "ddp", step=2, settings={"accept": "exact"})[0]
+    assert "recovery.accept" in job.refused(2, "ddp", step=2, settings={"accept": "exact"})[0]
 
 
 def test_a_damaged_shard_is_not_restored(job: Job) -> None:
