@@ -874,12 +874,20 @@ class GraphWriter:
         old_parts = compare.parts_or_empty(baseline.old)
         new_parts = compare.parts_or_empty(baseline.new)
 
+        # In a sequence that the loop modifies, such as a shuffle buffer, an item may have its first value by chance.
+        is_modified_sequence = node.keys is None and not all(
+            compare.is_unchanged(self._graph, part, self._baselines.old, old_parts.get(key, MISSING))
+            for key, part in zip(node.item_keys(), node.items, strict=True)
+        )
+
         entries = {}
         for position, (part_key, part) in enumerate(zip(node.item_keys(), node.items, strict=True)):
             live = live_items.get(part_key, MISSING)
             setup_parts = _BaselineParts(old_parts.get(part_key, MISSING), new_parts.get(part_key, MISSING))
             if node.label in compare.SETS and is_node(part) and self._graph[part[0]].kind not in IMMUTABLE:
                 item = self._restore_part(part, live)  # another member at its position is no changed setting
+            elif is_modified_sequence and type(live) in ATOMS and not self._is_new_setting(part_key, part, live):
+                item = self._restore_part(part, live, setup_parts)
             else:
                 item = self._restore_unless_setting(part_key, part, live, setup_parts)
             if item is MISSING:
@@ -909,6 +917,10 @@ class GraphWriter:
         if node.keys is None:
             return None, items
         return [key for key, _ in entries.values()], items
+
+    def _is_new_setting(self, key: object, part: Part, live: object) -> bool:
+        """Return whether a plain item is known to differ because of the user or of this process."""
+        return (part, live) in self._rules.changed_settings or self._rules.is_edited(key, part, live)
 
     def _is_resized_by_checkpoint(self, baseline: _BaselineNodes) -> bool:
         """Return whether a container owes its new size to a user checkpoint rather than to a changed setting."""
