@@ -23,6 +23,18 @@ def test_a_program_with_the_two_calls_does_so_too(tmp_path, form):
     ends_like_a_clean_run(draw(0, {"form": form}), tmp_path)
 
 
+RARE = {
+    "an item of a shuffle buffer has its first value by chance": 1149,
+    "a command of the setup deletes some outputs on a standby": 1158,
+    "a wrapper clears a folder whose log is as small as a flag": 1099,
+}
+
+
+@pytest.mark.parametrize("case", RARE)
+def test_a_rare_combination_does_so_too(tmp_path, case):
+    ends_like_a_clean_run(draw(RARE[case]), tmp_path)
+
+
 def ends_like_a_clean_run(program, tmp_path):
     result = Runner().run(program, tmp_path)
     assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"

@@ -147,10 +147,12 @@ class Restorer:
 
         def is_ours(entry: Entry) -> bool:
             folder = entry.path if stat.S_ISDIR(entry.mode) else entry.path.rpartition("/")[0]
-            is_own = (entry.is_own or entry.path in self._record.setup_files) and not rules.has_live_writers
-            return is_own or entry.path in rules.deleted or is_cleared(folder)
+            # The agent of a standby has made its entries without knowing which folders the program names.
+            is_own = entry.is_own or entry.path in self._record.setup_files or self._record.is_own(entry.path)
+            return (is_own and not rules.has_live_writers) or entry.path in rules.deleted or is_cleared(folder)
 
-        wanted = self._without_flags(list(filter(is_ours, missing)))
+        replaced_in = {entry.path.rpartition("/")[0] for entry, _ in changed}
+        wanted = self._without_flags(list(filter(is_ours, missing)), set(filter(is_cleared, replaced_in)))
         for index, entry in enumerate(wanted):
             try:
                 self._recreate(entry)
@@ -219,16 +221,23 @@ class Restorer:
 
         return is_cleared
 
-    def _without_flags(self, missing: list[Entry]) -> list[Entry]:
-        """Leave out the files that only signal something, if the setup is right to delete them."""
+    def _without_flags(self, missing: list[Entry], refilled: Collection[str]) -> list[Entry]:
+        """Leave out the files that only signal something, if the setup is right to delete them.
+
+        Args:
+            missing: The program's own paths that are gone.
+            refilled: The folders that the setup has cleared and filled again. It has singled out no file there.
+        """
         rules = self._rules
 
         def is_flag(entry: Entry) -> bool:
             if not stat.S_ISREG(entry.mode):
                 return False
-            if rules.is_new_job and len(missing) == 1 and entry.size < MAX_FLAG_BYTES:
+            folder, _, _ = entry.path.rpartition("/")
+            is_singled_out = len(missing) == 1 and not (entry.size and folder in refilled)
+            if rules.is_new_job and is_singled_out and entry.size < MAX_FLAG_BYTES:
                 return rules.has_stopped_itself or entry.modified_ns > rules.snapshot_s * 1e9
-            is_in_missing_folder = entry.path.rpartition("/")[0] in folders
+            is_in_missing_folder = folder in folders
             is_outdated = rules.has_stopped_itself or entry.is_from_setup(self._record)
             return not entry.size and not is_in_missing_folder and is_outdated
 
