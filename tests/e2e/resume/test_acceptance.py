@@ -28,16 +28,15 @@ def test_an_incomplete_snapshot_gives_way_to_the_own_checkpoint(tmp_path: Path) 
 
 def test_without_an_own_checkpoint_the_run_ends_and_the_named_setting_continues_it(tmp_path: Path) -> None:
     settings = {"nnodes": "1:1", "run_id": "same"}
-    with running(
-        tmp_path / "first", "incomplete.py", "FOLDER", env=HOLD, policy=with_files(tmp_path), **settings
-    ) as run:
+    program = ("incomplete.py", str(tmp_path / "first" / "final"))
+    with running(tmp_path / "first", *program, env=HOLD, policy=with_files(tmp_path), **settings) as run:
         (node,) = run.kill_when_held("a")
         assert node.wait_exit() == 1 and max(run.printed()) == 15 and not ends(run.folder), node.log
         (finished,) = node.events("run_finished")
         assert mentions(finished["reason"], "running", "add_state", "recovery.accept: any"), node.log
 
     policy = with_files(tmp_path, "recovery: {accept: any}\n")
-    with running(tmp_path / "second", "incomplete.py", "FOLDER", policy=policy, **settings) as run:
+    with running(tmp_path / "second", *program, policy=policy, **settings) as run:
         (node,) = run.cluster.form("a")
         assert node.wait_exit() == 0 and 13 < run.printed()[0] <= 16, node.log
         assert [each["to"] for each in node.events("resume_degraded")] == ["state"]
