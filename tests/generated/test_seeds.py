@@ -27,6 +27,7 @@ RARE = {
     "an item of a shuffle buffer has its first value by chance": 1149,
     "a command of the setup deletes some outputs on a standby": 1158,
     "a wrapper clears a folder whose log is as small as a flag": 1099,
+    "a loop over a thread's batches is left early, and begun again by the resume": 1249,
 }
 
 

@@ -336,6 +336,7 @@ def _install_counter(walk: WalkResult, index: int, holder: int, part_key: Any, c
     if not hasattr(type(source), "__next__") or kind is Kind.TUPLE:
         return False
 
+    is_plain = type(source) is types.GeneratorType or type(source).__module__ in _PLAIN_ITERATOR_MODULES
     if kind is Kind.SCOPE and type(part_key) is int:
         frame = owner.frame
         flow = control_flow(frame.f_code)
@@ -343,7 +344,10 @@ def _install_counter(walk: WalkResult, index: int, holder: int, part_key: Any, c
         if part_key == len(slots) - 1 and flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
             return False  # the current instruction is already using the iterator
         frames.write_stack(frame, slots[part_key], counted)
-    elif type(source) is not types.GeneratorType and type(source).__module__ not in _PLAIN_ITERATOR_MODULES:
+        # The walk omits a variable that only the loop's header reads, but a resume may run that header again.
+        for name in [name for name, value in owner.variables().items() if value is source and is_plain]:
+            owner.assign(name, counted)
+    elif not is_plain:
         return False
     elif type(part_key) is str:
         views.set_attribute(owner, part_key, counted)
