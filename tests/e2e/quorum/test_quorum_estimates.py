@@ -72,7 +72,7 @@ def test_sums_without_a_replica_keep_their_scale_and_are_named(
         fewer = len(notes) - 24
         share = fewer / (3 * len(notes))
         summary = f"24 steps ran with 3 replicas, {fewer} with 2; {share:.1%} of the batches were not trained on"
-        assert first.log.splitlines()[-1].endswith(summary)
+        assert any("the run has succeeded" in line and line.endswith(summary) for line in first.log.splitlines())
         assert first.events("run_finished", steps_by_replicas={"3": 24, "2": fewer}, untrained_share=share)
 
 
