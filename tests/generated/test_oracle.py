@@ -139,5 +139,5 @@ def test_seeds_give_valid_programs_with_every_choice():
     for program in programs[:60]:
         compile(source_of(program), f"seed {program.seed}", "exec")
     for axis, choices in AXES.items():
-        assert {program[axis] for program in programs} == set(choices)
+        assert {program[axis] for program in programs} == {name for name, weight in choices.items() if weight}
     assert {name for program in programs for name in program.outputs} == set(OUTPUTS)
