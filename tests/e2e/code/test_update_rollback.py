@@ -76,12 +76,9 @@ def test_broken_updates_leave_the_run_as_it_was(tmp_path: Path) -> None:
         assert_rolled_back(run, update_to(run, in_step(f"assert not {THIRD_STEP}, 'too late'")), "too late")
         assert_rolled_back(run, update_to(run, SOURCE.replace("WIDTH = 8", "WIDTH = 9")), "shape")
         assert_rolled_back(run, update_to(run, SOURCE.replace(".mean()", ".mean() * torch.nan")), "NaN")
-        assert run.cluster.all_events("resume_degraded") == []
         assert_rolled_back(run, update_to(run, SOURCE.replace(".square()", ".abs()"), same=True), "does not repeat")
         assert_equals_unedited_run(run)
-        assert run.cluster.all_events("update_accepted") == []
-        # The trial has used up the hashes of the old code's steps.
-        assert all("nothing could be compared" in each["reason"] for each in run.cluster.all_events("resume_degraded"))
+        assert run.cluster.all_events("update_accepted") == run.cluster.all_events("resume_degraded") == []
 
 
 def test_a_rehearsal_runs_the_pinned_code_unless_it_is_asked_not_to(tmp_path: Path) -> None:
