@@ -1,7 +1,7 @@
 """Builds the rendezvous handler that torchrun uses, from the agent's options and policy.
 
-Quorum mode, the metrics exporter and the webhook depend on ``lmres.rendezvous``, so that package cannot import them.
-This module imports them on demand and passes them to the handler as ``Extensions``.
+Quorum mode, the metrics, the history and the webhook depend on ``lmres.rendezvous``, which therefore cannot import
+them. This module imports them on demand and passes them to the handler as ``Extensions``.
 """
 
 import logging
@@ -15,13 +15,14 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy, resolve_webhook, unsupported_reason
 from lmres.policy.schema import Policy, diff_policies, policy_to_dict
-from lmres.prefix.launch_identity import current_launch
-from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
+from lmres.prefix.launch_identity import current_job, current_launch
+from lmres.rendezvous.agent.context import Extensions, HistorySink, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.agent.secret import ObserverStore
 from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options, policy_file
 from lmres.rendezvous.protocol.records import RunKeys
+from lmres.store.api import Store
 from lmres.system.addresses import default_node_id
 from lmres.system.advice import option_names
 
@@ -64,7 +65,12 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
             option_names().endpoint,
         )
 
-    extensions = Extensions(start_metrics=partial(_start_metrics, options, policy or Policy()), launch=current_launch())
+    extensions = Extensions(
+        start_metrics=partial(_start_metrics, options, policy or Policy()),
+        start_history=partial(_start_history, options),
+        launch=current_launch(),
+        job_hosts=current_job().hosts,
+    )
     if policy is not None:
         warn_of_unused_settings(policy)
         extensions = replace(extensions, notifier=_start_webhook(options, policy))
@@ -91,6 +97,14 @@ def _start_metrics(options: AgentOptions, policy: Policy, node_id: str, address:
     from lmres.observer.exporter import AgentMetrics
 
     return AgentMetrics(run_id=options.run_id, node_id=node_id, port=port, address=address, ports=options.ports)
+
+
+def _start_history(options: AgentOptions, directory: str, store: Store) -> HistorySink:
+    from lmres.observer.client import RunAddress
+    from lmres.observer.recorder import HistoryRecorder
+
+    run = RunAddress(options.endpoint, options.run_id, {"store_type": options.store.type})
+    return HistoryRecorder(run, directory, store)
 
 
 def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:

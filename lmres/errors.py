@@ -18,14 +18,13 @@ class ExitCode(IntEnum):
     NO_SUCH_RUN = 69
     INFRASTRUCTURE_LOST = 75
     NO_PROGRESS = 76
+    STOPPED = 77
+    PREEMPTED = 143  # 128 + SIGTERM, which schedulers already treat as retryable
 
 
 AGENT_EXITS = {
     ExitCode.SUCCEEDED: ("training completed; standbys exit with this code too", "nothing"),
-    ExitCode.TRAINING_FAILED: (
-        "training failed, or was stopped by `lmres stop` or a signal, as with plain torchrun",
-        "read the last message of the agent",
-    ),
+    ExitCode.TRAINING_FAILED: ("training failed, as with plain torchrun", "read the last message of the agent"),
     ExitCode.BAD_CONFIGURATION: (
         "bad configuration, an unsupported torch version, or checkpoints under this run id that the job cannot use",
         "fix the problem that the error message names",
@@ -45,8 +44,18 @@ AGENT_EXITS = {
         "fix the program first; do not requeue. With `recovery.wait_for_update_s`, a run waits for `lmres update`"
         " before it ends",
     ),
+    ExitCode.STOPPED: ("stopped on request, by `lmres stop` or Ctrl-C (SIGINT)", "do not requeue"),
+    ExitCode.PREEMPTED: (
+        "preempted: this agent or the job received another termination signal, such as SIGTERM or SIGUSR1",
+        "start the same command again to continue, unless the job was cancelled",
+    ),
 }
 """The meaning and recommended action for each exit code of an agent, shown by ``lmres explain`` and the manual."""
+
+
+def exit_code_for_signal(name: str) -> ExitCode:
+    """Return the exit code of an agent that a signal has ended. After Ctrl-C, no script must start it again."""
+    return ExitCode.STOPPED if name == "SIGINT" else ExitCode.PREEMPTED
 
 
 class LmresError(Exception):
@@ -100,8 +109,12 @@ class StoreRefused(StoreUnavailable):
     """No process listens at the store's endpoint."""
 
 
-class StoreClosed(StoreUnavailable):
-    """The store's host closed an established connection, as it does when the store process exits."""
+class StoreReplaced(StoreUnavailable):
+    """A new store answers at the endpoint, without the run's records. Forget all revisions, and restore the records."""
+
+
+class RunSuperseded(StoreError):
+    """The store now serves an earlier run, whose agents have outlived their store. Join that run as a new agent."""
 
 
 class StoreDenied(StoreUnavailable):

@@ -41,17 +41,20 @@ _FROM_PIP = {
 @dataclass(frozen=True)
 class Environment:
     """``torch``: the first numbers of its version; empty for the newest one. ``more``: a list of further packages,
-    ``tests/requirements/MORE.txt``."""
+    ``tests/requirements/MORE.txt``. ``is_exact``: take PyPI's CUDA build of that version, even if an index offers a
+    CPU build."""
 
     python: str
     torch: str
     is_conda: bool = False
     more: str = ""
+    is_exact: bool = False
 
 
 ENVIRONMENTS = {
     "oldest": Environment("3.10", MIN_TORCH_VERSION),
     "pinned": Environment("3.11", PINNED),
+    "pinned_cuda": Environment("3.11", PINNED, is_exact=True),
     "conda": Environment("3.13", "2.14", is_conda=True),
     "recent": Environment("3.13", "2.15"),
     "python314": Environment("3.14", "2.16"),
@@ -119,7 +122,8 @@ def add_layers(parts: set[str]) -> None:
 def build(name: str) -> Path:
     """Return the interpreter of an environment, which has this clone's lmres. Raises Missing."""
     wanted = (ENVIRONMENTS | OTHERS)[name]
-    folder = FOLDER / f"python{wanted.python}-{'conda-' * wanted.is_conda}torch{wanted.torch}{wanted.more}"
+    origin = "conda-" * wanted.is_conda + "pypi-" * wanted.is_exact
+    folder = FOLDER / f"python{wanted.python}-{origin}torch{wanted.torch}{wanted.more}"
     python = folder / "bin" / "python"
     FOLDER.mkdir(exist_ok=True)
     with open(FOLDER / "lock", "w") as lock:
@@ -132,9 +136,10 @@ def build(name: str) -> Path:
             else:
                 _run(uv, "venv", "--no-project", "--python", find_python(wanted.python, uv), folder)
             (folder / "made").touch()
-        torch = [f"torch=={wanted.torch}.*"] if wanted.torch else ["--upgrade-package", "torch"]
+        requirement = f"torch==={wanted.torch}" if wanted.is_exact else f"torch=={wanted.torch}.*"
+        torch = [requirement] if wanted.torch else ["--upgrade-package", "torch"]
         more = ["--requirements", str(REQUIREMENTS / f"{wanted.more}.txt")] if wanted.more else []
-        _run(uv, "pip", "install", "--python", python, "--editable", f"{ROOT}[test]", *torch, *more)
+        _run(uv, "pip", "install", "--python", python, "--editable", f"{ROOT}[test,gpu]", *torch, *more)
     return python
 
 

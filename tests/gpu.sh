@@ -4,8 +4,8 @@
 #
 # The part cases runs the end-to-end tests of the simulated device: kills, a GPU that hangs or is slow, both modes. Each
 # rank takes a GPU, so most need two or more, and HSDP four. It takes at most 30 minutes, and all others together 15.
-# The parts training and graph run the trials of lmres doctor --gpu. The part assumptions checks the behavior of CUDA,
-# NCCL and torch that lmres relies on.
+# The parts training and graph run the trials of lmres doctor --gpu. The part assumptions runs its checks of the
+# behavior of CUDA, NCCL and torch that lmres relies on.
 #
 #   bash tests/gpu.sh                    all parts
 #   bash tests/gpu.sh graph cases        only these

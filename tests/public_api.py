@@ -3,8 +3,9 @@
 ``tests/reference.py`` generates ``docs/reference/api.md`` from this list. ``tests/unit/project/test_public_api.py``
 checks that each name can be imported and is compatible with its pinned signature in ``tests/public_api.txt``.
 
-To make a name public, add it here, then run ``python -m tests.signatures`` and ``bash tests/fix.sh``. Never remove or
-edit a released entry: if the object is renamed or moved, leave an alias at the listed path.
+To make a name public, add it here, then run ``python -m tests.signatures`` and ``bash tests/fix.sh``. Remove or change
+a released name only where users gain: delete its lines in ``tests/public_api.txt``, and add the upgrade step to the
+changelog.
 """
 
 from collections.abc import Mapping
@@ -23,14 +24,12 @@ class ApiSection:
         intro: The Markdown text below the heading.
         documented: The names that the page shows with their docstrings.
         listed: The names that the page only lists in a table.
-        pins_signatures: If False, only the import paths are stable, not the parameters and members.
     """
 
     title: str
     intro: str = ""
     documented: NamesByModule = field(default_factory=dict)
     listed: NamesByModule = field(default_factory=dict)
-    pins_signatures: bool = True
 
     def paths(self) -> list[str]:
         """Return all names of the section, as ``module:name``."""
@@ -134,39 +133,6 @@ SECTIONS = (
             "lmres.rendezvous.plugin": "get_handler",
         },
     ),
-    ApiSection(
-        title="Deprecated names",
-        intro="These keep working for programs that were written for an earlier release, with a `DeprecationWarning`.",
-        listed={
-            "lmres.adapters.frameworks.checkpoints": "saved to_begin_with",
-            "lmres.adapters.spi.engine": "Hooks KeptState Loop Objects Reads Steps",
-            "lmres.adapters.spi.released": "ReleasedCheckpointer ReleasedEngine",
-            "lmres.gemini.edge.durable": "Pruned prune run_folder",
-            "lmres.gemini.files.bucket": "Bucket is_outage",
-            "lmres.observer.edge": "event_files observer requests",
-            "lmres.observer.edge.event_files": "read_events",
-            "lmres.observer.edge.observer": "Observer RunAddress watch_heartbeats",
-            "lmres.observer.edge.requests": "HoldResult NotEnded StopResult hold_node stop_run wait_for_end",
-            "lmres.quorum.data": "MAX_SLOTS SampleAssigner",
-            "lmres.quorum.manager": "JOIN_S Assigner",
-            "lmres.quorum.process_group": "TIMEOUT BackgroundCollectives own_timeout unwrapped uses_nccl",
-        },
-    ),
-    ApiSection(
-        title="Deprecated import paths",
-        intro=(
-            "Earlier releases exported these names, which work on internal data structures. They can still be imported,"
-            "\nwith a `DeprecationWarning`, but their parameters and fields may change."
-        ),
-        listed={
-            "lmres.adapters.capture.restore": "Loaded Misfit apply read",
-            "lmres.adapters.spi.forms": "Like",
-            "lmres.quorum.epoch": "Epoch",
-            "lmres.rendezvous.protocol.planner.decide": "Commit Decision Observed Rules Wait decide",
-        },
-        pins_signatures=False,
-    ),
 )
 
 PUBLIC_PATHS = [path for section in SECTIONS for path in section.paths()]
-DEPRECATED_PATHS = [path for section in SECTIONS if section.title.startswith("Deprecated") for path in section.paths()]

@@ -19,7 +19,7 @@ from lmres.cli.run_selection import add_run_options
 from lmres.errors import AGENT_EXITS
 from lmres.observer.metrics import METRICS
 from lmres.policy.schema import Policy
-from lmres.policy.strict_yaml import Section
+from lmres.policy.section import Section
 from lmres.rendezvous import event_table, options, phases
 from tests import docstrings, public_api
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.public_api import SECTIONS
 
 PINNED_FILE = Path(__file__).with_name("public_api.txt")
-HEADER = "# The pinned signatures of the public API. Do not edit. To pin additions: python -m tests.signatures\n"
+HEADER = "# The pinned signatures of the public API. To pin additions: python -m tests.signatures\n"
 PUBLIC_DUNDERS = {"__call__", "__enter__", "__exit__", "__getitem__", "__iter__", "__len__"}
 
 Signatures = dict[str, str]
@@ -88,9 +88,7 @@ def current_signatures() -> Signatures:
             except (ImportError, AttributeError) as error:
                 print(f"failed to import {path}: {error}", file=sys.stderr)
                 continue
-            signatures[path] = ""
-            if section.pins_signatures:
-                signatures.update(signatures_of(path, value))
+            signatures.update(signatures_of(path, value))
     return signatures
 
 
@@ -146,7 +144,7 @@ def main() -> None:
     current = current_signatures()
     changes = list(breaking_changes(pinned_signatures(), current))
     if changes:
-        sys.exit("\n".join(["the public API changed incompatibly; restore these names or add aliases:", *changes]))
+        sys.exit("\n".join(["the public API changed incompatibly; see CONTRIBUTING.md:", *changes]))
     lines = [f"{path}{parameters}\n" for path, parameters in sorted(current.items())]
     PINNED_FILE.write_text(HEADER + "".join(lines), encoding="utf-8")
 

@@ -22,18 +22,11 @@ body:
     validations:
       required: true
   - type: textarea
-    id: doctor
+    id: report
     attributes:
-      label: Output of lmres doctor
+      label: The archive of lmres report
       description: >-
-        Run `lmres --version` and `lmres doctor` on an affected host, in the environment of the job. For a problem with
-        GPUs, also run `lmres doctor --gpu` while they are idle.
-      render: text
+        Run `lmres report` on an affected host, in the environment of the job, read the archive, and attach it. For a
+        problem with GPUs, also paste the output of `lmres doctor --gpu`, from a time when they are idle.
     validations:
       required: true
-  - type: textarea
-    id: logs
-    attributes:
-      label: Logs and incidents
-      description: The output of torchrun around the failure, with complete tracebacks, and that of `lmres incidents`.
-      render: text

@@ -35,7 +35,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'node {{ $labels.node_id }} of run {{ $labels.run_id }} can not reach the store'
-          description: 'Check the network and the host of the endpoint. After read_timeout (11 minutes) the agent ends.'
+          description: 'Check the network and the host of the endpoint. No recovery is possible without the store.'
 
       - alert: LmresFailsAgain
         expr: max by (run_id) (sum by (run_id, node_id) (increase(lmres_recoveries_total[1h]))) > 5

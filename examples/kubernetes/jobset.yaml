@@ -6,9 +6,9 @@ metadata:
   name: train                          # the endpoint below contains it
 spec:
   failurePolicy:                       # if the Job below fails, all pods start again together ...
-    maxRestarts: 100                   # each eviction of the last pod uses one
+    maxRestarts: 100
     rules:
-      - name: a_person_must_look       # ... but not after exit code 1, 64 or 76
+      - name: a_person_must_look       # ... but not after exit code 1, 64, 76 or 77
         action: FailJobSet
         onJobFailureReasons: [PodFailurePolicy]
   replicatedJobs:
@@ -16,7 +16,7 @@ spec:
       template:
         spec:
           completionMode: Indexed
-          parallelism: 5               # active pods and standbys; the endpoint below names the last one
+          parallelism: 5               # active pods and standbys
           completions: 5
           successPolicy:
             rules: [{succeededCount: 1}]   # an agent ends with 0 only if the whole run has succeeded
@@ -24,12 +24,12 @@ spec:
           maxFailedIndexes: 0
           podFailurePolicy:
             rules:
-              - action: FailIndex      # 75: the store has ended, so all pods must start again
+              - action: FailIndex      # 75: the run cannot continue, so all pods must start again
                 onExitCodes: {containerName: node, operator: In, values: [75]}
               - action: Ignore         # a drained or lost host is no fault of the pod
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob        # 1: stopped, or failed for good. 64: wrong configuration. 76: no progress
-                onExitCodes: {containerName: node, operator: In, values: [1, 64, 76]}
+              - action: FailJob        # 1: failed for good. 64: wrong configuration. 76: no progress. 77: stopped
+                onExitCodes: {containerName: node, operator: In, values: [1, 64, 76, 77]}
               - action: FailJob
                 onExitCodes: {containerName: progress, operator: In, values: [76]}
           template:
@@ -60,8 +60,8 @@ spec:
                   args:
                     - |
                       mark=/checkpoints/.started-$JOBSET-$(echo /checkpoints/*/step-* | cksum | tr -dc 0-9)
-                      [ -L "$mark" ] || ln -s "$ATTEMPT" "$mark"
-                      [ $((ATTEMPT - $(readlink "$mark"))) -lt 5 ] || { echo "5 jobs have saved no new step"; exit 76; }
+                      [ -e "$mark-$ATTEMPT" ] || true >"$mark-$ATTEMPT"  # a bucket's mount can do little more
+                      [ ! -e "$mark-$((ATTEMPT - 5))" ] || { echo "5 jobs have saved no new step"; exit 76; }
                   env:
                     - name: JOBSET
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
@@ -83,7 +83,8 @@ spec:
                     - --nnodes=4:8             # more than the pods: an agent may outlive the removal of its pod
                     - --nproc-per-node=8
                     - --max-restarts=10
-                    - --rdzv-endpoint=train-node-0-4.train:29400   # the store is on the last pod, which is a standby
+                    # The first three pods share the store, with etcd. With fewer pods, name only the last one.
+                    - --rdzv-endpoint=train-node-0-0.train:29400;train-node-0-1.train:29400;train-node-0-2.train:29400
                     - --rdzv-conf=secret_file=/secret/key,node_id=$(HOST),last_call_timeout=120   # pods may start late
                     - train.py
                   env:
@@ -91,7 +92,7 @@ spec:
                       valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                     - {name: USER, value: train}   # torch asks for it, and the image may not know the user
                     - {name: HOME, value: /tmp}
-                    - {name: LMRES_LEAVE_CODE, value: "143"}   # not 1 if another pod can continue the run
+                    - {name: LMRES_LEAVE_CODE, value: "143"}   # as after a preemption, if only this pod has no restarts left
                   resources:
                     limits:
                       nvidia.com/gpu: 8

@@ -1,15 +1,6 @@
 # Kubeflow Trainer (version 2): a runtime that any TrainJob can use, and one TrainJob. The pods are those of
 # jobset.yaml, where comments explain them. Trainer sets PET_MASTER_ADDR to the stable name of the first pod,
-# and PET_NPROC_PER_NODE, so that torchrun starts a worker for each GPU. lmres run puts the store on the last pod.
-apiVersion: trainer.kubeflow.org/v1alpha1
-kind: TrainJob
-metadata:
-  name: train
-spec:
-  runtimeRef: {kind: TrainingRuntime, name: lmres}
-  trainer:
-    numNodes: 5                        # active pods and standbys
----
+# and PET_NPROC_PER_NODE, so that torchrun starts a worker for each GPU. The first three pods share the store.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
@@ -43,7 +34,7 @@ spec:
                   - action: Ignore
                     onPodConditions: [{type: DisruptionTarget, status: "True"}]
                   - action: FailJob
-                    onExitCodes: {containerName: node, operator: In, values: [1, 64, 76]}
+                    onExitCodes: {containerName: node, operator: In, values: [1, 64, 76, 77]}
                   - action: FailJob
                     onExitCodes: {containerName: progress, operator: In, values: [76]}
               template:
@@ -74,8 +65,8 @@ spec:
                       args:
                         - |
                           mark=/checkpoints/.started-$JOBSET-$(echo /checkpoints/*/step-* | cksum | tr -dc 0-9)
-                          [ -L "$mark" ] || ln -s "$ATTEMPT" "$mark"
-                          [ $((ATTEMPT - $(readlink "$mark"))) -lt 5 ] || { echo "5 jobs have saved no new step"; exit 76; }
+                          [ -e "$mark-$ATTEMPT" ] || true >"$mark-$ATTEMPT"  # a bucket's mount can do little more
+                          [ ! -e "$mark-$((ATTEMPT - 5))" ] || { echo "5 jobs have saved no new step"; exit 76; }
                       env:
                         - name: JOBSET
                           valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
@@ -130,3 +121,13 @@ spec:
                       emptyDir: {}
                     - name: shm
                       emptyDir: {medium: Memory, sizeLimit: 32Gi}
+---
+# After its runtime: Trainer refuses a TrainJob whose runtime does not exist yet.
+apiVersion: trainer.kubeflow.org/v1alpha1
+kind: TrainJob
+metadata:
+  name: train
+spec:
+  runtimeRef: {kind: TrainingRuntime, name: lmres}
+  trainer:
+    numNodes: 5                        # active pods and standbys

@@ -13,10 +13,10 @@ set -uo pipefail
 STANDBYS=${STANDBYS:-1} # how many of the nodes wait
 IDLE_JOBS=${IDLE_JOBS:-3} # how many jobs in a row may end without saving a new step
 FIRST=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
-export PET_RDZV_ENDPOINT=$FIRST:29400
-# This script runs on the first node, so after its loss the job must be requeued anyway. To train on with etcd instead,
-# replace the next line with: export SLURM_STDOUTMODE=%x-%j-%N.log SLURM_OPEN_MODE=append
-export PET_RDZV_CONF=store_type=tcp
+export PET_RDZV_ENDPOINT=$FIRST:29400 # if the first three nodes have etcd, they share the store instead
+if ((SLURM_JOB_NUM_NODES >= 3)); then # the others can outlive this node, so each writes a log of its own
+    export SLURM_STDOUTMODE=%x-%j-%N.log SLURM_OPEN_MODE=append
+fi
 export PET_MAX_RESTARTS=100 # also restart after a failure before the first snapshot
 if [[ ${CONTAINER_IMAGE:-} ]]; then # containers share no home, so the secret is in this directory
     [[ -s secret ]] || (umask 077 && head -c 32 /dev/urandom | base64 >secret)
@@ -25,8 +25,9 @@ fi
 
 with_lmres() { # srun, in the image if there is one; CONTAINER_MOUNTS adds mounts such as /data:/data:ro,/logs:/logs
     local mounts=$PWD:$PWD${CONTAINER_MOUNTS:+,$CONTAINER_MOUNTS}
-    [[ ! ${CONTAINER_IMAGE:-} ]] ||
-        set -- --container-image="$CONTAINER_IMAGE" --container-mounts="$mounts" --container-workdir="$PWD" "$@"
+    [[ ! ${CONTAINER_IMAGE:-} ]] || # with a name, each node unpacks the image only once
+        set -- --container-image="$CONTAINER_IMAGE" --container-name="lmres-$SLURM_JOB_ID" \
+            --container-mounts="$mounts" --container-workdir="$PWD" "$@"
     exec srun --overlap "$@"
 }
 
@@ -38,7 +39,7 @@ agent() { # runs on every node, where lmres is; an image need not have Slurm's c
         lmres run --id="${RUN:-$SLURM_JOB_ID}" --policy=policy.yaml --standbys="$STANDBYS" \
             --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" -- python train.py "$@"
         code=$?
-        ((code > 128)) && [[ ! $ending ]] # it was killed: start it again, as a standby
+        ((code > 128)) && [[ ! $ending ]] # it alone was killed or preempted (143): start it again, as a standby
     do
         sleep 5
         [[ ! $ending ]] || break
@@ -69,8 +70,8 @@ is_stuck() { # returns 0 if the saved steps are the same as at the start of the 
 saved_steps() ( # prints a digest of the steps in the policy's checkpoint directory; fails if lmres does not run
     # shellcheck disable=SC2016 # the task expands it
     with_lmres --nodes=1 --ntasks=1 --nodelist="$SLURMD_NODENAME" --input=none --output=all bash -c '
-        policy=$(lmres policy show policy.yaml) || exit
-        lmres checkpoints list "$(sed -n "s/^ *directory: //p" <<<"$policy")" --json | grep \"step\" | cksum'
+        directory=$(lmres policy show policy.yaml --field=checkpoint.durable.directory) || exit
+        { [[ ! $directory ]] || lmres checkpoints list --json -- "$directory"; } | grep \"step\" | cksum'
 )
 
 finish() { # decides by the exit codes of the agents; returns 0 if the run succeeded
@@ -80,6 +81,8 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
         return 0
     elif [[ $(ended '64|76' "$ENDED") ]]; then
         echo "not requeued: the configuration is wrong (64), or the program fails again and again (76); see above"
+    elif [[ $(ended 77 "$ENDED") ]]; then
+        echo "not requeued: the run was stopped on request (77)"
     elif [[ $(ended 75 "$ENDED") ]] && is_stuck; then
         echo "not requeued: $IDLE_JOBS jobs in a row have saved no new step; see above"
     elif [[ ${warned:-} || $(ended 75 "$ENDED") ]]; then
@@ -88,8 +91,10 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
         trap '' TERM # requeueing ends this script
         scontrol requeue "$SLURM_JOB_ID"
         [[ ! $sick ]] || scontrol update JobId="$SLURM_JOB_ID" ExcNodeList="$sick"
+    elif [[ $(ended 143 "$ENDED") && ! $(ended 1 "$ENDED") ]]; then # after a preemption, Slurm itself requeues the job
+        echo "not requeued: the job was cancelled or preempted (143); to continue, submit it with the same RUN"
     else
-        echo "not requeued: the training failed or was stopped (exit code 1); see above"
+        echo "not requeued: the training failed (1); see above"
     fi
     return 1
 }

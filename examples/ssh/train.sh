@@ -60,7 +60,7 @@ keep() { # HOST: follow its agent, and start it again if it was lost
         on "$1" follow 2>&1 | sed -u "s/^/$1: /"
         code=${PIPESTATUS[0]}
         echo "$1: ended with $code"
-        ((code == 75 || code > 128)) # the store was lost; the agent was killed, or ssh lost the host (255)
+        ((code == 75 || code > 128)) # the store was lost; the agent was killed or preempted, or ssh lost the host (255)
     do sleep 5; done
 }
 

@@ -30,7 +30,6 @@ from lmres.adapters.snapshots.start_step import StartStep
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.snapshots.writer import SnapshotWriter
-from lmres.adapters.spi.released import ReleasedCheckpointer
 from lmres.adapters.steps.engine import ResumeListener, StepEngine
 from lmres.adapters.steps.graphed_steps import GraphedSteps
 from lmres.adapters.steps.guard import Guard
@@ -84,7 +83,7 @@ class WorkerContext:
         )
 
 
-class _AdapterView(ReleasedCheckpointer):
+class _AdapterView:
     """What a framework adapter sees as ``engine.checkpointer``. See ``spi.engine.AddedStates``."""
 
     def __init__(self, contents: StateContents, verifier: ResumeVerifier) -> None:
@@ -156,7 +155,8 @@ class Attachment(abc.ABC):
         settings = self.context.settings
         reporter = self.context.reporter
         schedule = SnapshotSchedule(settings, self.context.vault, replay_load=self.replays.load)
-        self.replays.on_cost = schedule.meter.add_replay
+        self.replays.on_begin = schedule.on_replay_begin
+        self.replays.on_cost = schedule.on_replay_end
         writer = SnapshotWriter(
             engine,
             self.context.vault,

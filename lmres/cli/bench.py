@@ -12,7 +12,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from lmres.cli.command import CommandOutput, create_folder, input_path, positive_duration
+from lmres.cli.command import create_folder, input_path, positive_duration
+from lmres.cli.output import CommandOutput
 from lmres.cli.text import format_seconds, format_table, output_width, wrap
 from lmres.drill.bench import FAULTS, SETTLE_S, RecoveryBenchmark, TimedRecovery
 from lmres.drill.cluster import Cluster, exit_on_signals
@@ -21,8 +22,6 @@ from lmres.policy.load import load_policy
 from lmres.policy.messages import format_value
 from lmres.rendezvous.options import parse_endpoint
 from lmres.rendezvous.phases import PHASES
-
-HELP = "kill a worker and a node of a temporary run, and time the recoveries"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:

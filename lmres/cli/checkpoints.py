@@ -16,22 +16,21 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from lmres.cli.code_status import DIGEST_CHARS
-from lmres.cli.command import CommandOutput, add_json_option, number_in_range
+from lmres.cli.command import number_in_range
+from lmres.cli.output import CommandOutput, add_json_option
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import bullet_section, format_bytes, format_table, output_width, sanitize
+from lmres.cli.text import DIGEST_CHARS, bullet_section, format_bytes, format_table, output_width, sanitize
 from lmres.errors import ConfigError, LmresError, StateError
 from lmres.export.directory import CheckpointDirectory
-from lmres.export.running_job import RunningJob
 from lmres.export.steps import SavedStep, StepCatalog, choose_export_step, default_steps, select_steps, verify_step
 from lmres.export.target import ExportTarget
 from lmres.gemini.files.damage import REMEDIES, Damage, describe_damage
 from lmres.link.version_history import VersionSpan
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
+from lmres.system.collector import importing
 from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
-HELP = "list or verify the saved steps, or export one for plain PyTorch"
 EXIT_DAMAGED = 1
 """The exit code of ``verify`` if a step is damaged or no step is complete."""
 _PARALLEL_READS = 8
@@ -110,9 +109,12 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if not endpoint and not local_runs():
         raise ConfigError("no checkpoints selected: pass DIRECTORY, or the --rdzv-endpoint of a running job")
 
+    from lmres.export.running_job import RunningJob
+
     with closing(RunningJob(select_run(arguments), arguments.step)) as job:
         if arguments.action is _export:
-            import_module("lmres.export.write")  # Importing torch is slow, so do it before the job has to hold a step.
+            with importing():  # Importing torch is slow, so do it before the job has to hold a step.
+                import_module("lmres.export.write")
         return _run_action(arguments, replace(output, notes=job.notes), job, job.steps(), run_id=None)
 
 
@@ -343,12 +345,13 @@ def _export(
         StateError: If the step cannot be read.
     """
     path = Path(local_path(arguments.to, what="--to")).absolute()
-    if isinstance(checkpoints, CheckpointDirectory | RunningJob) and checkpoints.contains(path):
+    if checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write; choose another path")
     target = ExportTarget(path, arguments.format, overwrite=arguments.overwrite)
     step, notes = choose_export_step(steps, where=checkpoints.where, has_run_id=arguments.rdzv_id is not None)
 
-    from lmres.export.write import export  # imports torch
+    with importing():
+        from lmres.export.write import export  # imports torch
 
     # Turn SIGTERM into an exception, so that the export removes its partial files.
     previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))

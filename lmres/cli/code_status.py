@@ -1,12 +1,11 @@
 """Format the code versions of a run for ``lmres status`` and ``lmres top``."""
 
-from lmres.cli.text import bullet_section, sanitize
+from lmres.cli.text import DIGEST_CHARS, bullet_section, sanitize
 from lmres.link.code import ALL_FILES
 from lmres.observer.code import CodeStatus, VersionStatus
 from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
 MAX_LISTED = 20
-DIGEST_CHARS = 12
 
 
 def format_code(code: CodeStatus) -> str:

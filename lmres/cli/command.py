@@ -2,7 +2,6 @@
 
 A subcommand is a module that is registered in ``main`` and defines:
 
-- ``HELP``, a one-line description;
 - ``configure(parser)``, which adds the subcommand's arguments;
 - ``execute(arguments, output)``, which runs the subcommand and returns its exit code.
 
@@ -11,13 +10,9 @@ value. It reports errors by raising ``LmresError``, which ``main`` converts to a
 """
 
 import argparse
-import json
-import sys
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from pathlib import Path
 
-from lmres.cli.text import sanitize
 from lmres.errors import ConfigError
 from lmres.policy.messages import format_value
 from lmres.policy.paths import local_path
@@ -84,42 +79,6 @@ def create_folder(option: str, raw_path: str) -> Path:
 def write_file(option: str, path: str, text: str) -> None:
     """Write text to a file. Raises a ``ConfigError`` naming the command-line ``option`` on failure."""
     try:
-        Path(local_path(path, what=option)).write_text(text, encoding="utf-8")
+        Path(local_path(path, what=option)).write_text(text, encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise ConfigError(f"{option} {format_value(path)}: cannot be written ({error.strerror})") from error
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommandOutput:
-    """Prints the result of a command as text or JSON.
-
-    Attributes:
-        json: Whether to print JSON.
-        notes: Remarks to append to the result. The sequence may keep growing until ``emit`` is called.
-    """
-
-    json: bool
-    notes: Sequence[str] | None = None
-
-    def emit(self, value: Mapping[str, object], text: str) -> None:
-        """Print ``value`` in JSON mode, and ``text`` otherwise. A command must call this only once."""
-        if self.notes is not None:
-            notes = list(dict.fromkeys(self.notes))
-            text += "".join(f"\nnote: {sanitize(note)}" for note in notes)
-            result_notes = value.get("notes")
-            if isinstance(result_notes, list):
-                notes = result_notes + notes
-            value = {**value, "notes": notes}
-
-        if self.json:
-            text = json.dumps(value, indent=2, allow_nan=False)
-
-        # Escape characters that stdout cannot encode, instead of failing with a traceback.
-        encoding = sys.stdout.encoding or "utf-8"
-        printable = text.rstrip("\n").encode(encoding, "backslashreplace").decode(encoding)
-        print(printable, flush=True)
-
-
-def add_json_option(parser: argparse.ArgumentParser) -> None:
-    """Make the parser accept ``--json``. ``main`` detects the flag by scanning the command line."""
-    parser.add_argument("--json", action="store_true", help="print one JSON value instead of text")

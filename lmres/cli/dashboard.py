@@ -2,16 +2,17 @@
 
 import argparse
 import contextlib
+import os
 
-from lmres.cli.command import CommandOutput, number_in_range
+from lmres.cli.command import number_in_range
+from lmres.cli.output import CommandOutput
 from lmres.cli.requests import resolve_reason
-from lmres.cli.run_selection import add_run_options, select_run
+from lmres.cli.run_selection import add_history_option, add_run_options, resolve_run_id, select_run
 from lmres.dashboard.server import Dashboard
+from lmres.errors import ConfigError
 from lmres.observer.client import Observer
-from lmres.observer.live_run import LiveRun
+from lmres.observer.live_run import LiveRun, RecordedRun
 from lmres.observer.requests import HoldKind, HoldResult, hold_node
-
-HELP = "show a live view of a run as a web page on this host"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -24,17 +25,24 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default=8400,
         help="port to listen on, or 0 for any free port (default: 8400)",
     )
+    add_history_option(parser)
     add_run_options(parser)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    run = select_run(arguments)
-
     def drain_or_readmit(node_id: str, kind: HoldKind, reason: str | None) -> HoldResult:
-        with Observer(run) as observer:
+        if isinstance(shown, RecordedRun):
+            raise ConfigError("this dashboard shows recorded files; start it without --checkpoints to control a run")
+        with Observer(shown.run) as observer:
             return hold_node(observer, node_id, kind, resolve_reason(reason or None, "dashboard"))
 
-    with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, drain_or_readmit) as dashboard:
+    with contextlib.ExitStack() as stack:
+        shown: LiveRun | RecordedRun
+        if arguments.checkpoints is not None:
+            shown = RecordedRun(arguments.checkpoints, resolve_run_id(arguments, os.environ))
+        else:
+            shown = stack.enter_context(LiveRun(select_run(arguments), with_earlier_jobs=True))
+        dashboard = stack.enter_context(Dashboard(arguments.host, arguments.port, shown, drain_or_readmit))
         access = "Viewing the page and draining or readmitting nodes require the URL's token."
         text = f"{dashboard.url}\n{access}\nPress Ctrl-C to stop the dashboard."
         output.emit({"url": dashboard.url, "token": dashboard.token}, text)

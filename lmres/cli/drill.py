@@ -9,7 +9,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
-from lmres.cli.command import CommandOutput, create_folder, positive_duration
+from lmres.cli.command import create_folder, positive_duration
+from lmres.cli.output import CommandOutput
 from lmres.cli.text import format_seconds, format_table, output_width, wrap
 from lmres.drill.campaign import BUILTIN_CAMPAIGNS, Campaign, load_campaign, schedule_faults
 from lmres.drill.cluster import exit_on_signals
@@ -21,7 +22,6 @@ from lmres.errors import ConfigError, ExitCode
 from lmres.policy.load import expand_variables, read_policy
 from lmres.policy.schema import AUTO, Policy
 
-HELP = "inject faults into a temporary run on this host, and check that it recovers; exit 1 if a check fails"
 MAX_LISTED = 10
 
 

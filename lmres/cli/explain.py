@@ -5,21 +5,21 @@ pages are generated.
 """
 
 import argparse
+import re
 from collections.abc import Iterator
 from dataclasses import fields
 
-from lmres.cli.command import CommandOutput
+from lmres.cli.output import CommandOutput
 from lmres.cli.text import output_width, wrap
 from lmres.errors import AGENT_EXITS, ConfigError
 from lmres.observer.metrics import METRICS
 from lmres.policy.messages import format_value
 from lmres.policy.schema import Policy
-from lmres.policy.strict_yaml import Section
+from lmres.policy.section import Section
 from lmres.rendezvous.event_table import EVENTS, EventDescription
 from lmres.rendezvous.options import ENV_VARIABLES, RDZV_CONF_KEYS, WORKER_ENV_VARIABLES
 
 KINDS = "a policy field, a key of --rdzv-conf, an environment variable, an event, a metric or an agent's exit code"
-HELP = f"describe {KINDS}"
 
 
 def _iter_policy_fields(section: Section, prefix: str = "") -> Iterator[tuple[str, str]]:
@@ -42,7 +42,7 @@ def _describe_event(event: EventDescription) -> str:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name to look up, or a part of it")
+    parser.add_argument("name", metavar="NAME", help="name to look up, a part of it, or a word of its description")
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
@@ -57,15 +57,19 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     }
 
     query = arguments.name.lower()
-    matches = []
-    lines: list[str] = []
-    for kind, table in tables.items():
-        for name, description in table.items():
-            if query in name.lower():
-                meaning = description.replace("`", "")
-                matches.append({"name": name, "kind": kind, "meaning": meaning})
-                lines += wrap(f"{name} ({kind}): {meaning}", width=output_width(), hanging="  ")
+    entries = [
+        {"name": name, "kind": kind, "meaning": description.replace("`", "")}
+        for kind, table in tables.items()
+        for name, description in table.items()
+    ]
+    matches = [entry for entry in entries if query in entry["name"].lower()]
+    if not matches:  # a value such as "declared" appears only in the description of its setting
+        word = re.compile(rf"(?<!\w){re.escape(query)}(?!\w)", re.IGNORECASE)
+        matches = [entry for entry in entries if word.search(entry["meaning"])]
 
+    lines: list[str] = []
+    for entry in matches:
+        lines += wrap("{name} ({kind}): {meaning}".format_map(entry), width=output_width(), hanging="  ")
     if not matches:
         raise ConfigError(
             f"no match for {format_value(arguments.name)}; expected {KINDS}; try a shorter part of the name"

@@ -7,17 +7,19 @@ from collections.abc import Sequence
 
 import msgspec
 
-from lmres.cli.command import CommandOutput, input_path, write_file
-from lmres.cli.run_selection import add_run_options, resolve_run_id, select_run
+from lmres.cli.command import input_path, write_file
+from lmres.cli.output import CommandOutput
+from lmres.cli.run_selection import add_history_option, add_run_options, resolve_run_id, select_run
 from lmres.cli.status import unreadable_lines
 from lmres.cli.text import format_optional, format_seconds, format_table, output_width, truncate, wrap, wrap_item
 from lmres.dashboard.page import build_page
 from lmres.dashboard.trace import build_trace
 from lmres.errors import ConfigError
+from lmres.observer.archive import history_of_live_run, read_history
 from lmres.observer.client import Observer
 from lmres.observer.clocks import compare_clocks
 from lmres.observer.event_files import read_events
-from lmres.observer.events import choose_run, incidents_of_events
+from lmres.observer.events import incidents_of_jobs, split_into_jobs
 from lmres.observer.history import format_lost_steps
 from lmres.observer.incidents import (
     PENDING,
@@ -28,17 +30,18 @@ from lmres.observer.incidents import (
     on_displayed_clock,
     removed_incident_count,
 )
+from lmres.observer.jobs import earlier_incidents, with_recorded_incidents
 from lmres.observer.run import Unreadable, unreadable_records
 from lmres.policy.messages import format_value
 from lmres.rendezvous.phases import PHASES, START_PART_ADVICE
 from lmres.system.formatting import join_truncated
 from lmres.system.stacks import truncate_stack
 
-HELP = "list the incidents of a run, and show the evidence, recovery plan and timing of one"
 LAST = "last"
+MAX_LISTED_IDS = 40
 MAX_OUTPUT_LINES = 20
 MAX_STACK_FRAMES = 6
-_REMOVED_INCIDENTS_HINT = "the store keeps only the newest incidents; use --events to see the older ones ({} more)"
+_REMOVED_INCIDENTS_HINT = "only the newest incidents of a job are kept; use --events to see the older ones ({} more)"
 
 
 def select_incidents(incidents: Sequence[Incident], incident_id: str | None, num_removed: int = 0) -> list[Incident]:
@@ -57,16 +60,18 @@ def select_incidents(incidents: Sequence[Incident], incident_id: str | None, num
     if incident_id == LAST:
         return list(incidents[-1:])
 
-    plan_number = incident_id.rpartition(".")[2]  # REPLICA.ID also matches a plan that applies to all replicas.
+    job, _, name = incident_id.rpartition(":")
+    plan_number = name.rpartition(".")[2]  # REPLICA.ID also matches a plan that applies to all replicas.
     matches = [
         incident
         for incident in incidents
-        if incident.name in (incident_id, plan_number) or str(incident.id) == incident_id
+        if str(incident.job or "") == job
+        and (incident.name.rpartition(":")[2] in (name, plan_number) or str(incident.id) == name)
     ]
     if matches:
         return matches
 
-    valid_ids = ", ".join(incident.name for incident in incidents)
+    valid_ids = ", ".join(incident.name for incident in incidents[-MAX_LISTED_IDS:])
     if valid_ids:
         hint = f"valid ids: {valid_ids}, {LAST}"
     else:
@@ -347,6 +352,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         help="read incidents from these events.jsonl files or agent state directories, for example after a run ended",
     )
+    add_history_option(parser)
     parser.add_argument("--html", metavar="FILE", help="write the incidents to a self-contained web page")
     parser.add_argument(
         "--trace", metavar="FILE", help="write the recovery phases in Chrome's trace format, for ui.perfetto.dev"
@@ -355,21 +361,35 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    if arguments.events:
+    if arguments.events and arguments.checkpoints is not None:
+        raise ConfigError("--events and --checkpoints are two sources of the same incidents; pass only one")
+    if arguments.checkpoints is not None:
+        source = "checkpoints"
+        history = read_history(arguments.checkpoints, resolve_run_id(arguments, os.environ))
+        *earlier, newest = history.jobs
+        run_id = newest.run_id
+        incidents = [*earlier_incidents(earlier), *newest.incidents]
+        problems = history.unreadable
+        num_removed = sum(job.removed for job in history.jobs)
+    elif arguments.events:
         source = "events"
         num_removed = 0
         all_events, problems = read_events(arguments.events)
-        run_id, events = choose_run(all_events, resolve_run_id(arguments, os.environ))
-        incidents = incidents_of_events(events)
+        run_id, jobs = split_into_jobs(all_events, resolve_run_id(arguments, os.environ))
+        incidents = incidents_of_jobs(jobs)
     else:
         source = "store"
         run = select_run(arguments)
         with Observer(run) as observer:
             run_id = run.run_id
             snapshot = observer.read()
-        incidents = on_displayed_clock(incidents_of_run(snapshot.view), compare_clocks(snapshot.view, {}))
-        problems = unreadable_records(snapshot)
-        num_removed = removed_incident_count(snapshot.view)
+        view = snapshot.view
+        history = history_of_live_run(view.config, run_id)
+        stored = on_displayed_clock(incidents_of_run(view), compare_clocks(view, {}))
+        incidents = with_recorded_incidents(stored, history.jobs, view.config.token if view.config else "")
+        problems = (*unreadable_records(snapshot), *history.unreadable)
+        num_restored = sum(incident.job is None for incident in incidents) - len(stored)
+        num_removed = max(0, removed_incident_count(view) - num_restored)
 
     selected = select_incidents(incidents, arguments.id, num_removed)
     report = {"run_id": run_id, "source": source, "incidents": selected, "removed": num_removed, "unreadable": problems}

@@ -8,12 +8,12 @@ import signal
 import sys
 from typing import Any
 
-from lmres.cli.command import CommandOutput, input_path, number_in_range
+from lmres.cli.command import input_path, number_in_range
+from lmres.cli.output import CommandOutput
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MAX_SETTING_VALUE
 from lmres.system.auth import NO_SECRET, NO_SECRET_WARNING
 from lmres.system.daemon import raise_open_file_limit
 
-HELP = "start a lighthouse server, which coordinates lmres.quorum replicas that are launched with plain torchrun"
 _SHUTDOWN_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 _TIMING_OPTIONS = (
     ("join_timeout_ms", 0, 60_000, "how long the quorum waits for a replica that is alive but has not joined yet"),
@@ -51,8 +51,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "secret_file",
         type=lambda text: NO_SECRET if text.lower() == NO_SECRET else input_path(text),
         metavar="FILE",
-        help="accept only clients that have this shared secret (see lmres secret), or none (default: your own secret "
-        "if the address is a loopback address)",
+        help="accept only clients that have this shared secret (see lmres secret), or none (default: an automatic "
+        "secret)",
     )
 
 
@@ -67,9 +67,11 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         timeouts = {name: getattr(arguments, name) for name, *_ in _TIMING_OPTIONS}
         server = LighthouseServer(arguments.bind, arguments.min_replicas, **timeouts, secret_file=arguments.secret_file)
         if server.is_exposed:
+            exposure = "has no secret_file, so a replica on any host that reaches it can join, and read the model"
+            if arguments.secret_file == NO_SECRET:
+                exposure = f"has no secret, so {NO_SECRET_WARNING}"
             print(
-                f"lmres: this lighthouse has no secret, so {NO_SECRET_WARNING}. "
-                "To secure future runs, run lmres secret FILE, "
+                f"lmres: this lighthouse {exposure}. To secure future runs, run lmres secret FILE, "
                 "copy the file to every host, and start the lighthouse with --secret-file FILE",
                 file=sys.stderr,
             )

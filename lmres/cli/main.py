@@ -2,69 +2,101 @@
 
 The exit code is 0 on success, 64 for a usage or configuration error, and 69 if the run is not found. Subcommands
 document any further codes in their help.
+
+Only the module of the selected subcommand is imported, because importing all of them takes most of a second.
 """
 
 import argparse
+import gc
 import os
 import sys
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Collection, Sequence
+from importlib import import_module
 from itertools import takewhile
+from types import ModuleType
 from typing import NamedTuple, NoReturn
 
 from lmres import __version__
-from lmres.cli import (
-    bench,
-    checkpoints,
-    dashboard,
-    drill,
-    explain,
-    incidents,
-    lighthouse,
-    policy,
-    requests,
-    run,
-    secret,
-    simulate,
-    status,
-    top,
-    update,
-    version,
-)
-from lmres.cli.command import CommandOutput, add_json_option
-from lmres.cli.doctor import command as doctor
-from lmres.cli.run_selection import add_run_options
+from lmres.cli.output import CommandOutput, add_json_option
 from lmres.cli.text import sanitize
 from lmres.errors import ConfigError, LmresError
+from lmres.system.collector import gc_paused
 
 
 class Command(NamedTuple):
-    """A subcommand. ``lmres.cli.command`` describes what ``configure`` and ``execute`` must do."""
+    """A subcommand.
+
+    Attributes:
+        name: The word that selects the subcommand.
+        module: The module below ``lmres.cli`` that implements it, as ``lmres.cli.command`` describes.
+        help: A one-line description.
+    """
 
     name: str
+    module: str
     help: str
-    configure: Callable[[argparse.ArgumentParser], None]
-    execute: Callable[[argparse.Namespace, CommandOutput], int]
+
+    def load(self) -> ModuleType:
+        return import_module(f"lmres.cli.{self.module}")
 
 
 COMMANDS = (
-    Command("run", run.HELP, run.configure, run.execute),
-    Command("status", status.HELP, add_run_options, status.execute),
-    Command("top", top.HELP, add_run_options, top.execute),
-    Command("dashboard", dashboard.HELP, dashboard.configure, dashboard.execute),
-    Command("incidents", incidents.HELP, incidents.configure, incidents.execute),
-    *(Command(name, text, partial(requests.configure, name), requests.execute) for name, text in requests.HELP.items()),
-    Command("update", update.HELP, update.configure, update.execute),
-    Command("checkpoints", checkpoints.HELP, checkpoints.configure, checkpoints.execute),
-    Command("doctor", doctor.HELP, doctor.configure, doctor.execute),
-    Command("bench", bench.HELP, bench.configure, bench.execute),
-    Command("drill", drill.HELP, drill.configure, drill.execute),
-    Command("simulate", simulate.HELP, simulate.configure, simulate.execute),
-    Command("lighthouse", lighthouse.HELP, lighthouse.configure, lighthouse.execute),
-    Command("policy", policy.HELP, policy.configure, policy.execute),
-    Command("explain", explain.HELP, explain.configure, explain.execute),
-    Command("secret", secret.HELP, secret.configure, secret.execute),
-    Command("version", version.HELP, lambda parser: None, version.execute),
+    Command("run", "run", "run a training command with fault tolerance; returns the command's exit code"),
+    Command("status", "status", "show the state of a run and of each node"),
+    Command("top", "top", "show a live view of a run in the terminal; press q to quit"),
+    Command("dashboard", "dashboard", "show a live view of a run as a web page on this host"),
+    Command(
+        "incidents", "incidents", "list the incidents of a run, and show the evidence, recovery plan and timing of one"
+    ),
+    Command("drain", "requests", "take a node out of service until it is readmitted; a standby replaces it"),
+    Command("readmit", "requests", "allow a drained or quarantined node to be used again"),
+    Command(
+        "rehearse", "requests", "test the resume: restart the workers and repeat three steps; exit 1 unless it is exact"
+    ),
+    Command("save", "requests", "write a checkpoint now, while training continues; exit 1 unless it is complete"),
+    Command(
+        "rollback",
+        "requests",
+        "roll a run or its next job back to a saved step, and set the newest state aside; exit 1 if that fails",
+    ),
+    Command(
+        "stop",
+        "requests",
+        "stop a run and all its agents; its state is saved to its checkpoint directory, or set aside in files",
+    ),
+    Command(
+        "update",
+        "update",
+        "switch a run to the edited files on disk without losing a step; exit 1 if that is refused or rolled back",
+    ),
+    Command("checkpoints", "checkpoints", "list or verify the saved steps, or export one for plain PyTorch"),
+    Command("doctor", "doctor.command", "check this host and the installed plugin; exit 1 if a check fails"),
+    Command("report", "report.command", "write one archive about a live or an ended run, for a bug report"),
+    Command("bench", "bench", "kill a worker and a node of a temporary run, and time the recoveries"),
+    Command(
+        "drill",
+        "drill",
+        "inject faults into a temporary run on this host, and check that it recovers; exit 1 if a check fails",
+    ),
+    Command(
+        "simulate",
+        "simulate",
+        "simulate a planned run to estimate its goodput, and recommend standbys and checkpoint intervals",
+    ),
+    Command(
+        "lighthouse",
+        "lighthouse",
+        "start a lighthouse server, which coordinates lmres.quorum replicas that are launched with plain torchrun",
+    ),
+    Command("policy", "policy", "show the effective policy, validate a policy file, or print the policy schema"),
+    Command(
+        "explain",
+        "explain",
+        "describe a policy field, a key of --rdzv-conf, an environment variable, an event, a metric "
+        "or an agent's exit code",
+    ),
+    Command("secret", "secret", "generate a shared secret that authenticates the agents of a run"),
+    Command("version", "version", "print the versions of lmres, torch, Python and the policy schema"),
 )
 
 
@@ -87,8 +119,12 @@ class _VersionAction(argparse.Action):
         raise _VersionRequested
 
 
-def build_parser() -> Parser:
-    """Build the parser for all subcommands. Parsing stores the selected ``Command`` in ``namespace.command``."""
+def build_parser(names: Collection[str] | None = None) -> Parser:
+    """Build the parser. Parsing stores the selected ``Command`` in ``namespace.command``.
+
+    Args:
+        names: The subcommands whose arguments are needed, or None for all. The others are only listed.
+    """
     parser = Parser("lmres", "Launch, monitor and control fault-tolerant training runs.")
     add_json_option(parser)
     parser.add_argument("-V", "--version", action=_VersionAction, nargs=0, help="print the version of lmres")
@@ -97,25 +133,34 @@ def build_parser() -> Parser:
     for command in COMMANDS:
         subparser = subparsers.add_parser(command.name, help=command.help, description=command.help)
         add_json_option(subparser)
-        command.configure(subparser)
         subparser.set_defaults(command=command)
+        if names is None or command.name in names:
+            command.load().configure(subparser)
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code."""
+    is_own_process = argv is None
     if argv is None:
         argv = sys.argv[1:]
 
     # Everything after -- belongs to the training program.
     output = CommandOutput(json="--json" in takewhile(lambda argument: argument != "--", argv))
     try:
-        arguments = build_parser().parse_args(argv)
+        # No option before the subcommand takes a value, so the first other word is the subcommand.
+        words = [argument for argument in argv if not argument.startswith("-")]
+        with gc_paused():
+            parser = build_parser(words[:1])
+            if is_own_process:
+                gc.freeze()  # No collection, not even the one at exit, has to scan the imported modules.
+        arguments = parser.parse_args(argv)
         command: Command = arguments.command
         if command.name == "run":  # A --json inside the wrapped command belongs to that command.
             lmres_argv = argv[: len(argv) - len(arguments.wrapped_command)]
             output = CommandOutput(json="--json" in lmres_argv)
-        return command.execute(arguments, output)
+        exit_code: int = command.load().execute(arguments, output)
+        return exit_code
     except _VersionRequested:
         output.emit({"lmres": __version__}, f"lmres {__version__}")
         return 0

@@ -1,26 +1,24 @@
-"""``lmres drain``, ``readmit``, ``rehearse``, ``rollback`` and ``stop``: submit an operator's request to a run."""
+"""``lmres drain``, ``readmit``, ``save``, ``rehearse``, ``rollback`` and ``stop``: an operator's requests to a run."""
 
 import argparse
 import getpass
+import os
 import socket
-from dataclasses import asdict, replace
+from dataclasses import asdict
 
-from lmres.cli.command import CommandOutput, number_in_range, positive_duration
-from lmres.cli.run_selection import add_run_options, select_run
+from lmres.cli.command import number_in_range, positive_duration
+from lmres.cli.output import CommandOutput
+from lmres.cli.run_selection import add_run_options, resolve_run_id, select_run
 from lmres.cli.text import output_width, wrap
 from lmres.errors import ConfigError
+from lmres.export.rollback import roll_back_files
 from lmres.observer.client import Observer
-from lmres.observer.requests import HoldResult, StopResult, hold_node, stop_run, wait_for_end
+from lmres.observer.requests import HoldResult, StopResult, hold_node, stop_run
 from lmres.observer.restarts import RehearsalResult, RollbackResult, rehearse, roll_back
+from lmres.observer.saves import SavedCheckpoint, save_now
+from lmres.observer.stopping import stop_and_wait
 from lmres.policy.messages import format_value
 
-HELP = {
-    "drain": "take a node out of service until it is readmitted; a standby replaces it",
-    "readmit": "allow a drained or quarantined node to be used again",
-    "rehearse": "test the resume: restart the workers and repeat three steps; exit 1 unless it is exact",
-    "rollback": "roll a run back to a saved step, and set its newest state aside; exit 1 unless training resumes there",
-    "stop": "stop a run and all its agents; its state is saved to its checkpoint directory, or set aside in files",
-}
 MAX_REASON_CHARS = 300
 
 
@@ -47,10 +45,11 @@ def resolve_reason(text: str | None, command: str) -> str:
     return validate_reason(text, f"lmres {command} by {user}@{socket.gethostname()}")
 
 
-def configure(name: str, parser: argparse.ArgumentParser) -> None:
+def configure(parser: argparse.ArgumentParser) -> None:
+    name = parser.get_default("command").name
     parse_seconds = positive_duration(86_400, "seconds")
     if name in ("drain", "readmit"):
-        parser.add_argument("node", metavar="NODE", help="node id, as shown by lmres status")
+        parser.add_argument("node", metavar="NODE", help="node id, host name or address, as shown by lmres status")
         if name == "drain":
             parser.add_argument(
                 "--force", action="store_true", help="drain the node even if the run has no snapshot yet"
@@ -62,7 +61,7 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
             nargs="?",
             const=60.0,
             type=parse_seconds,
-            help="wait for the run to end (default: 60 s); exit 1 if it does not",
+            help="wait for the run to end (default: 60 s); exit 1 if it does not, or if its final checkpoint fails",
         )
         parser.add_argument(
             "--discard",
@@ -84,11 +83,17 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
                 type=number_in_range(int, 0, 10**9),
                 help="skip the optimizer updates of the next N steps, also in later recoveries and jobs (default: 0)",
             )
-        parser.add_argument(
-            "--from-disk",
-            action="store_true",
-            help="continue with the program's files as they are on disk (default: keep the running code)",
-        )
+            parser.add_argument(
+                "--checkpoints",
+                metavar="DIR",
+                help="between two jobs: make the next one start at STEP from this checkpoint directory",
+            )
+        if name != "save":
+            parser.add_argument(
+                "--from-disk",
+                action="store_true",
+                help="continue with the program's files as they are on disk (default: keep the running code)",
+            )
         parser.add_argument(
             "--wait",
             metavar="SECONDS",
@@ -103,11 +108,17 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     name = arguments.command.name
+    if name == "rollback" and arguments.checkpoints is not None:
+        run_id = resolve_run_id(arguments, os.environ)
+        marked = roll_back_files(arguments.checkpoints, run_id, arguments.step, arguments.skip)
+        output.emit(asdict(marked), "\n".join(wrap(marked.message, width=output_width())))
+        return 0
+
     run = select_run(arguments)
     reason = resolve_reason(arguments.reason, name)
 
     has_succeeded = True
-    result: HoldResult | StopResult | RehearsalResult | RollbackResult
+    result: HoldResult | StopResult | RehearsalResult | RollbackResult | SavedCheckpoint
     with Observer(run) as observer:
         if name == "rehearse":
             result = rehearse(observer, reason, arguments.wait, from_disk=arguments.from_disk)
@@ -117,12 +128,14 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
                 observer, arguments.step, reason, arguments.wait, arguments.skip, from_disk=arguments.from_disk
             )
             has_succeeded = result.rolled_back
+        elif name == "save":
+            result = save_now(observer, reason, arguments.wait)
+            has_succeeded = result.step is not None
+        elif name == "stop" and arguments.wait is not None:
+            result = stop_and_wait(observer, reason, arguments.wait, discard=arguments.discard)
+            has_succeeded = not result.problem
         elif name == "stop":
             result = stop_run(observer, reason, discard=arguments.discard)
-            if arguments.wait is not None:
-                waited_s = wait_for_end(observer, arguments.wait)
-                message = f"{result.message}; all agents left the run after {waited_s:.1f} s"
-                result = replace(result, ended=True, waited_s=round(waited_s, 3), message=message)
         else:
             result = hold_node(observer, arguments.node, name, reason, force=name == "drain" and arguments.force)
 

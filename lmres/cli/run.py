@@ -8,19 +8,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmres.cli.command import CommandOutput, number_in_range
+from lmres.cli.command import number_in_range
+from lmres.cli.output import CommandOutput
 from lmres.errors import ConfigError
 from lmres.link.environment import ALONE_VARIABLE, RUN_VARIABLE, find_launcher
-from lmres.policy.load import load_policy
 from lmres.policy.messages import format_value
 from lmres.policy.paths import escape_dollars, local_path, resolve_directory
 from lmres.prefix.hook import torchrun_argv
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.scheduler import MAX_HOSTS, check_one_task_per_host
 from lmres.prefix.supervisor import Supervisor
-from lmres.rendezvous.options import encode_run_id
-
-HELP = "run a training command with fault tolerance; returns the command's exit code"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -136,10 +133,15 @@ def _build_request(arguments: argparse.Namespace) -> RunRequest:
     for option, value in (("--policy", policy), ("--checkpoints", checkpoints), ("--id", arguments.id)):
         if value is not None and not value.strip():
             raise ConfigError(f"{option}: the value is empty; check for an unset variable in your script")
+    # The imports are deferred, because the job does not start before they have ended.
     if policy is not None:
+        from lmres.policy.load import load_policy
+
         load_policy(policy)
     if arguments.id is not None:
-        encode_run_id(arguments.id)
+        from lmres.rendezvous.options import encode_run_id
+
+        encode_run_id(arguments.id, "--id")
 
     if policy is not None:
         policy = str(Path(local_path(policy, what="--policy", to_read=True)).absolute())

@@ -1,18 +1,23 @@
 """Determine which run a subcommand operates on.
 
 The run is specified by torchrun's ``--rdzv-*`` options or ``PET_RDZV_*`` variables, or is discovered among the runs
-that ``lmres run`` started on this host.
+that ``lmres run`` started on this host. The store's client is imported only then, because a command that reads files
+does not need it.
 """
+
+from __future__ import annotations
 
 import argparse
 import os
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from lmres.errors import ConfigError
-from lmres.observer.client import RunAddress
 from lmres.prefix.reports import LocalRun, context_dirs, local_runs
-from lmres.rendezvous.options import STORE_KEYS, split_conf
 from lmres.system.formatting import join_truncated
+
+if TYPE_CHECKING:
+    from lmres.observer.client import RunAddress
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
@@ -28,12 +33,24 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_history_option(parser: argparse.ArgumentParser) -> None:
+    """Add ``--checkpoints``, which selects a run by its files instead of its store."""
+    parser.add_argument(
+        "--checkpoints",
+        metavar="DIR",
+        help="read the run's history from this checkpoint directory or bucket, for example after its job has ended",
+    )
+
+
 def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.environ) -> RunAddress:
     """Resolve the run's address from the arguments, the environment and the runs on this host.
 
     Raises:
         ConfigError: If no run is selected, the selection is ambiguous, or a value is invalid.
     """
+    from lmres.observer.client import RunAddress
+    from lmres.rendezvous.options import STORE_KEYS
+
     endpoint = arguments.rdzv_endpoint or env.get("PET_RDZV_ENDPOINT") or None
     run_id = resolve_run_id(arguments, env)
     store_conf = {key: value for key, value in resolve_rdzv_conf(arguments, env).items() if key in STORE_KEYS}
@@ -48,8 +65,8 @@ def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.enviro
     if not endpoint:
         raise ConfigError(
             "no run selected, and no matching 'lmres run' is running on this host: pass the same --rdzv-endpoint as to "
-            "torchrun (or set PET_RDZV_ENDPOINT). For a run that has ended, use lmres incidents --events FILE with the "
-            "events file named in its log"
+            "torchrun (or set PET_RDZV_ENDPOINT). For a run that has ended, use lmres incidents with --checkpoints "
+            "DIR, or with --events FILE and the events file named in its log"
         )
 
     if arguments.store_type:
@@ -80,6 +97,8 @@ def _find_local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None
 
 def resolve_rdzv_conf(arguments: argparse.Namespace, environ: Mapping[str, str]) -> Mapping[str, str]:
     """Parse ``--rdzv-conf`` into a mapping, falling back to ``PET_RDZV_CONF``."""
+    from lmres.rendezvous.options import split_conf
+
     if arguments.rdzv_conf is not None:
         return split_conf(arguments.rdzv_conf)
     return split_conf(environ.get("PET_RDZV_CONF", ""))

@@ -3,11 +3,9 @@
 import argparse
 from pathlib import Path
 
-from lmres.cli.command import CommandOutput
+from lmres.cli.output import CommandOutput
 from lmres.policy.paths import local_path
 from lmres.system.auth import make_secret
-
-HELP = "generate a shared secret that authenticates the agents of a run"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:

@@ -11,7 +11,8 @@ from random import Random
 
 import msgspec
 
-from lmres.cli.command import CommandOutput, input_path, number_in_range, write_file
+from lmres.cli.command import input_path, number_in_range, write_file
+from lmres.cli.output import CommandOutput
 from lmres.cli.text import format_duration, format_table, output_width, wrap
 from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS
 from lmres.drill.trace import read_trace
@@ -33,7 +34,6 @@ from lmres.policy.load import read_policy
 from lmres.policy.messages import format_value, suggest_name
 from lmres.system.formatting import pluralize
 
-HELP = "simulate a planned run to estimate its goodput, and recommend standbys and checkpoint intervals"
 MAX_NODES = 100_000
 MIN_RUNS = 10
 MAX_RUNS = 200

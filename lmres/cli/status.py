@@ -1,6 +1,7 @@
 """``lmres status``: show the state of a run and of each node."""
 
 import argparse
+import os
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
@@ -8,8 +9,8 @@ from dataclasses import replace
 import msgspec
 
 from lmres.cli.code_status import code_sections, format_code
-from lmres.cli.command import CommandOutput
-from lmres.cli.run_selection import select_run
+from lmres.cli.output import CommandOutput
+from lmres.cli.run_selection import add_history_option, add_run_options, resolve_run_id, select_run
 from lmres.cli.text import (
     bullet_section,
     format_bytes,
@@ -36,7 +37,6 @@ from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
-HELP = "show the state of a run and of each node"
 MAX_LISTED = 10
 CHART_COLUMNS = 60
 CHART_ROWS = 4
@@ -70,7 +70,7 @@ def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
     for text in (status.reason, status.advice):
         if text:
             lines += wrap(text, width=width, indent="  ")
-    if status.stop_requested is not None and status.state not in TERMINAL_STATES:
+    if status.stop_requested is not None and status.state not in (*TERMINAL_STATES, "stopping"):
         lines += wrap(f"stop requested: {status.stop_requested}", width=width, indent="  ")
     for warning in status.warnings:
         lines += wrap(warning, width=width, indent="! ", hanging="  ")
@@ -121,9 +121,10 @@ def _worker_details(nodes: Sequence[NodeStatus]) -> list[str]:
     return [f"{detail} ({format_names(node_ids)})" for detail, node_ids in sorted(nodes_by_detail.items())]
 
 
-def format_state(status: RunStatus) -> str:
-    text = str(status.state).replace("_", " ")
-    if status.warnings:
+def format_state(status: RunStatus, state: str | None = None) -> str:
+    """Format the heading of a status. ``state`` replaces that of a status which is no longer current."""
+    text = (state or status.state).replace("_", " ")
+    if status.warnings and state in (None, status.state):
         text += f", {pluralize(len(status.warnings), 'warning')}"
     return text
 
@@ -155,7 +156,7 @@ def _summary_lines(status: RunStatus, width: int) -> list[str]:
     if plan is not None and plan.skipped:
         lines += labeled("left out", format_step_ranges(plan.skipped))
 
-    if status.state in TERMINAL_STATES:
+    if status.state in (*TERMINAL_STATES, "unknown"):
         lines.append(f"restorable  {status.restorable_step or 'no step'} (in files)")
     if status.lag is not None:
         text = f"{format_lag(status.lag)}; a step is safe {status.lag.safe_after_s:.2f} s after its capture"
@@ -268,7 +269,7 @@ def format_loss(losses: LossHistory) -> str:
         text = f"not finite at step {step}"
     else:
         text = f"{loss:g} at step {step}"
-    if losses.update is not None:
+    if losses.update:
         text += f", update size {losses.update:g}"
     return text
 
@@ -610,10 +611,22 @@ def _recent_incident_lines(history: StepHistory, width: int) -> list[str]:
     return lines
 
 
+def configure(parser: argparse.ArgumentParser) -> None:
+    add_history_option(parser)
+    add_run_options(parser)
+
+
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    run = select_run(arguments)
-    with Observer(run) as observer:
-        status = observer.status()
+    if arguments.checkpoints is not None:
+        from lmres.observer.archive import read_history  # a live status needs no storage
+
+        job = read_history(arguments.checkpoints, resolve_run_id(arguments, os.environ)).jobs[-1]
+        run = RunAddress(job.endpoint, job.run_id, {"store_type": job.store_type})
+        status = job.recorded_status
+    else:
+        run = select_run(arguments)
+        with Observer(run) as observer:
+            status = observer.status()
     address = {"run_id": run.run_id, "endpoint": run.endpoint, "store_type": run.store.type}
     output.emit(address | msgspec.to_builtins(status), render_status(run, status, output_width()))
     return 0

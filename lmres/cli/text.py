@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 DEFAULT_WIDTH = 100
 MAX_CHARS = 2000
+DIGEST_CHARS = 12
 _MIN_CELL_WIDTH = 8
 _MAX_CELL_WIDTH = 160
 _COLUMN_GAP = "  "

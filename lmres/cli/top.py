@@ -19,9 +19,9 @@ import msgspec
 
 from lmres.cli import status as status_format
 from lmres.cli.code_status import format_code
-from lmres.cli.command import CommandOutput
 from lmres.cli.incidents import level_cells
-from lmres.cli.run_selection import select_run
+from lmres.cli.output import CommandOutput
+from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import format_optional, format_table, format_timestamp, truncate, wrap
 from lmres.errors import ConfigError
 from lmres.observer.history import LossHistory, StepHistory
@@ -31,7 +31,6 @@ from lmres.observer.live_run import LiveRun
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.system.formatting import format_step_ranges
 
-HELP = "show a live view of a run in the terminal; press q to quit"
 REFRESH_S = 1.0
 INITIAL_SAMPLING_S = 2.0
 """How long to observe the run before printing a single frame, so that heartbeat ages and the step rate are known."""
@@ -86,12 +85,12 @@ def _with_style(lines: Iterable[str], style: str) -> list[tuple[str, str]]:
 
 def _header_lines(view: LiveView, width: int) -> list[tuple[str, str]]:
     status = view.status
-    title = f"{view.run_id}  {status_format.format_state(status)}"
+    title = f"{view.run_id}  {status_format.format_state(status, view.state)}"
     if status.history.time is not None:
         title += f"  {format_timestamp(status.history.time)}"
     lines = [(truncate(title, width), HEALTH_STYLES[view.health])]
 
-    for text in (status.reason, status.advice, status.clock_note):
+    for text in () if view.problem else (status.reason, status.advice, status.clock_note):
         if text:
             lines += _with_style(wrap(truncate(text, 3 * width), width=width), "")
     if view.problem:
@@ -315,6 +314,10 @@ def _keyboard_input() -> Iterator[list[int]]:
         yield terminals
 
 
+def configure(parser: argparse.ArgumentParser) -> None:
+    add_run_options(parser)
+
+
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     with LiveRun(select_run(arguments)) as live:
         if output.json:
@@ -356,4 +359,5 @@ def _show(live: LiveRun) -> None:
                     return
                 screen.update(render_frame(), refresh=True)
         console.print(render_frame())
-        console.print("the run has ended; lmres incidents --events shows its incidents", markup=False)
+        ending = "the run has ended" if live.view.state != "gone" else "the run's store is gone"
+        console.print(f"{ending}; lmres incidents with --checkpoints or --events shows its incidents", markup=False)

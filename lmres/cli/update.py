@@ -3,7 +3,8 @@
 import argparse
 from dataclasses import asdict
 
-from lmres.cli.command import CommandOutput, positive_duration
+from lmres.cli.command import positive_duration
+from lmres.cli.output import CommandOutput
 from lmres.cli.requests import resolve_reason
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import bullet_section, output_width, sanitize, wrap
@@ -11,8 +12,6 @@ from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.updates import UpdateResult, update
 from lmres.policy.messages import format_value
-
-HELP = "switch a run to the edited files on disk without losing a step; exit 1 if that is refused or rolled back"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -28,7 +27,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--wait",
-        "--timeout",
         metavar="SECONDS",
         default=900.0,
         type=parse_seconds,

@@ -5,10 +5,12 @@ import platform
 from importlib import metadata
 
 from lmres import __version__
-from lmres.cli.command import CommandOutput
-from lmres.policy.schema import SCHEMA_VERSION
+from lmres.cli.output import CommandOutput
+from lmres.policy.schema_version import SCHEMA_VERSION
 
-HELP = "print the versions of lmres, torch, Python and the policy schema"
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    """The command has no arguments."""
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:

@@ -22,6 +22,7 @@ const MARK_LABELS = { // Labels for the step ranges that a numerical fault or a 
   reported: "only reported",
   stopped: "ended the run",
 };
+const GONE_TEXT = "The run is gone: its job has ended or was killed, or the host of its store is lost.";
 const SVG_TAGS = ["svg", "polyline"];
 const TICK_INTERVALS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
 const DAY_S = 86400;
@@ -35,6 +36,8 @@ const formatPercent = (share) => (isSet(share) ? `${(share * 100).toFixed(1)} %`
 const pluralize = (count, noun, plural = `${noun}s`) => `${formatNumber(count)} ${count === 1 ? noun : plural}`;
 const formatLostSteps = (steps) => isSet(steps) && `${pluralize(steps, "step")} lost`;
 const formatDay = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
+
+const formatFullTime = (time) => new Date(time * 1000).toLocaleString("en-GB", {dateStyle: "medium", timeStyle: "long"});
 
 // Format a Unix time in the browser's time zone, omitting the date if it is the same day as `now`.
 function formatTime(time, now, timeStyle = "medium") {
@@ -141,12 +144,14 @@ const definitionList = (pairs) => h("dl.facts", null, pairs.map(definition));
 
 // -- Incidents --------------------------------------------------------------------------------------------------------
 
-function incidentList(incidents) {
-  const newestFirst = [...incidents].reverse();
+// Render the incidents. One that is in the chart of `history` has the chart's time, which is that of the failure.
+function incidentList(incidents, history) {
+  const failureTimes = new Map(history?.interruptions.map(({name, time}) => [name, time]));
+  const items = [...incidents].reverse().map((incident) => incidentItem(incident, failureTimes));
   const count = incidents.length ? `${incidents.length}, newest first` : "";
   return h("section", {"aria-labelledby": "incidents"},
     h("h2", {id: "incidents"}, "Incidents ", h("small", null, count)),
-    incidents.length ? newestFirst.map(incidentItem) : h("p.quiet", null, "None so far."));
+    incidents.length ? items : h("p.quiet", null, "None so far."));
 }
 
 function actionText(incident) {
@@ -173,17 +178,22 @@ function incidentTitle(incident) {
   return [h("strong", null, humanize(incident.failure_class)), `: ${action}${result}`];
 }
 
-function incidentItem(incident) {
-  const name = isSet(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
+function incidentName({job, replica, id}) {
+  return `${isSet(job) ? `${job}:` : ""}${isSet(replica) ? `${replica}.` : ""}${id}`;
+}
+
+function incidentItem(incident, failureTimes) {
+  const name = incidentName(incident);
+  const time = failureTimes.get(name) ?? incident.time;
   const details = [
     `incident ${name}`,
     isSet(incident.level) && `level ${humanize(incident.level)}`,
     formatLostSteps(incident.steps_lost),
-    isSet(incident.run_s) && `${formatDuration(incident.run_s)} into the run`,
-    isSet(incident.time) && `planned ${formatTime(incident.time)}`,
+    isSet(incident.run_s) && `${formatDuration(incident.run_s)} into the job`,
+    isSet(time) && formatFullTime(time),
   ];
 
-  return h("details.incident", {id: `incident-${incident.replica ?? ""}-${incident.id}`},
+  return h("details.incident", {id: `incident-${name}`},
     h("summary", null,
       h("span.title", null, incidentTitle(incident)),
       h("span.cause", null, incident.cause),
@@ -514,14 +524,17 @@ function lossChart({points, abandoned, marks, steps: [start, end], scale: [minLo
 
 // -- Run status -------------------------------------------------------------------------------------------------------
 
+const hasEnded = (view) => ["succeeded", "stopped", "failed"].includes(view.state);
+const shownState = (view, fetchError) => (fetchError && !view.ended ? "no_answer" : view.state);
+const isOutdated = (view, fetchError) => shownState(view, fetchError) !== view.status.state;
+
 // Render the run's state and warnings, and update the title of the browser tab.
 function runHeader(view, fetchError) {
   const run = view.status;
-  let health = view.health;
-  if (fetchError && health === "ok" && !view.ended) health = "warning";
-
-  const warningCount = run.warnings.length;
-  let state = humanize(run.state);
+  const isStale = isOutdated(view, fetchError);
+  const health = isStale ? "warning" : view.health;
+  const warningCount = isStale ? 0 : run.warnings.length;
+  let state = humanize(shownState(view, fetchError));
   if (warningCount) state += `, ${pluralize(warningCount, "warning")}`;
   const icon = HEALTH_ICONS[health];
   document.title = `${icon} ${view.run_id}: ${state}`;
@@ -532,18 +545,19 @@ function runHeader(view, fetchError) {
   return h("header", null,
     h("h1", null, view.run_id, " ",
       h(`span.state.is-${health}`, null, h("span", {"aria-hidden": "true"}, `${icon} `), state)),
-    h("p", null, run.reason, isSet(run.history.time) && h("span.quiet.time", null, formatTime(run.history.time))),
-    run.advice && h("p", null, run.advice),
+    h("p", null, isStale ? "The figures below are not current. They are from" : run.reason,
+      isSet(run.history.time) && h("span.quiet.time", null, formatTime(run.history.time))),
+    !isStale && run.advice && h("p", null, run.advice),
     run.clock_note && h("p.quiet", null, run.clock_note),
     problem && h("p.warning", null, problem),
     warningCount > 0 && h("ul.warning", null, run.warnings.map((text) => h("li", null, text))),
-    view.ended && h("p.warning", null, "The run is over. This is its last known status."),
-    !view.ended && run.stop_requested && h("p.warning", null, `Stop requested: ${run.stop_requested}`));
+    hasEnded(view) && h("p.warning", null, "The run is over. This is its last known status."),
+    view.state === "gone" && h("p.warning", null, GONE_TEXT));
 }
 
-function runSummary(view) {
+function runSummary(view, isLive) {
   const run = view.status;
-  const speed = isSet(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
+  const speed = isLive && isSet(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
   const behind = (step) => (isSet(step) && run.step > step ? `${formatNumber(run.step - step)} behind` : "");
   const resume = run.way_back;
   const resumeCost = [
@@ -557,8 +571,11 @@ function runSummary(view) {
   const rows = [
     ["Step", formatNumber(run.step), h("small", null, speed)],
     run.losses && ["Loss", formatFloat(lossOf(run.losses.points.at(-1))),
-      h("small", null, isSet(run.losses.update) && `update ${formatFloat(run.losses.update)}`)],
+      h("small", null, run.losses.update > 0 && `update size ${formatFloat(run.losses.update)}`)],
     ["Restorable step", formatNumber(view.restorable_step), h("small", null, behind(view.restorable_step))],
+    ["Step in files", formatNumber(run.durable_step), h("small", null, behind(run.durable_step))],
+    isLive && run.lag && ["A failure costs", `up to ${pluralize(run.lag.lag_steps, "step")}`,
+      h("small", null, `${run.lag.lag_s.toFixed(1)} s of work, and a restart`)],
     ["Agreed step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
     ["Cost", formatPercent(run.cost_share), h("small", null, costNotes.filter(Boolean).join("; "))],
     ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
@@ -574,17 +591,18 @@ function runSummary(view) {
 
 function runSections(view, incidents, fetchError) {
   const run = view.status;
+  const isLive = !view.ended && !isOutdated(view, fetchError);
   return [
     runHeader(view, fetchError),
-    runSummary(view),
+    runSummary(view, isLive),
     isSet(run.way_back.reason) && h("p.quiet", null, `The last resume was not exact: ${run.way_back.reason}`),
     stepChart(run.history),
     run.losses && lossChart(run.losses),
     replicaTable(run.replicas),
-    nodeTable(view),
+    nodeTable(view, isLive),
     run.code && versionTable(run.code),
     run.code?.pinned && differingFiles(run.code.pinned),
-    incidentList(incidents),
+    incidentList(incidents, run.history),
     listSection("Reported", run.findings.map((item) => `${humanize(item.failure_class)}: ${item.detail}`)),
     listSection("Could not join", run.refused.map((item) => `${item.node_id} on host ${item.host}: ${item.reason}`)),
     listSection("Not covered", view.ended ? [] : run.not_covered.filter((text) => !run.warnings.includes(text))),
@@ -656,11 +674,12 @@ function replicaTable(replicas) {
   return rows.length > 0 && table("Replicas", ["Replica", "State", "Step", "Starts", "Nodes"], rows);
 }
 
-function nodeTable(view) {
-  const hasActions = view.status.plan !== null && !view.ended;
+function nodeTable(view, isLive) {
+  const hasActions = view.status.plan !== null && isLive;
   const headings = ["Node", "Role", "Ranks", "Host", "Heartbeat", "Step", "Copies of state", "Strikes"];
   if (hasActions) headings.push("Action");
-  return table("Nodes", headings, view.status.nodes.map((node) => nodeRow(node, hasActions, view.status.state)));
+  const nodes = view.status.nodes.map((node) => (isLive ? node : {...node, heartbeat_age_s: null}));
+  return table("Nodes", headings, nodes.map((node) => nodeRow(node, hasActions, view.status.state)));
 }
 
 function roleCell(node) {
@@ -676,10 +695,10 @@ function heartbeatCell(node) {
   return [`${prefix}${age.toFixed(0)} s ago `, age > LATE_HEARTBEAT_S && tag("late", ".bad")];
 }
 
-function copiesCell(vault, runState) {
+function copiesCell({role, state: vault}, runState) {
   if (!vault) return "–";
-  // During a recovery, the count may still include the copy on a lost node.
-  const hasCopies = isSet(vault.safe_step) && runState !== "recovering";
+  // A standby has no state of its own. During a recovery, the count may still include the copy on a lost node.
+  const hasCopies = role === "active" && isSet(vault.safe_step) && runState !== "recovering";
   const copies = hasCopies ? `${vault.copies} of ${vault.copies_wanted}` : "–";
   return [copies, note(vault.problem)];
 }
@@ -692,7 +711,7 @@ function nodeRow(node, hasActions, runState) {
     node.host,
     heartbeatCell(node),
     formatNumber(node.step),
-    copiesCell(node.state, runState),
+    copiesCell(node, runState),
     node.strikes,
   ];
   if (hasActions) cells.push(node.role !== "gone" && actionButton(node));
@@ -714,10 +733,16 @@ const DRAIN_TEXT = "The node is taken out of use until it is readmitted. A stand
   + "in quorum mode it leaves if enough other replicas are training.";
 const UNREACHABLE_TEXT = "The dashboard server is not responding. "
   + "If it was stopped, run lmres dashboard again and open the new address.";
+const POLL_TIMEOUT_MS = 4000; // The server answers these requests from memory.
+const ACTION_TIMEOUT_MS = 60000;
 let dialogAction = null; // The action that the dialog asks the user to confirm.
 
 async function request(path, body) {
-  const options = {headers: {"X-Lmres-Token": sessionStorage.getItem(TOKEN_KEY) || ""}};
+  const options = {
+    // A mistyped token may have characters that no header can hold.
+    headers: {"X-Lmres-Token": (sessionStorage.getItem(TOKEN_KEY) || "").replace(/[^\w-]/g, "?")},
+    signal: AbortSignal.timeout(body ? ACTION_TIMEOUT_MS : POLL_TIMEOUT_MS),
+  };
   if (body) {
     options.method = "POST";
     options.body = JSON.stringify(body);
@@ -762,6 +787,9 @@ function openDialog(action) {
 async function onDialogSubmit(event) {
   event.preventDefault();
   const form = event.target;
+  const submit = byId("ask-go");
+  if (submit.disabled) return;
+  submit.disabled = true; // A double click must send only one request.
   if (form.token.value) sessionStorage.setItem(TOKEN_KEY, form.token.value.trim());
 
   try {
@@ -782,6 +810,8 @@ async function onDialogSubmit(event) {
       form.token.focus();
     }
     byId("ask-problem").textContent = error.message;
+  } finally {
+    submit.disabled = false;
   }
 }
 
@@ -798,6 +828,8 @@ async function pollServer() {
       if (newest.incidents_version !== version) incidents = await request("incidents");
       version = newest.incidents_version;
       view = newest;
+      hasAsked = false;
+      if (byId("ask").open && dialogAction.kind === "read") byId("ask").close();
     } catch (error) {
       if (error.isDenied && !hasAsked) {
         openDialog({kind: "read"});
@@ -810,12 +842,21 @@ async function pollServer() {
     if (view) render(runSections(view, incidents, fetchError));
     else render(h("p.warning", null, fetchError));
 
-    const state = view?.status.state;
+    const state = view && shownState(view, fetchError);
     if (lastState && state !== lastState) {
-      byId("announcement").textContent = `The run is ${humanize(state)}: ${view.status.reason}`;
+      const reason = fetchError || view.problem || view.status.reason;
+      byId("announcement").textContent = `The state of the run is now "${humanize(state)}": ${reason}`;
     }
     lastState = state;
     await new Promise((resolve) => { setTimeout(resolve, 1000); });
+  }
+}
+
+function takeTokenFromUrl() {
+  const token = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (token) {
+    sessionStorage.setItem(TOKEN_KEY, token);
+    history.replaceState(null, "", location.pathname); // Keep the token out of bookmarks and screenshots.
   }
 }
 
@@ -830,11 +871,8 @@ function start() {
     return;
   }
 
-  const token = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (token) {
-    sessionStorage.setItem(TOKEN_KEY, token);
-    history.replaceState(null, "", location.pathname); // Keep the token out of bookmarks and screenshots.
-  }
+  takeTokenFromUrl();
+  window.addEventListener("hashchange", takeTokenFromUrl); // The URL of a restarted server does not reload the page.
   byId("main").addEventListener("click", (event) => {
     const {kind, node} = event.target.dataset;
     if (kind) openDialog({kind, node});

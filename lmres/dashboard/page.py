@@ -38,6 +38,24 @@ def content_security_policy() -> str:
     return "; ".join(directives)
 
 
+def encode_json(data: object) -> bytes:
+    """Encode data for the page. The bytes of a file name that is not UTF-8 are shown as escape sequences."""
+    try:
+        return msgspec.json.encode(data)
+    except UnicodeEncodeError:
+        return msgspec.json.encode(_escape_surrogates(msgspec.to_builtins(data)))
+
+
+def _escape_surrogates(value: object) -> object:
+    if isinstance(value, str):
+        return value.encode(errors="backslashreplace").decode()
+    if isinstance(value, dict):
+        return {_escape_surrogates(key): _escape_surrogates(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_escape_surrogates(item) for item in value]
+    return value
+
+
 def build_page(title: str, data: object = None) -> str:
     """Return the HTML of the page, with its script and style sheet inlined.
 
@@ -46,7 +64,7 @@ def build_page(title: str, data: object = None) -> str:
         data: The report of ``lmres incidents --json`` to embed, or None for a live page that polls its server.
     """
     # Escape "<" as \u003c, which is equivalent in JSON, so that the data cannot close its element or open another.
-    json = msgspec.json.encode(data).decode().replace("<", "\\u003c")
+    json = encode_json(data).decode().replace("<", "\\u003c")
     substitutions = {
         "POLICY": html.escape(content_security_policy()),
         "TITLE": html.escape(title),

@@ -26,9 +26,9 @@ from typing import Literal
 
 import msgspec
 
-from lmres.dashboard.page import build_page, content_security_policy
+from lmres.dashboard.page import build_page, content_security_policy, encode_json
 from lmres.errors import ConfigError, LmresError
-from lmres.observer.live_run import LiveRun
+from lmres.observer.live_run import LiveRun, RecordedRun
 from lmres.observer.requests import HoldKind, HoldResult
 
 TOKEN_HEADER = "X-Lmres-Token"
@@ -83,7 +83,11 @@ class Dashboard(ThreadingHTTPServer):
     """
 
     def __init__(
-        self, host: str, port: int, run: LiveRun, drain_or_readmit: Callable[[str, HoldKind, str | None], HoldResult]
+        self,
+        host: str,
+        port: int,
+        run: LiveRun | RecordedRun,
+        drain_or_readmit: Callable[[str, HoldKind, str | None], HoldResult],
     ) -> None:
         self.run = run
         self.drain_or_readmit = drain_or_readmit
@@ -151,8 +155,8 @@ class PageHandler(BaseHTTPRequestHandler):
         self._check_token()
 
         if self.path == "/status":
-            return msgspec.json.encode(dashboard.run.view)
-        return msgspec.json.encode(dashboard.run.incidents)
+            return encode_json(dashboard.run.view)
+        return encode_json(dashboard.run.incidents)
 
     def _post(self) -> bytes:
         self._check_token()
@@ -169,7 +173,7 @@ class PageHandler(BaseHTTPRequestHandler):
             result = self.server.drain_or_readmit(request.node_id, request.kind, request.reason)
         except (msgspec.MsgspecError, LmresError) as error:
             raise RequestRefused(HTTPStatus.BAD_REQUEST, str(error)) from error
-        return msgspec.json.encode(result)
+        return encode_json(result)
 
     def _check_token(self) -> None:
         token = self.headers.get(TOKEN_HEADER, "")
@@ -198,7 +202,7 @@ class PageHandler(BaseHTTPRequestHandler):
         except RequestRefused as refused:
             status = refused.status
             content_type = "text/plain; charset=utf-8"
-            body = refused.message.encode()
+            body = refused.message.encode(errors="backslashreplace")
 
         self.send_response(status)
         self.send_header("Content-Type", content_type)

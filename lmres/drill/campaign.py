@@ -27,7 +27,8 @@ from lmres.policy.load import expand_variables, read_text
 from lmres.policy.messages import format_value, suggest_name
 from lmres.policy.paths import local_path
 from lmres.policy.schema import AUTO, Count, Line, Policy, Seconds, setting
-from lmres.policy.strict_yaml import Section, read_section
+from lmres.policy.section import Section
+from lmres.policy.strict_yaml import read_section
 
 CAMPAIGN_DIR: Final = Path(__file__).parent / "campaigns"
 BUILTIN_CAMPAIGNS: Final = tuple(sorted(path.stem for path in CAMPAIGN_DIR.glob("*.yaml")))

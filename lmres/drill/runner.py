@@ -23,7 +23,7 @@ from lmres.drill.score import (
     score_bursts,
     step_problems,
 )
-from lmres.errors import LmresError
+from lmres.errors import ExitCode, LmresError
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import EventFields
 from lmres.observer.requests import stop_run
@@ -259,7 +259,7 @@ class CampaignRunner:
         except ClusterError:
             if not self.campaign.program:
                 raise
-            expected_code = 1
+            expected_code = int(ExitCode.STOPPED)
             stop_run(nodes.observer, "the drill is over", discard=True)
         wait_until("all agents to end", lambda: not cluster.living(), EXIT_TIMEOUT_S)
 

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol
 
 import xxhash
@@ -84,6 +85,9 @@ class StepCatalog(Protocol):
     @property
     def where(self) -> str: ...
 
+    def contains(self, path: Path) -> bool:
+        """Return whether a path lies in a folder where only a run may write."""
+
     def steps(self) -> list[SavedStep]:
         """Return the steps of all runs. Raise ``LmresError`` if the list could be incomplete."""
 
@@ -131,7 +135,7 @@ def select_steps(steps: Sequence[SavedStep], *, where: str, run_id: str | None, 
         if run_id in runs:
             selected_runs = [run_id]
         else:
-            selected_runs = [run for run in runs if _job_id(run) == run_id]
+            selected_runs = [run for run in runs if job_id(run) == run_id]
         if not selected_runs:
             raise ConfigError(f"{where} has no run {run_id!r}; its runs: {join_truncated(map(repr, runs))}")
         selected = [step for step in selected if step.run_id in selected_runs]
@@ -169,7 +173,7 @@ def choose_export_step(steps: Sequence[SavedStep], *, where: str, has_run_id: bo
     """
     runs = sorted({step.run_id for step in steps})
     ambiguity = f"{where} has several runs: {join_truncated(map(repr, runs))}; choose one with --rdzv-id"
-    if len(set(map(_job_id, runs))) > 1:
+    if len(set(map(job_id, runs))) > 1:
         raise ConfigError(ambiguity)
 
     usable = default_steps(steps)
@@ -184,8 +188,8 @@ def choose_export_step(steps: Sequence[SavedStep], *, where: str, has_run_id: bo
 
     chosen = max(usable, key=lambda step: step.key.step)
     if len(runs) > 1 and not has_run_id and not _are_replicas(steps, chosen.run_id):
-        job_id = shlex.quote(_job_id(runs[0]))
-        raise ConfigError(f"{ambiguity}, or pass --rdzv-id {job_id} if they are replicas of one job")
+        quoted_id = shlex.quote(job_id(runs[0]))
+        raise ConfigError(f"{ambiguity}, or pass --rdzv-id {quoted_id} if they are replicas of one job")
 
     skipped = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
     notes = []
@@ -223,7 +227,7 @@ def _unusable_reason(step: SavedStep) -> str:
     return step.incomplete_reason or "it has values that are not finite"
 
 
-def _job_id(run_id: str) -> str:
+def job_id(run_id: str) -> str:
     """Strip the replica group's suffix from a run id."""
     match = _REPLICA_RUN_PATTERN.fullmatch(run_id)
     return match[1] if match else run_id

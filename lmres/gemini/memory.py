@@ -15,6 +15,7 @@ import fcntl
 import mmap
 import os
 import threading
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -192,6 +193,14 @@ class Segment:
             self.is_closed = True
             self.release()
 
+    def close_now(self) -> None:
+        """Free the memory in the calling thread, unless the segment is closed or has readers."""
+        with self._lock:
+            if self.is_closed or self.readers:
+                return
+            self.is_closed = True
+        self._free()
+
     def _free(self) -> None:
         """Unmap and close the segment. This takes half a second per GiB, mostly without holding the GIL."""
         if self._map is not None:
@@ -245,6 +254,7 @@ class SegmentPool:
         self._lock = threading.RLock()
         self.held_bytes = 0
         self._spares: list[Segment] = []
+        self._segments: weakref.WeakSet[Segment] = weakref.WeakSet()
         self.total_allocated_bytes = 0
         """The cumulative size of all segments that this pool has created."""
 
@@ -271,6 +281,7 @@ class SegmentPool:
                 raise MemoryRefused(headroom.describe_refusal(size, purpose))
 
             segment = Segment(size)
+            self._segments.add(segment)
             segment.charged_bytes = size
             self.held_bytes += size
             self.total_allocated_bytes += size
@@ -328,6 +339,13 @@ class SegmentPool:
             self.held_bytes -= segment.charged_bytes
             segment.charged_bytes = 0
         segment.close()
+
+    def free_all(self, threads: int) -> None:
+        """Free the segments in parallel, before the process exits. The exit itself would free them one by one."""
+        with self._lock:
+            segments = sorted(self._segments, key=lambda segment: -segment.capacity)
+        with ThreadPoolExecutor(threads, "free") as executor:
+            list(executor.map(Segment.close_now, segments))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -264,8 +264,12 @@ def absolute(path: str) -> str:
 
 def is_named_by(path: str, command: list[str]) -> bool:
     """Return whether a word of a command line, or the value of an ``--option=value``, names this file."""
-    values = (word.rpartition("=")[2].removeprefix("./") for word in command)
-    return any(f"/{path}".endswith(f"/{value}") for value in values)
+    return f"/{path}".endswith(named_endings(command))
+
+
+def named_endings(command: list[str]) -> tuple[str, ...]:
+    """Return how the paths of the files that a command line names must end."""
+    return tuple("/" + word.rpartition("=")[2].removeprefix("./") for word in command)
 
 
 def is_in_config_folder(path: str) -> bool:

@@ -15,6 +15,7 @@ import functools
 import json
 import operator
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal, TypeAlias
 
@@ -34,13 +35,21 @@ def _snake_case(name: str) -> str:
 class LinkMessage(msgspec.Struct, frozen=True, tag_field="kind", tag=_snake_case):
     """The base class of all messages between a worker and its agent."""
 
-    def encode(self) -> bytes:
-        """Encode the message as a JSON line, truncating string fields to ``MAX_CHARS``."""
+    def encode(self, redact: Callable[[str], str] = str) -> bytes:
+        """Encode the message as a JSON line. Each text passes through ``redact``, and is truncated to ``MAX_CHARS``."""
+
+        def cleaned(text: str) -> str:
+            return redact(text[: 2 * MAX_CHARS])[:MAX_CHARS]  # a credential that was cut in two would not be found
+
         fields = msgspec.to_builtins(self)
         for name in self.__struct_fields__:
             value = getattr(self, name)
-            if isinstance(value, str):
+            if name == "path" and "://" not in value:  # the agent opens this file
                 fields[name] = value[:MAX_CHARS]
+            elif isinstance(value, str):
+                fields[name] = cleaned(value)
+            elif isinstance(value, tuple):
+                fields[name] = [cleaned(each) if isinstance(each, str) else each for each in fields[name]]
         # msgspec's encoder rejects lone surrogates, which can occur in paths and exception messages.
         return json.dumps(fields, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n"
 
@@ -390,6 +399,12 @@ class ReplicasReconciled(LinkMessage, frozen=True, tag="replicas_met"):
     """The worker has completed a reconciliation with the other replicas."""
 
     participation: Participation
+
+
+class NeedsAllReplicas(LinkMessage, frozen=True):
+    """The program has made its first collective that would wait for a missing replica, at the line ``source``."""
+
+    source: Text
 
 
 class CollectiveEstimated(LinkMessage, frozen=True):

@@ -28,7 +28,7 @@ from lmres.errors import (
 )
 from lmres.observer.code import PinnedFiles
 from lmres.observer.live import HeartbeatTracker
-from lmres.observer.run import LeaseEntry, RunSnapshot
+from lmres.observer.run import TERMINAL_STATES, LeaseEntry, RunSnapshot, run_state
 from lmres.observer.status import LATE_HEARTBEAT_INTERVALS, LeaseAge, RunStatus, build_status, heartbeat_interval_s
 from lmres.policy.messages import format_value
 from lmres.rendezvous.agent.code.summary import read_summary
@@ -36,8 +36,7 @@ from lmres.rendezvous.agent.secret import FoundSecret, ObserverStore, find_secre
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Lease, RemovedKeys, RunConfig, RunKeys
-from lmres.rendezvous.protocol.store_cache import REPORT_PAGE_SIZE
-from lmres.rendezvous.protocol.view import StoreView
+from lmres.rendezvous.protocol.view import REPORT_PAGE_SIZE, StoreView
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Compare, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
 from lmres.store.backends.table import type_of
@@ -229,7 +228,7 @@ class Observer:
         snapshot = self.read()
         view = snapshot.view
         live_nodes = [member.node_id for member in view.live_members()]
-        if view.is_over or not live_nodes:
+        if not live_nodes or run_state(view).name in TERMINAL_STATES:
             return build_status(snapshot, {})
         heartbeats = watch_heartbeats(self.read_leases, nodes=live_nodes, interval_s=heartbeat_interval_s(view))
         return build_status(self.read(), heartbeats, self.read_pinned_files())
@@ -303,7 +302,7 @@ def _translate_errors(run: RunAddress) -> Iterator[None]:
     except StoreRefused as error:
         raise NothingListens(
             f"{prefix}: connection refused; the run is over, has not started, or uses another endpoint "
-            "(for a run that is over, use lmres incidents --events)"
+            "(for a run that is over, use lmres incidents --checkpoints DIR, or --events)"
         ) from error
     except StoreUnavailable as error:
         raise NoAnswer(f"{prefix}: {error}") from error
@@ -335,9 +334,12 @@ def watch_heartbeats(
     now_s = time.monotonic()
     heartbeats.observe(read(), now_s)
 
-    deadline_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, LATE_HEARTBEAT_INTERVALS * interval_s))
+    start_s = now_s
+    watch_s = min(MAX_WATCH_S, max(MIN_WATCH_S, LATE_HEARTBEAT_INTERVALS * interval_s))
     poll_interval_s = min(0.5, max(0.02, interval_s / 5))
-    while not all(age.moved for age in heartbeats.ages(nodes, now_s).values()) and now_s < deadline_s:
+    while not all(moved := [age.moved for age in heartbeats.ages(nodes, now_s).values()]):
+        if now_s - start_s >= (watch_s if any(moved) else MAX_WATCH_S):  # the whole job may be dead
+            break
         time.sleep(poll_interval_s)
         leases = read()
         now_s = time.monotonic()

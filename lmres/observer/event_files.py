@@ -28,10 +28,10 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
     """
     events: list[AgentEvent] = []
     problems: list[Unreadable] = []
-    unique_files = dict.fromkeys(file for path in paths for file in _find_event_files(path))
+    unique_files = dict.fromkeys(file for path in paths for file in _require_event_files(path))
     for path in unique_files:
         try:
-            for line_number, line in enumerate(_read_lines(path), 1):
+            for line_number, line in enumerate(read_lines(path), 1):
                 try:
                     event = parse_event(line)
                 except RecordError as error:
@@ -46,26 +46,24 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
     return sorted(events, key=lambda event: event.time), tuple(problems)
 
 
-def _find_event_files(location: str | Path) -> list[Path]:
+def find_event_files(path: Path) -> list[Path]:
     """Resolve a file or state directory to its event file, preceded by the rotated file if there is one."""
-    path = Path(location)
-    if path.is_dir():
-        current = path / FILE_NAME
-        problem = f"no {FILE_NAME} in the directory"
-    else:
-        current = path
-        problem = "no such file"
+    current = path / FILE_NAME if path.is_dir() else path
+    return [file for file in (Path(f"{current}.1"), current) if file.is_file()]
 
-    rotated = Path(f"{current}.1")
-    existing = [file for file in (rotated, current) if file.is_file()]
+
+def _require_event_files(location: str | Path) -> list[Path]:
+    path = Path(location)
+    existing = find_event_files(path)
     if not existing:
+        problem = f"no {FILE_NAME} in the directory" if path.is_dir() else "no such file"
         raise ConfigError(
             f"--events {format_value(str(path))}: {problem}; pass an agent's state_dir or its {FILE_NAME}"
         )
     return existing
 
 
-def _read_lines(path: Path) -> Iterator[bytes]:
+def read_lines(path: Path) -> Iterator[bytes]:
     """Yield the file's lines, truncated to ``MAX_LINE_BYTES`` in case the user passed a checkpoint by mistake."""
     with path.open("rb") as file:
         while line := file.readline(MAX_LINE_BYTES):

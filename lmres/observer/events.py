@@ -14,6 +14,7 @@ import msgspec
 from lmres.errors import ConfigError, RecordError
 from lmres.observer.incidents import Incident, NodePhases, Observation, pending_incident, with_plan
 from lmres.policy.messages import format_value, suggest_name
+from lmres.rendezvous.protocol.codec import parse_json
 from lmres.rendezvous.protocol.levels import NOT_REPORTED_REASON, level_severity
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import MAX_SLOT
@@ -79,7 +80,7 @@ class AgentEvent:
 def parse_event(line: bytes) -> AgentEvent:
     """Parse one line of an event file. Raises ``RecordError`` if the line is incomplete or not an event."""
     try:
-        body = msgspec.json.decode(line, type=dict[str, Any])
+        body = parse_json(line.decode())
         event = {name: body[name] for name in ("event", "time", "run_id", "node_id", "generation")}
         event["time"] -= body.get("clock_offset_s", 0)
         event |= {name: body[name] for name in ("replica", "run_token") if name in body}
@@ -144,15 +145,15 @@ def _plan_fields(body: EventFields) -> dict[str, object]:
     return {"plan": plan, "parts": parts, "is_of_own_run": is_legacy_replica}
 
 
-def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[AgentEvent]]:
-    """Select the events of one run. If its id was reused, only the latest run with that id is selected.
+def split_into_jobs(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[list[AgentEvent]]]:
+    """Select the events of one run, and group them by job. A job begins with a new token or a new first plan.
 
     Args:
         events: The events of any number of runs, in chronological order.
         run_id: The run to select, or None for the run with the newest event.
 
     Returns:
-        The run's id and its events.
+        The run's id, and the events of each job, oldest first.
 
     Raises:
         ConfigError: If no event has the given run id.
@@ -167,24 +168,38 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
             hint = "they contain no faults and no recovery plans"
         raise ConfigError(f"--rdzv-id: no run {format_value(run_id)} in these events; {hint}")
 
-    run_events = [event for event in events if event.run_id == run_id]
-    if run_events and run_events[-1].run_token:
-        latest_token = run_events[-1].run_token
-        return run_id, [event for event in run_events if event.run_token == latest_token]
+    jobs: dict[str, list[AgentEvent]] = {}
+    job = ""
+    for event in events:
+        if event.run_id != run_id:
+            continue
+        if event.run_token:
+            job = event.run_token
+        elif event.plan is not None and event.plan.action == "start" and event.plan.plan_id not in jobs:
+            if list(jobs) == [""]:  # These events may be older than their plan, by another host's clock.
+                jobs[event.plan.plan_id] = jobs.pop("")
+            job = event.plan.plan_id
+        jobs.setdefault(job, []).append(event)
+    return run_id, sorted(jobs.values(), key=lambda job_events: job_events[-1].time)
 
-    start_times: dict[str, float] = {}
-    for event in run_events:
-        if event.plan is not None and event.plan.action == "start":
-            start_times.setdefault(event.plan.plan_id, event.time)
 
-    cutoff_time = 0.0
-    if len(start_times) > 1:
-        cutoff_time = max(start_times.values())
-    return run_id, [event for event in run_events if event.time >= cutoff_time]
+def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[AgentEvent]]:
+    """Select the events of a run's newest job. The arguments and errors are those of ``split_into_jobs``."""
+    run_id, jobs = split_into_jobs(events, run_id)
+    return run_id, jobs[-1] if jobs else []
+
+
+def incidents_of_jobs(jobs: Sequence[Sequence[AgentEvent]]) -> list[Incident]:
+    """Reconstruct the incidents of consecutive jobs, oldest first. Those of earlier jobs have ``job`` set."""
+    return [
+        replace(incident, job=number if number < len(jobs) else None)
+        for number, events in enumerate(jobs, 1)
+        for incident in incidents_of_events(events)
+    ]
 
 
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
-    """Reconstruct the incidents, oldest first, from the chronologically ordered events of one run."""
+    """Reconstruct the incidents, oldest first, from the chronologically ordered events of one job."""
     if not any(event.is_of_own_run for event in events):
         return _build_incidents(events)
 

@@ -6,7 +6,7 @@ run. Timestamps are Unix seconds. They are computed on the run's reference clock
 """
 
 import statistics
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -317,15 +317,31 @@ def loss_history(snapshot: RunSnapshot) -> LossHistory | None:
     for curve in curves:
         abandoned += [point for point in curve.abandoned if _is_plausible(point.step)]
 
+    if not points:
+        return None
+    marks = sorted({mark for mark in _loss_marks(snapshot.view) if points[0].step <= mark.last < MAX_NUMBER})
+    newest_curve = max(curves, key=lambda curve: _training_order(curve.points[-1]))
+    return _with_axes(points, abandoned, marks, newest_curve.update)
+
+
+def join_losses(histories: Sequence[LossHistory]) -> LossHistory | None:
+    """Join the loss curves of consecutive jobs. A job abandons the steps that the next one repeats."""
+    points, abandoned = split_abandoned([point for history in histories for point in history.points])
+    abandoned += [point for history in histories for point in history.abandoned]
+    marks = sorted({mark for history in histories for mark in history.marks})
+    return _with_axes(points, abandoned, marks, histories[-1].update) if points else None
+
+
+def _with_axes(
+    points: Sequence[LossPoint], abandoned: Sequence[LossPoint], marks: Sequence[LossMark], update: float | None
+) -> LossHistory | None:
+    """Add the ranges of the axes to the fields of a ``LossHistory``. Return None if no loss is finite."""
     all_points = (*points, *abandoned)
     losses = [point.loss for point in all_points if point.loss is not None and abs(point.loss) < MAX_LOSS]
-    if not points or not losses:
+    if not losses:
         return None
 
-    marks = sorted({mark for mark in _loss_marks(snapshot.view) if points[0].step <= mark.last < MAX_NUMBER})
     steps = [point.step for point in all_points] + [mark.last for mark in marks]
-    newest_curve = max(curves, key=lambda curve: _training_order(curve.points[-1]))
-
     axis_min = min(losses)
     typical_loss = max(losses[0], statistics.median_low(losses))
     headroom = max(abs(typical_loss), typical_loss - axis_min)
@@ -333,7 +349,7 @@ def loss_history(snapshot: RunSnapshot) -> LossHistory | None:
     return LossHistory(
         points=tuple(points),
         abandoned=tuple(abandoned),
-        update=newest_curve.update,
+        update=update,
         marks=tuple(marks),
         steps=(min(steps), max(steps)),
         scale=(axis_min, axis_max),

@@ -14,7 +14,15 @@ from typing import Literal
 import msgspec
 
 from lmres.observer.clocks import RunClocks
-from lmres.observer.run import decision_reason, ended_without_step, forecast_decisions, recovery_reports, replica_state
+from lmres.observer.run import (
+    decision_reason,
+    ended_without_step,
+    forecast_decisions,
+    is_plan_due,
+    recovery_reports,
+    replica_state,
+    run_state,
+)
 from lmres.rendezvous.phases import START_PART_ADVICE, merge_start_parts
 from lmres.rendezvous.protocol.events import evidence_fields
 from lmres.rendezvous.protocol.groups import group_view, group_views
@@ -171,6 +179,7 @@ class Incident:
         update: Whether the plan starts that version because of ``lmres update``.
         changed: The files that the update changes.
         rejected_version: The number of the code version that the plan rolls back.
+        job: The number of the job, if it is not the run's newest.
     """
 
     id: int
@@ -211,6 +220,7 @@ class Incident:
     update: bool = False
     changed: tuple[str, ...] = ()
     rejected_version: int | None = None
+    job: int | None = None
 
     @property
     def kind(self) -> str:
@@ -231,10 +241,9 @@ class Incident:
 
     @property
     def name(self) -> str:
-        """The id to display, which is ``REPLICA.ID`` for an incident of a single replica group."""
-        if self.replica is None:
-            return str(self.id)
-        return f"{self.replica}.{self.id}"
+        """The id to display, which is ``REPLICA.ID`` for a single replica group, and ``JOB:ID`` in an earlier job."""
+        name = str(self.id) if self.replica is None else f"{self.replica}.{self.id}"
+        return name if self.job is None else f"{self.job}:{name}"
 
     @property
     def starts_workers(self) -> bool:
@@ -480,7 +489,8 @@ def _unplanned_incident(view: StoreView, group_records: StoreView) -> Incident |
     is_lost = group_records.group is not None and replica_state(view, group_records) == "lost"
     needs_plan = any(evidence.reaction != "report" for evidence in group_records.evidence(generation))
     is_waiting = isinstance(decision, Wait) and (decision.for_standby or needs_plan)
-    expects_plan = is_waiting or isinstance(decision, Commit)
+    is_ending = run_state(view).name == "stopping" and not needs_plan
+    expects_plan = (is_waiting or is_plan_due(decision)) and not is_ending
     is_open = bool(generation) and not view.is_over and expects_plan
     if not is_lost and not is_open:
         return None

@@ -24,9 +24,6 @@ class LastResume:
         proved_by: The resume strategy, if verification confirmed it in this or an earlier attempt.
         unsought: A warning about a loop or object that the workers would be unable to restore after a failure. Empty if
             there is none.
-        now_steps: Always 0, because seeking repeats no steps. Kept because scripts may read the JSON key.
-        now_s: Always 0, and kept for the same reason.
-        is_measured: Always False, and kept for the same reason.
     """
 
     level: str = "untried"
@@ -36,9 +33,6 @@ class LastResume:
     reason: str = ""
     proved_by: str = ""
     unsought: str = ""
-    now_steps: int = 0
-    now_s: float = 0.0
-    is_measured: bool = False
 
 
 def last_resume(view: StoreView) -> LastResume:

@@ -3,9 +3,9 @@
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from lmres.observer.run import TERMINAL_STATES, LeaseEntry
+from lmres.observer.run import TERMINAL_STATES, LeaseEntry, RunStateName
 from lmres.observer.status import Health, LeaseAge, RunStatus
 
 RATE_WINDOW_S = 10.0
@@ -13,7 +13,7 @@ MAX_GAP_S = 5.0
 STORE_LATE_S = 3.0
 """Time without a successful read after which the view reports a problem."""
 STORE_GONE_S = 10.0
-"""Time after which a missing store is considered permanently gone. Agents use the same timeout."""
+"""Time after which a run whose store is missing counts as gone."""
 
 
 @dataclass(slots=True)
@@ -104,6 +104,7 @@ class LiveView:
     """The most recent status of a run, as shown by ``lmres top`` and the dashboard.
 
     Attributes:
+        state: ``status.state`` while that is current. Otherwise ``no_answer``, or ``gone`` once the store has ended.
         incidents_version: A counter that increases whenever the incidents change.
         restorable_step: The newest step that the run can restore.
         verified_step: The newest step that was checked for silent data corruption.
@@ -111,11 +112,12 @@ class LiveView:
         health: ``status.health``, downgraded from ``ok`` while the run cannot be read.
         problem: Why the run cannot be read at the moment. Empty if it can.
         silent_s: The time since the last successful read.
-        ended: Whether the run is over, which makes this the final view.
+        ended: Whether the run is over, or its store is gone.
     """
 
     run_id: str
     endpoint: str
+    state: RunStateName | Literal["gone"]
     status: RunStatus
     steps_per_s: float | None
     incidents_version: int
@@ -147,6 +149,7 @@ def live_view(
     return LiveView(
         run_id=run_id,
         endpoint=endpoint,
+        state=status.state,
         status=status,
         steps_per_s=steps_per_s,
         incidents_version=incidents_version,
@@ -154,7 +157,7 @@ def live_view(
         verified_step=max((vault.verified_step for vault in vaults if vault.verified_step is not None), default=None),
         overhead=status.cost_share,
         health=status.health,
-        ended=status.state in TERMINAL_STATES,
+        ended=status.state in (*TERMINAL_STATES, "unknown"),
     )
 
 
@@ -168,10 +171,12 @@ def stale_view(view: LiveView, problem: str, *, silent_s: float, gone_s: float) 
         gone_s: How long the store, or the run in it, has been missing. Pass 0 for a store that is merely unresponsive,
             because it may recover.
     """
+    if view.state in TERMINAL_STATES:  # the store has merely ended after its run
+        return view
+    view = replace(view, silent_s=round(silent_s, 1))
     if silent_s < STORE_LATE_S:
-        problem = ""
+        return view
 
-    health = view.health
-    if problem and health == "ok":
-        health = "warning"
-    return replace(view, health=health, problem=problem, silent_s=round(silent_s, 1), ended=gone_s >= STORE_GONE_S)
+    is_gone = gone_s >= STORE_GONE_S
+    state: Literal["gone", "no_answer"] = "gone" if is_gone else "no_answer"
+    return replace(view, state=state, health="warning", problem=problem, steps_per_s=None, ended=is_gone)

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 
+from lmres.observer.archive import RunHistory, history_of_live_run, read_history
 from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
 from lmres.observer.code import PinnedFiles
 from lmres.observer.incidents import Incident, incidents_of_run, on_displayed_clock
+from lmres.observer.jobs import earlier_incidents, with_earlier_charts, with_recorded_incidents
 from lmres.observer.live import HeartbeatTracker, LiveView, StepRateMeter, live_view, stale_view
-from lmres.observer.run import RunSnapshot
-from lmres.observer.status import build_status
+from lmres.observer.run import TERMINAL_STATES, RunSnapshot
+from lmres.observer.status import RunStatus, build_status
+from lmres.rendezvous.protocol.records import RunConfig
 
 POLL_INTERVAL_S = 1.0
 MIN_POLL_INTERVAL_S = 0.05
@@ -24,10 +28,14 @@ FILES_INTERVAL_S = 5.0
 
 
 class LiveRun:
-    """A context manager that polls a run in the background until the run ends or the context exits.
+    """A context manager that polls a run in the background, and follows it into later jobs at the same endpoint.
 
     Entering the context raises ``NoSuchRun`` if the run cannot be read. The attributes are replaced but never mutated,
     so any thread may read them.
+
+    Args:
+        run: The run to watch.
+        with_earlier_jobs: Whether the charts and the incidents include the jobs in the run's history.
 
     Attributes:
         view: The most recent view of the run.
@@ -36,8 +44,11 @@ class LiveRun:
 
     view: LiveView
 
-    def __init__(self, run: RunAddress) -> None:
+    def __init__(self, run: RunAddress, *, with_earlier_jobs: bool = False) -> None:
         self.run = run
+        self._with_earlier_jobs = with_earlier_jobs
+        self._config: RunConfig | None = None
+        self._history = RunHistory()
         self.incidents: tuple[Incident, ...] = ()
         self._observer = Observer(run)
         self._snapshot: RunSnapshot | None = None
@@ -62,22 +73,29 @@ class LiveRun:
         self._thread.join(POLL_INTERVAL_S)
 
     def _poll_loop(self) -> None:
-        while not self.view.ended and not self._closed.wait(MIN_POLL_INTERVAL_S):
+        while not self._closed.wait(MIN_POLL_INTERVAL_S):
             try:
-                has_new_plan = self._observer.wait((self._observer.keys.ctl,), round(POLL_INTERVAL_S * 1000))
+                has_new_plan = self._snapshot is None or self._observer.wait(
+                    (self._observer.keys.ctl,), round(POLL_INTERVAL_S * 1000)
+                )
                 self.view = self._read(all_records=has_new_plan)
             except NoSuchRun as error:
                 self._on_read_error(error)
                 self._closed.wait(POLL_INTERVAL_S)
             except Exception as error:
                 problem = f"stopped monitoring the run after an internal error: {error!r}"
-                self.view = replace(self.view, problem=problem, ended=True)
+                self.view = replace(self.view, state="no_answer", health="warning", problem=problem, ended=True)
                 raise  # Let the thread print the traceback.
 
     def _on_read_error(self, error: NoSuchRun) -> None:
         now_s = time.monotonic()
+        self._snapshot = None
         is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
         if is_gone:
+            self._observer.close()  # A connection is bound to its store, and the next job has another one.
+            self._observer = Observer(self.run)
+            if not self.view.ended:
+                self._show_recorded_end()
             self._gone_since_s = self._gone_since_s or now_s
             gone_s = now_s - self._gone_since_s
         else:
@@ -86,6 +104,12 @@ class LiveRun:
 
         silent_s = now_s - self._last_read_s
         self.view = stale_view(self.view, str(error), silent_s=silent_s, gone_s=gone_s)
+
+    def _show_recorded_end(self) -> None:
+        """Take the job's end from its record, because the agents may delete the store's records between two reads."""
+        for job in history_of_live_run(self._config, self.run.run_id).jobs:
+            if self._config is not None and job.token == self._config.token and job.status.state in TERMINAL_STATES:
+                self.view = self._build_view(job.status, job.incidents, None)
 
     def _read(self, *, all_records: bool) -> LiveView:
         """Read the store, update ``incidents`` and return the new view. Raises ``NoSuchRun`` if the read fails."""
@@ -106,10 +130,35 @@ class LiveRun:
         live_nodes = [member.node_id for member in snapshot.view.live_members()]
         ages = self._heartbeats.ages(live_nodes, self._last_read_s)
         status = build_status(snapshot, ages, self._pinned)
-        incidents = tuple(on_displayed_clock(incidents_of_run(snapshot.view), status.clocks))
+        incidents = on_displayed_clock(incidents_of_run(snapshot.view), status.clocks)
+        if snapshot.view.config != self._config:  # a new job
+            self._config = snapshot.view.config
+            self._step_rate = StepRateMeter()
+            if self._with_earlier_jobs:
+                self._history = history_of_live_run(self._config, self.run.run_id)
+
+        speed = self._step_rate.observe(status.generation, status.step, self._last_read_s)
+        return self._build_view(status, incidents, speed if status.state == "running" else None)
+
+    def _build_view(self, status: RunStatus, incidents: Sequence[Incident], speed: float | None) -> LiveView:
+        token = self._config.token if self._config is not None else ""
+        jobs = self._history.jobs
+        status = with_earlier_charts(status, [job for job in jobs if job.token != token])
+        status = replace(status, unreadable=(*status.unreadable, *self._history.unreadable))
+        incidents = tuple(with_recorded_incidents(incidents, jobs, token))
         if incidents != self.incidents:
             self.incidents = incidents
             self._incidents_version += 1
-
-        speed = self._step_rate.observe(status.generation, status.step, self._last_read_s)
         return live_view(self.run.run_id, self.run.endpoint, status, speed, self._incidents_version)
+
+
+class RecordedRun:
+    """The history in a checkpoint directory, with the attributes of ``LiveRun``. See ``read_history``."""
+
+    def __init__(self, directory: str, run_id: str | None) -> None:
+        history = read_history(directory, run_id)
+        *earlier, newest = history.jobs
+        status = with_earlier_charts(newest.recorded_status, earlier)
+        status = replace(status, unreadable=(*status.unreadable, *history.unreadable))
+        self.incidents = (*earlier_incidents(earlier), *newest.incidents)
+        self.view = live_view(newest.run_id, newest.endpoint, status, None, incidents_version=0)

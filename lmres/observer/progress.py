@@ -8,7 +8,7 @@ functions here correct these values from the plan.
 from dataclasses import replace
 
 from lmres.observer.run import RoleName, RunState
-from lmres.rendezvous.protocol.planner.preemption import final_checkpoint_plan
+from lmres.rendezvous.protocol.planner.preemption import final_checkpoint_plan, pending_writers
 from lmres.rendezvous.protocol.records import Recovered, SaveResult, Stepped, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView
 
@@ -61,9 +61,9 @@ def final_checkpoint_failures(view: StoreView) -> list[tuple[str, str]]:
 
 
 def final_checkpoint_step(view: StoreView) -> int | None:
-    """Return the step of the checkpoint written at the end of the run, or None if no new checkpoint is written."""
+    """Return the step of the checkpoint written at the end of the run, or None unless it is known to be complete."""
     plan = final_checkpoint_plan(view)
-    if plan is None or final_checkpoint_failures(view):
+    if plan is None or pending_writers(view, plan) or final_checkpoint_failures(view):
         return None
     if plan.writers:
         return plan.recovery_step

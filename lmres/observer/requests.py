@@ -5,12 +5,23 @@ computed by running the planner on the same records. This is only a forecast, be
 """
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
 from lmres.errors import ConfigError, ExitCode, LmresError
-from lmres.observer.client import NoSuchRun, Observer
-from lmres.observer.run import Role, all_members, decision_reason, forecast_decisions, node_role, run_policy, run_state
+from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer
+from lmres.observer.run import (
+    Role,
+    RunSnapshot,
+    all_members,
+    decision_reason,
+    forecast_decisions,
+    is_plan_due,
+    node_role,
+    run_policy,
+    run_state,
+)
 from lmres.policy.messages import format_value, suggest_name
 from lmres.rendezvous.protocol.groups import all_slots_live, group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
@@ -59,6 +70,8 @@ class StopResult:
         agents: The nodes whose agents were still running at the time of the request.
         ended: Whether all agents have left the run.
         waited_s: How long the caller waited for the agents to leave, if it waited.
+        durable_step: After such a wait, the step of the newest checkpoint.
+        problem: After such a wait, what is wrong with the final checkpoint. Empty if it is written, or none is due.
     """
 
     run_id: str
@@ -69,6 +82,8 @@ class StopResult:
     ended: bool
     message: str
     waited_s: float | None = None
+    durable_step: int | None = None
+    problem: str = ""
 
 
 def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str, *, force: bool = False) -> HoldResult:
@@ -76,7 +91,7 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str, *, 
 
     Args:
         observer: The connection to the run.
-        node_id: The node to drain or readmit.
+        node_id: The id, the host name or the address of the node to drain or readmit.
         kind: The action to request.
         reason: The operator's reason, shown in the status and in the logs.
         force: Whether to drain a node even if the program would then run from its beginning.
@@ -86,8 +101,10 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str, *, 
         NoSuchRun: If the run is over or unreachable.
     """
 
+    name = node_id
+
     def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
-        _require_member(view, node_id)  # raises ConfigError for an unknown node
+        node_id = find_member(view, name).node_id
         if view.is_over:
             raise NoSuchRun(f"the run {format_value(observer.run.run_id)} is over: {run_state(view).reason}")
 
@@ -112,7 +129,9 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str, *, 
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
-    role = node_role(view, _require_member(view, node_id))
+    member = find_member(view, name)
+    node_id = member.node_id
+    role = node_role(view, member)
 
     replacement = None
     if kind == "readmit":
@@ -133,15 +152,34 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str, *, 
     )
 
 
-def _require_member(view: StoreView, node_id: str) -> Member:
-    member = view.member(node_id)
-    if member is None:
-        node_ids = [registered.node_id for registered in all_members(view)]
-        hint = suggest_name(node_id, node_ids)
-        if not hint.startswith("valid here"):
-            hint += f" valid here: {join_truncated(node_ids, 20)}"
-        raise ConfigError(f"no node {format_value(node_id)} in this run; {hint}")
-    return member
+def find_member(view: StoreView, name: str) -> Member:
+    """Return the node with this id, or else the only one on the host with this name or address.
+
+    Raises:
+        ConfigError: If there is no such node, or the host has several.
+    """
+    if (member := view.member(name)) is not None:
+        return member
+
+    members = all_members(view)
+    host = name.lower().rstrip(".")
+    on_host = [each for each in members if host in (each.host.lower(), each.address, *each.other_addresses)]
+    # One of the two names may lack the domain.
+    on_host = on_host or [
+        each for each in members if host.startswith(f"{each.host.lower()}.") or each.host.lower().startswith(f"{host}.")
+    ]
+    candidates = [each for each in on_host if view.is_live(each.node_id, each.incarnation)] or on_host
+    if len(candidates) == 1:
+        return candidates[0]
+    if candidates:
+        node_ids = join_truncated([each.node_id for each in candidates], 20)
+        raise ConfigError(f"{format_value(name)} matches several nodes: {node_ids}; pass one of these node ids")
+
+    known = [each.node_id for each in members]
+    hint = suggest_name(name, known)
+    if not hint.startswith("valid here"):
+        hint += f" valid here: {join_truncated(known, 20)}"
+    raise ConfigError(f"no node {format_value(name)} in this run, and no such host; {hint}")
 
 
 def _forecast_replacements(view: StoreView) -> dict[int, str]:
@@ -162,7 +200,7 @@ def _forecast_replacements(view: StoreView) -> dict[int, str]:
         decision = forecast_decisions(view).get(group_records.group)
         if isinstance(decision, Commit):
             replacements |= {node.slot: node.node_id for node in decision.plan.active if node.node_id in standbys}
-        elif _is_leaving(view, group_records):
+        elif _is_leaving(view, group_records) or is_plan_due(decision):
             vacancies = find_vacancies(group_records, plan, [])
             assignment = assign_standbys(
                 group_records, plan, vacancies, (), taken=set(replacements.values()), run_view=view
@@ -172,9 +210,10 @@ def _forecast_replacements(view: StoreView) -> dict[int, str]:
 
 
 def _is_leaving(view: StoreView, group_records: StoreView) -> bool:
-    """Return whether the replica was asked, or is about to be asked, to leave the quorum at a step boundary."""
+    """Return whether the group's workers were asked, or are about to be asked, to stop at a step boundary."""
     decision = forecast_decisions(view).get(group_records.group)
-    return has_leave_request(group_records) or (isinstance(decision, Wait) and decision.leave_request is not None)
+    is_asked = isinstance(decision, Wait) and (decision.pause or decision.leave_request is not None)
+    return is_asked or has_leave_request(group_records)
 
 
 def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | None, str]:
@@ -206,7 +245,7 @@ def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | No
     if group_records.group is None:
         return None, f"there is no standby: {node_id} keeps slot {role.slot} and trains until one joins; then {outcome}"
 
-    if is_leaving or isinstance(decision, Commit):
+    if is_leaving or is_plan_due(decision):
         if group_records.group == 0 and policy is not None and policy.quorum.world == "fixed":
             outcome += "; while the slot is empty, rank 0 saves nothing, not even at the end of training"
         vacancy = f"slot {role.slot} is vacated {timing}"
@@ -275,10 +314,10 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     stop_reason = request.reason if request is not None else state.reason
 
     if view.is_over:
-        message = f"the run has already {state.name} ({state.reason})"
+        message = f"the run {'is' if state.name == 'stopping' else 'has'} already {state.name} ({state.reason})"
     elif changed:
         agents = pluralize(len(live_nodes), "agent stops its workers and exits", "agents stop their workers and exit")
-        message = f"the run is being stopped: its {agents} with code 1, since the training is not finished"
+        message = f"the run is being stopped: its {agents} with code {int(ExitCode.STOPPED)}"
     else:
         message = f"the run is already being stopped ({stop_reason})"
 
@@ -293,24 +332,32 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     )
 
 
-def wait_for_end(observer: Observer, timeout_s: float) -> float:
+def wait_for_end(
+    observer: Observer, timeout_s: float, on_read: Callable[[RunSnapshot], None] = lambda _: None
+) -> float:
     """Wait until all agents have left the run or the store is gone, and return the seconds waited.
 
+    ``on_read`` receives the run's records after each read, because the last agent deletes them.
+
     Raises:
-        NotEnded: If agents are still running after ``timeout_s``.
+        NotEnded: If agents are still running after ``timeout_s``, or if the store does not respond.
     """
     start_s = time.monotonic()
+    snapshot = None
     while True:
         try:
-            running = [member.node_id for member in observer.read().view.live_members()]
-        except NoSuchRun:
-            running = []
+            snapshot = observer.read() if snapshot is None else observer.read_changes(snapshot)
+            on_read(snapshot)
+            running = [member.node_id for member in snapshot.view.live_members()]
+            obstacle = f"agents still running: {join_truncated(running, 20)}" if running else ""
+        except NoSuchRun as error:
+            is_silent = isinstance(error, NoAnswer) and not isinstance(error, NothingListens)
+            obstacle = str(error) if is_silent else ""
+            snapshot = None
 
         waited_s = time.monotonic() - start_s
-        if not running:
+        if not obstacle:
             return waited_s
         if waited_s >= timeout_s:
-            raise NotEnded(
-                f"the run did not end within {timeout_s:g} s; agents still running: {join_truncated(running, 20)}"
-            )
-        time.sleep(min(0.25, timeout_s - waited_s))
+            raise NotEnded(f"the run did not end within {timeout_s:g} s; {obstacle}")
+        time.sleep(0.02 if snapshot is not None and snapshot.view.is_over else 0.1)

@@ -8,18 +8,40 @@ import msgspec
 
 from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.groups import all_nodes_reported, group_views, training_groups
+from lmres.rendezvous.protocol.joining import exit_for_ended_run
 from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.planner.decide import decide
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
-from lmres.rendezvous.protocol.planner.preemption import was_stopped
+from lmres.rendezvous.protocol.planner.preemption import final_checkpoint_plan, pending_writers, was_stopped
 from lmres.rendezvous.protocol.planner.replica_rules import Decisions, has_leave_request
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
+from lmres.rendezvous.protocol.records import (
+    Done,
+    Epoch,
+    Finished,
+    Gone,
+    Lease,
+    Member,
+    Ready,
+    Recovered,
+    RunConfig,
+    Stepped,
+)
 from lmres.rendezvous.protocol.view import StoreView
 
 RunStateName = Literal[
-    "forming", "running", "recovering", "waiting_for_standby", "waiting_for_update", "succeeded", "stopped", "failed"
+    "forming",
+    "running",
+    "recovering",
+    "waiting_for_standby",
+    "waiting_for_update",
+    "stopping",
+    "no_answer",
+    "unknown",
+    "succeeded",
+    "stopped",
+    "failed",
 ]
 TERMINAL_STATES = ("succeeded", "stopped", "failed")
 ReplicaState = Literal[
@@ -90,7 +112,11 @@ def run_policy(config: RunConfig | None) -> Policy | None:
 
 
 def forecast_decisions(view: StoreView) -> Decisions:
-    """Run the planner to predict the agents' next decisions, without the input of their local clocks and vaults."""
+    """Run the planner on the agents' records, but without their local clocks.
+
+    A ``Wait`` says what the agents are waiting for. A ``Commit`` only shows that a plan is due: the agents may commit
+    another one, so its reason must not be displayed.
+    """
 
     def forecast() -> Decisions:
         policy = run_policy(view.config)
@@ -98,16 +124,25 @@ def forecast_decisions(view: StoreView) -> Decisions:
             return {None: decide(view, Recovery(), ClockObservations())}
         quorum = policy.quorum if policy.mode == "quorum" else None
         has_detection = policy.detection.enabled
+        checkpointing = Checkpointing.from_policy(policy)
         return decide_run(
-            view, quorum, policy.recovery, lambda _: ClockObservations(), Checkpointing(), is_monitored=has_detection
+            view, quorum, policy.recovery, lambda _: ClockObservations(), checkpointing, is_monitored=has_detection
         )
 
     return view.memoize("forecast", forecast)
 
 
+def is_plan_due(decision: Decision | None) -> bool:
+    """Return whether the agents are about to commit a plan, at the latest when the vaults have reported."""
+    return isinstance(decision, Commit) or (isinstance(decision, Wait) and decision.freeze and not decision.for_standby)
+
+
 def decision_reason(decision: Decision | None) -> str:
+    """Describe what the agents are doing, without predicting their plan."""
     if isinstance(decision, Commit):
-        return f"the agents are deciding: {decision.plan.reason}"
+        cause = decision.plan.cause
+        deciding = "the agents are deciding on the next plan"
+        return deciding if cause is None else f"{cause.headline()}; {deciding}"
     if isinstance(decision, Wait):
         return decision.reason
     return ""
@@ -131,7 +166,7 @@ def replica_state(view: StoreView, group_records: StoreView) -> ReplicaState:
         return "lost"
     if any(not node.node_id for node in missing):
         return "empty"
-    if group_records.has_failed() or isinstance(forecast_decisions(view).get(group), Commit):
+    if group_records.has_failed() or is_plan_due(forecast_decisions(view).get(group)):
         return "recovering"
     if has_leave_request(group_records):
         return "leaving"
@@ -145,19 +180,21 @@ def replica_state(view: StoreView, group_records: StoreView) -> ReplicaState:
 
 
 def run_state(view: StoreView) -> RunState:
-    """Derive the state of the run from its records and from the planner's next decision."""
-    finished = view.finished
+    """Derive the state of the run from its records, and from what the planner is waiting for."""
     plan = view.newest_plan()
-    if finished is not None:
-        return _terminal_state(view, finished.exit_code, finished.reason)
-    if plan is not None and plan.action == "stop":
-        return _terminal_state(view, plan.exit_code, plan.reason)
+    if view.is_over:
+        return _ending_state(view)
 
     decision = forecast_decisions(view)[None]
-    if not isinstance(decision, Commit | Wait):
-        return _terminal_state(view, decision.exit_code, decision.reason)
+    if isinstance(decision, Finished) and decision.outcome == "succeeded" and decision.files is None:
+        return RunState(
+            name="succeeded", reason=decision.reason
+        )  # all workers have exited, and nothing is to be written
+    if reason := _stopping_reason(view, decision):
+        return RunState(name="stopping", reason=reason)
+    assert isinstance(decision, Commit | Wait)
     if isinstance(decision, Commit):
-        return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
+        return RunState(name="forming" if plan is None else "recovering", reason=decision_reason(decision))
     if plan is None:
         return RunState(name="forming", reason=decision.reason)
     if view.awaited_update() is not None:
@@ -168,6 +205,8 @@ def run_state(view: StoreView) -> RunState:
             return RunState(name="waiting_for_standby", reason=group_decision.reason)
     if plan.generations:
         return _quorum_run_state(view, decision)
+    if is_plan_due(decision):
+        return RunState(name="recovering", reason=decision.reason)
 
     if view.formed(plan.generation) is None:
         ready = view.by_node(Ready, plan.generation)
@@ -186,12 +225,39 @@ def run_state(view: StoreView) -> RunState:
     return RunState(name="running", reason=decision.reason)
 
 
-def _terminal_state(view: StoreView, exit_code: int | None, reason: str) -> RunState:
-    if was_stopped(view, exit_code):
-        return RunState(name="stopped", reason=reason)
-    if exit_code == 0:
-        return RunState(name="succeeded", reason=reason)
-    return RunState(name="failed", reason=reason)
+def _stopping_reason(view: StoreView, decision: Decision) -> str:
+    """Return what ends a run whose end is not recorded yet, or an empty string if the run may continue."""
+    plan = view.newest_plan()
+    stop = view.stop_request()
+    live = [] if plan is None else [node for node in plan.active if view.is_live(node.node_id, node.incarnation)]
+    notices = [view.preemption_notice(node.node_id) for node in live]
+    if stop is not None:
+        reason = stop.reason if stop.store_host else f"a stop was requested: {stop.reason}"
+    elif all(group.newest_plan() and all_nodes_reported(group, Done) for group in group_views(view)):
+        reason = "all workers have exited with code 0"
+    elif notices and all(notices) and not view.standbys():
+        reason = "all active nodes have received a termination signal"
+    else:
+        return "" if isinstance(decision, Commit | Wait) else "the agents are ending the run"
+
+    if isinstance(decision, Wait) and decision.reason:
+        return (
+            decision.reason if stop is not None and stop.reason in decision.reason else f"{reason}; {decision.reason}"
+        )
+    return reason
+
+
+def _ending_state(view: StoreView) -> RunState:
+    """Return the state of a run whose end is recorded. It is still stopping until its final checkpoint has a result."""
+    files = final_checkpoint_plan(view)
+    if files is not None and (writers := pending_writers(view, files)):
+        reason = (view.finished or files).reason
+        return RunState(name="stopping", reason=f"{reason}; still writing: {format_names(writers)}")
+
+    end = exit_for_ended_run(view)
+    if was_stopped(end.exit_code):
+        return RunState(name="stopped", reason=end.reason)
+    return RunState(name="failed" if end.exit_code else "succeeded", reason=end.reason)
 
 
 def _quorum_run_state(view: StoreView, wait: Wait) -> RunState:

@@ -49,6 +49,8 @@ MAX_SIMILAR_WARNINGS = 3
 """Number of warnings of one kind to list before summarizing the rest. Many nodes often share a problem."""
 LATE_HEARTBEAT_INTERVALS = 2.5
 """Number of intervals after which a heartbeat is late. The protocol uses the same threshold for a silent lease."""
+NO_ANSWER_S = 4.0
+"""The minimum time without a heartbeat from any agent, after which the records no longer describe the run."""
 _NO_STANDBY_CONSEQUENCES = {
     "wait": "the run waits for one to join",
     "shrink": "the remaining nodes continue, and keep the training state only if it can be resharded",
@@ -84,6 +86,7 @@ class NodeStatus:
         facts: Details that the node's workers reported about themselves, by name.
         hang_timeouts: The hang timeouts of the node's workers, and their reasons.
         is_exiting: Whether the node's killed workers are still releasing their memory.
+        stalled_s: For how long the node's workers have ended no step, if that is unusually long.
     """
 
     node_id: str
@@ -119,6 +122,7 @@ class NodeStatus:
     facts: dict[str, str] = field(default_factory=dict)
     hang_timeouts: HangTimeouts | None = None
     is_exiting: bool = False
+    stalled_s: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,6 +188,8 @@ class RunStatus:
         startup_cost_s: The seconds that protection has cost only once, in the first steps of the current workers
             (maximum over all ranks). It is not part of ``cost_share``, and may grow until that is known.
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
+        durable_step: The newest step in a complete checkpoint.
+        stalled_s: For how long no node has ended a step, if that is unusually long.
         single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
         code: The code versions, or None before the first plan.
         clocks: The clocks that differ from the one in ``history``.
@@ -231,6 +237,8 @@ class RunStatus:
     clocks: RunClocks = field(default_factory=RunClocks)
     clock_note: str = ""
     startup_cost_s: float | None = None
+    durable_step: int | None = None
+    stalled_s: int | None = None
 
 
 def build_status(
@@ -240,7 +248,7 @@ def build_status(
     view = snapshot.view
     config = view.config
     plan = view.newest_plan()
-    state = run.run_state(view)
+    state = _observed_state(view, heartbeats)
     stop = view.stop_request()
     policy = run.run_policy(config)
     mode = policy.mode if policy is not None else "restart"
@@ -267,18 +275,15 @@ def build_status(
             replica_state = replica_states[node.replica]
         nodes[index] = replace(node, state=vault, replica_state=replica_state)
 
-    is_over = state.name in TERMINAL_STATES
-    restorable_step = _restorable_step(view, nodes, is_over=is_over)
-    if is_over:  # The last heartbeats predate the final plan, and the vaults have released their memory.
+    durable_step = _durable_step(view, nodes)
+    safe_steps = (node.state.safe_step for node in nodes if node.state is not None)
+    restorable_step = durable_step if view.is_over else max(filter(None, safe_steps), default=None)
+    if view.is_over:  # The last heartbeats predate the final plan, and the vaults have released their memory.
         step = step or restorable_step
         for index, node in enumerate(nodes):
             if node.state is not None:
                 nodes[index] = replace(node, state=without_steps(node.state))
     nodes.sort(key=_display_order)
-
-    overhead_budget = None
-    if policy is not None and policy.checkpoint.interval_steps == AUTO:
-        overhead_budget = policy.checkpoint.overhead_budget
 
     can_resume = Checkpointing.from_policy(policy).enabled or mode == "quorum" or config is None
     if can_resume:
@@ -297,11 +302,12 @@ def build_status(
     store_host = find_single_point_of_failure(view, snapshot.store_host)
     measured = {node.node_id: node.clock_ahead_s for node in nodes if node.clock_ahead_s is not None}
     clocks = compare_clocks(view, measured)
+    history = step_history(snapshot, step, clocks)
 
     status = RunStatus(
         state=state.name,
         reason=state.reason,
-        advice=_advice(view, state, nodes, policy),
+        advice=_advice(view, state, nodes, policy, history),
         generation=view.generation,
         plan=plan,
         world_size=_world_size(plan, policy, local_world_size),
@@ -311,7 +317,7 @@ def build_status(
         step=step,
         standbys=sum(1 for node in nodes if node.role == "standby"),
         stop_requested=stop.reason if stop is not None else None,
-        overhead_budget=overhead_budget,
+        overhead_budget=_overhead_budget(policy),
         nodes=tuple(nodes),
         findings=_findings(groups),
         refused=view.refusals(),
@@ -335,8 +341,10 @@ def build_status(
         cost_parts=cost_parts,
         startup_cost_s=max(startup_costs_s, default=None),
         waiting_share=max((blocking_fraction(vault.overhead) for vault in vaults if vault.overhead), default=None),
-        history=step_history(snapshot, step, clocks),
+        history=history,
         restorable_step=restorable_step,
+        durable_step=durable_step,
+        stalled_s=_stalled_s(active) if state.name == "running" else None,
         losses=loss_history(snapshot),
         single_point_of_failure=store_host,
         code=code_status(view, step, pinned),
@@ -351,12 +359,43 @@ def _display_order(node: NodeStatus) -> tuple[bool, str, int, str]:
     return is_inactive, node.role, node.slot or 0, node.node_id
 
 
-def _restorable_step(view: StoreView, nodes: Sequence[NodeStatus], *, is_over: bool) -> int | None:
-    vaults = [node.state for node in nodes if node.state is not None]
-    if not is_over:
-        return max((vault.safe_step for vault in vaults if vault.safe_step), default=None)
-    reported_step = max((vault.durable_step for vault in vaults if vault.durable_step), default=None)
-    return final_checkpoint_step(view) or reported_step
+def _observed_state(view: StoreView, heartbeats: Mapping[str, LeaseAge]) -> RunState:
+    """Return the state that the records show, unless no agent is left to keep them up to date."""
+    state = run.run_state(view)
+    members = view.live_members()
+    ages_s = [heartbeats[member.node_id].age_s for member in members if member.node_id in heartbeats]
+    if state.name in TERMINAL_STATES or not ages_s or len(ages_s) < len(members):
+        return state
+    if min(ages_s) < max(NO_ANSWER_S, LATE_HEARTBEAT_INTERVALS * heartbeat_interval_s(view)):
+        return state
+    reason = (
+        f"no agent has sent a heartbeat for at least {min(ages_s):.0f} s: the job was killed, is suspended, or cannot"
+        f" reach its store. It was last seen {state.name.replace('_', ' ')}"
+    )
+    return RunState(name="no_answer", reason=reason)
+
+
+def _durable_step(view: StoreView, nodes: Sequence[NodeStatus]) -> int | None:
+    reported_steps = (node.state.durable_step for node in nodes if node.state is not None)
+    final_step = final_checkpoint_step(view) if view.is_over else None
+    return final_step or max(filter(None, reported_steps), default=None)
+
+
+def _stalled_s(active: Sequence[NodeStatus]) -> int | None:
+    """Return for how long no node has ended a step. A node without heartbeats cannot report its stall."""
+    reporting = [node for node in active if node.step and node.heartbeat_moved is not False]
+    return min((node.stalled_s or 0 for node in reporting), default=0) or None
+
+
+def _stall_warnings(status: RunStatus, active: Sequence[NodeStatus]) -> list[str]:
+    if status.stalled_s is not None:
+        return [f"no step has ended for {status.stalled_s} s"]
+    stalled = {node.node_id: node.stalled_s for node in active if node.stalled_s}
+    return [f"{format_names(list(stalled))}: no step has ended for {min(stalled.values())} s"] if stalled else []
+
+
+def _overhead_budget(policy: Policy | None) -> float | None:
+    return policy.checkpoint.overhead_budget if policy and policy.checkpoint.interval_steps == AUTO else None
 
 
 def _has_dynamic_world(policy: Policy | None) -> bool:
@@ -413,18 +452,17 @@ def _reported_causes(view: StoreView) -> Iterator[Cause]:
 
 def _with_health(status: RunStatus, view: StoreView, policy: Policy | None) -> RunStatus:
     """Fill in ``health`` and ``warnings``. All user interfaces take their color and warnings from these fields."""
-    if status.state == "succeeded":
-        return replace(status, health="ok")
-    if status.state == "failed":
-        return replace(status, health="failed")
-    if status.state == "stopped":
+    warnings: tuple[str, ...] = ()
+    if view.is_over:
         warnings = tuple(_group_by_problem(final_checkpoint_failures(view)))
-        return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
-
-    warnings = ()
-    if status.plan is not None:
+    elif status.plan is not None and status.state not in ("stopping", "succeeded", "no_answer"):
         warnings = tuple(_warnings(status, view, policy))
-    if status.state == "running" and not warnings:
+
+    if status.state == "failed":
+        return replace(status, health="failed", warnings=warnings)
+    if status.state == "stopped" and not warnings:
+        return replace(status, health="stopped")
+    if status.state in ("running", "succeeded") and not warnings:
         return replace(status, health="ok")
     return replace(status, health="warning", warnings=warnings)
 
@@ -436,6 +474,8 @@ def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iter
     """
     nodes = [node for node in status.nodes if node.role in ("active", "standby")]
     active = [node for node in nodes if node.role == "active"]
+    if status.state == "running":
+        yield from _stall_warnings(status, active)
     yield from _protection_warnings(nodes)
 
     if status.state == "running" and policy is not None:
@@ -645,6 +685,8 @@ def _node_status(
     lease = entry.lease if entry is not None else None
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
+    if view.is_over:  # The last view of a run stays on screen, where an age would look live.
+        heartbeat = None
 
     group = None
     ranks: tuple[int, ...] = ()
@@ -695,10 +737,13 @@ def _node_status(
         facts=facts,
         hang_timeouts=lease.hang_timeouts if lease is not None and role.name == "active" else None,
         is_exiting=lease is not None and role.name != "gone" and bool(lease.is_exiting),
+        stalled_s=lease.stalled_s if lease is not None and role.name == "active" else None,
     )
 
 
-def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
+def _advice(
+    view: StoreView, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None, history: StepHistory
+) -> str:
     """Explain how to end the run's wait for a node or an update, or whether and when a shrunken group will grow.
 
     Args:
@@ -706,6 +751,7 @@ def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], polic
         state: The state of the run.
         nodes: The statuses of all nodes.
         policy: The run's policy, if it has one.
+        history: The incidents so far, which show since when the run has waited.
 
     Returns:
         The advice, or an empty string if there is none.
@@ -734,7 +780,9 @@ def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], polic
     excluded = [node.node_id for node in nodes if node.taken_out and node.role != "gone"]
     if excluded:
         remedy += f", or: lmres readmit {excluded[0]}"
-    return f"to add a node, {remedy}; the run ends if none joins within {timeout}"
+    advice = f"to add a node, {remedy}; the run ends if none joins within {timeout}"
+    waited_s = max((incident.total_s for incident in history.interruptions if incident.is_open), default=None)
+    return advice if waited_s is None else f"the run has waited for {waited_s:.0f} s; {advice}"
 
 
 def _growth_advice(view: StoreView, plan: Plan, policy: Policy) -> str:

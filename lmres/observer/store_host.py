@@ -28,7 +28,8 @@ class SinglePointOfFailure:
         if self.node_ids:
             role = "training" if self.is_training else "not training"
             name += f" ({format_names(self.node_ids)}; {role})"
-        return f"the single point of failure is the store's host, {name}: if it fails, the run ends. {self.advice}"
+        effect = "while it is lost, no recovery is possible"
+        return f"the single point of failure is the store's host, {name}: {effect}. {self.advice}"
 
 
 def find_single_point_of_failure(view: StoreView, endpoint_host: str | None) -> SinglePointOfFailure | None:
@@ -41,7 +42,7 @@ def find_single_point_of_failure(view: StoreView, endpoint_host: str | None) -> 
     active = plan.active if plan is not None else ()
     training = [node.node_id for node in active if node.node_id in node_ids]
     has_substitute = any(not standby.is_on_store_host for standby in healthy_standbys(view))
-    advice = "To survive that, use store_type=etcd with three hosts in the rendezvous endpoint"
+    advice = "To avoid that, use store_type=etcd with three hosts in the rendezvous endpoint"
     if len(node_ids) == 1 and training and has_substitute:
         advice += (
             f". To make it the standby, run 'lmres drain {training[0]}', and 'lmres readmit {training[0]}' once it "

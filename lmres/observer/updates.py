@@ -100,7 +100,7 @@ def update(
             f"the step timeout must be above 0 and at most {MAX_STEP_TIMEOUT_S} s, found {step_timeout_s}"
         )
     if arguments is not None and not secret_of(observer.run).is_private:
-        # Checked here too, so that no credentials reach an open store.
+        # Checked here too, so that no credentials reach a host that has proven nothing.
         return _declined(run_id, updates.UNTRUSTED_ARGUMENTS)
 
     request = Update(

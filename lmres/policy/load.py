@@ -156,11 +156,6 @@ def unsupported_reason(policy: Policy) -> str | None:
             f"quorum.algorithm: {policy.quorum.algorithm!r} is not available with world: dynamic; remove the setting,"
             " and use LocalSGD or DiLoCo from lmres.quorum in the training program"
         )
-    if policy.quorum.world == "dynamic" and policy.quorum.on_missing != Quorum().on_missing:
-        return (
-            f"quorum.on_missing: {policy.quorum.on_missing!r} is not available with world: dynamic, where no replica"
-            " counts as missing; remove the setting, and check manager.num_participants() in the training program"
-        )
     if policy.recovery.on_no_standby == "shrink" and policy.recovery.accept == "exact":
         return (
             "recovery.on_no_standby: 'shrink' is incompatible with recovery.accept: exact, because a run cannot"

@@ -17,7 +17,10 @@ def format_value(value: object) -> str:
     if isinstance(value, int) and value.bit_length() > 256:
         # Python refuses to convert an integer with thousands of digits to a string.
         return "a whole number of more than 70 digits"
-    text = repr(value)
+    try:
+        text = repr(value)
+    except (RecursionError, ValueError):
+        return "a value that is too deeply nested or too large"
     if len(text) <= MAX_SHOWN_CHARS:
         return text
     return f"{text[: MAX_SHOWN_CHARS - 3]}..."

@@ -20,6 +20,7 @@ from lmres.system import storage_url
 
 _DOLLAR = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\}|[{(])", re.ASCII)
 _URL = re.compile(r"(?:\w+::)*([A-Za-z][A-Za-z0-9+.-]+):/")
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _FILE_URL = re.compile(r"file:(?://(?:localhost)?(?=/)|(?=/[^/]))(.*)", re.IGNORECASE)
 
 
@@ -85,6 +86,8 @@ def _expand_path(text: str, what: str, *, allows_url: bool) -> str:
         elif url := _URL.match(path):
             allowed = "a path on this host, such as the folder where the storage is mounted"
             raise ValueError(f"a URL ({url[1]}://) is not supported; allowed: {allowed}")
+        if allows_url and _SURROGATE.search(path):  # a checkpoint directory is part of the records that hosts exchange
+            raise ValueError("the path is not valid UTF-8; rename the folder, or give a symbolic link to it")
     except ValueError as error:
         raise ConfigError(f"{what}: found {display_text}; {error}{existing_files_hint(text)}") from None
 

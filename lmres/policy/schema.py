@@ -23,16 +23,15 @@ from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
-import yaml
 from msgspec import Meta
 
 from lmres.policy import webhook_url
 from lmres.policy.health_checks import DEFAULT_CHECKS, HealthCheckName
 from lmres.policy.messages import format_value
-from lmres.policy.strict_yaml import Section, StrictDumper, dotted_fields, read_section
+from lmres.policy.schema_version import SCHEMA_VERSION
+from lmres.policy.section import Section, dotted_fields
 from lmres.policy.values import with_text_forms
 
-SCHEMA_VERSION: Final = 1
 _DEFAULT_HEARTBEAT_S: Final = 0.5
 _HEARTBEATS_PER_S: Final = 1024
 """The rate of all heartbeats of a large run with the default interval. It takes about 0.4 cores of the store."""
@@ -389,9 +388,9 @@ class Quorum(Section):
     )
     sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
     on_missing: Literal["estimate", "wait"] = setting(
-        "estimate",
-        "A reduction or gather outside a training step, such as in an evaluation, while a replica is missing. estimate:"
-        " use the live replicas, and log the source line; wait: wait for the slot, and repeat from a snapshot.",
+        "wait",
+        "An evaluation, or a gather of samples, while a replica is missing. wait: wait for the replica, for at most"
+        " join_timeout if its node is lost; estimate: use the live replicas, and log the source line.",
     )
     backend: Literal["gloo", "nccl"] = setting(
         "nccl", "Backend that reduces GPU tensors between replicas. With gloo they go through host memory."
@@ -509,6 +508,8 @@ def parse_policy(text: str, *, source: str) -> Policy:
         ConfigError: If the policy is invalid. The message lists up to 20 problems, each with the line, the field, the
             value found and the allowed values.
     """
+    from lmres.policy.strict_yaml import read_section  # most commands parse no YAML, and its import is slow
+
     return read_section(text, Policy, source=f"policy {source}", version="schema_version")
 
 
@@ -522,7 +523,11 @@ def policy_to_dict(policy: Policy) -> dict[str, Any]:
 
 def policy_to_yaml(policy: Policy) -> str:
     """Serialize the policy to YAML that round-trips through ``parse_policy``, unless a webhook URL was redacted."""
-    return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20)
+    import yaml
+
+    from lmres.policy.strict_yaml import StrictDumper
+
+    return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20, allow_unicode=True)
 
 
 def policy_schema() -> dict[str, object]:

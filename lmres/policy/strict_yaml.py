@@ -19,22 +19,26 @@ msgspec validates each value against the type of its field.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, dataclass, field, fields
-from typing import Any, Protocol, TypeGuard, TypeVar, get_args, get_type_hints
+from typing import Any, Protocol, TypeVar, get_args, get_type_hints
 
 import msgspec
 import yaml
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import describe_allowed, format_value, suggest_name
+from lmres.policy.section import Section, dotted_fields, is_section, types_of_fields
 from lmres.policy.values import JsonSchema, is_null_text, parse_for_field
 from lmres.system.formatting import pluralize
 
 MAX_CHARS = 256 * 1024
 MAX_EVENTS = 20_000
 MAX_DEPTH = 16
+MAX_KEYS = 500
+"""The limit for one mapping. The largest section has about 20 fields."""
 MAX_REPORTED = 20
+MAX_SUGGESTIONS = 100
 
 _CURLY_QUOTES = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _UNICODE_SPACE = "[\u00a0\u2002-\u200a\u202f\u3000]"
@@ -49,6 +53,16 @@ _FLOAT = re.compile(
 
 class _Loader(yaml.SafeLoader):
     """A YAML loader that resolves unquoted values as in YAML 1.2. The first matching resolver wins."""
+
+    def scan_flow_scalar(self, style: str) -> yaml.ScalarToken:
+        """Join the surrogate pairs with which JSON escapes some characters, and reject a lone surrogate."""
+        token: yaml.ScalarToken = super().scan_flow_scalar(style)
+        try:
+            token.value = token.value.encode("utf-16", "surrogatepass").decode("utf-16")
+        except UnicodeDecodeError as error:
+            problem = f"{format_value(token.value)} has a lone surrogate; write the character itself, or remove it"
+            raise yaml.scanner.ScannerError(problem=problem, problem_mark=token.start_mark) from error
+        return token
 
 
 _Loader.yaml_implicit_resolvers = {}
@@ -66,36 +80,7 @@ class StrictDumper(yaml.SafeDumper):
 StrictDumper.add_implicit_resolver(f"{_TAG}float", _FLOAT, list("-+.0123456789"))
 
 
-@dataclass(frozen=True, slots=True)
-class Section:
-    """Base class of a group of settings, whose fields are values, other sections or lists of sections."""
-
-    @classmethod
-    def implied(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        """Return overrides for field defaults, based on the fields that the user has set explicitly (``given``)."""
-        return {}
-
-    def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (field name, message) for each violated constraint that the field types cannot express.
-
-        The parser calls this only after each field has passed its type check.
-        """
-        return iter(())
-
-
 AnySection = TypeVar("AnySection", bound=Section)
-
-
-def _is_section(kind: object) -> TypeGuard[type[Section]]:
-    return isinstance(kind, type) and issubclass(kind, Section)
-
-
-def dotted_fields(section: type[Section]) -> Iterator[tuple[str, type[Section]]]:
-    """Yield the dotted name of each field at any depth, and the section that declares it."""
-    for name, field_type in get_type_hints(section).items():
-        yield name, section
-        if _is_section(field_type):
-            yield from ((f"{name}.{inner}", owner) for inner, owner in dotted_fields(field_type))
 
 
 def _suggest_field(name: str, section: type[Section]) -> str:
@@ -170,6 +155,14 @@ class _YamlMark(Protocol):
 
 
 @dataclass(slots=True)
+class _OpenCollection:
+    """A mapping or a list whose end the parser has not reached, with its number of keys and values so far."""
+
+    is_mapping: bool
+    num_nodes: int = 0
+
+
+@dataclass(slots=True)
 class _SectionReader:
     """Builds ``Section`` instances from YAML nodes, and collects validation errors instead of raising them.
 
@@ -208,14 +201,21 @@ class _SectionReader:
 
     def _check_events(self, text: str) -> None:
         """Check the size limits, and reject unsupported YAML features, on the parser's flat event stream."""
-        depth = 0
+        collections: list[_OpenCollection] = []
         for index, event in enumerate(yaml.parse(text, Loader=_Loader)):
+            if collections and isinstance(event, yaml.NodeEvent):
+                parent = collections[-1]
+                parent.num_nodes += 1
+                if parent.is_mapping and parent.num_nodes > 2 * MAX_KEYS:
+                    problem = f"found more than {MAX_KEYS} keys in one mapping, so most of them are unknown fields"
+                    self.add_problem(event.start_mark, f"{problem}; remove everything that is not a setting")
+                    return
             if isinstance(event, yaml.CollectionStartEvent):
-                depth += 1
+                collections.append(_OpenCollection(is_mapping=isinstance(event, yaml.MappingStartEvent)))
             elif isinstance(event, yaml.CollectionEndEvent):
-                depth -= 1
+                collections.pop()
 
-            if depth > MAX_DEPTH:
+            if len(collections) > MAX_DEPTH:
                 self.add_problem(
                     event.start_mark, f"found nesting deeper than {MAX_DEPTH} levels; remove the extra levels"
                 )
@@ -274,7 +274,7 @@ class _SectionReader:
         for node in nodes:
             for key, name, value in self._entries(node, section, prefix):
                 path = f"{prefix}{name}"
-                if _is_section(field_types[name]) and isinstance(value, yaml.MappingNode):
+                if is_section(field_types[name]) and isinstance(value, yaml.MappingNode):
                     subsections.setdefault(name, []).append(value)
                 elif name in values:
                     self._report_duplicate(path, self.marks[path], key.start_mark)
@@ -304,7 +304,7 @@ class _SectionReader:
 
         A dotted key is unfolded by one level: ``a.b: 1`` yields the field ``a`` with the value ``{b: 1}``.
         """
-        field_types = get_type_hints(section)
+        field_types = types_of_fields(section)
         seen: dict[str, yaml.Mark] = {}
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
@@ -323,12 +323,14 @@ class _SectionReader:
                 self._report_duplicate(path, seen[text], key.start_mark)
             elif text in field_types:
                 yield key, text, value
-            elif rest and _is_section(field_types.get(name)):
+            elif rest and is_section(field_types.get(name)):
                 nested_key = yaml.ScalarNode(key.tag, rest, key.start_mark)
                 yield key, name, yaml.MappingNode(node.tag, [(nested_key, value)], key.start_mark)
             else:
                 problem = f"unknown field with value {_format_node(value)}"
-                self.add_problem(key.start_mark, f"{path}: {problem}; {_suggest_field(text, section)}")
+                if len(self.problems) < MAX_SUGGESTIONS:
+                    problem += f"; {_suggest_field(text, section)}"
+                self.add_problem(key.start_mark, f"{path}: {problem}")
             seen.setdefault(text, key.start_mark)
 
     def _report_duplicate(self, path: str, first: yaml.Mark, second: yaml.Mark) -> None:
@@ -337,14 +339,14 @@ class _SectionReader:
     def _read_field(self, node: yaml.Node, kind: type, path: str) -> object:
         """Convert a node to a value, a section or a tuple of sections. On error, record a problem and return None."""
         item_type = next(iter(get_args(kind)), None)
-        if _is_section(item_type):  # tuple[item, ...]
+        if is_section(item_type):  # tuple[item, ...]
             if isinstance(node, yaml.SequenceNode):
                 return tuple(
                     self._read_field(item_node, item_type, f"{path}[{position}]")
                     for position, item_node in enumerate(node.value, 1)
                 )
             expected = f"a list of mappings of {', '.join(get_type_hints(item_type))}"
-        elif not _is_section(kind):
+        elif not is_section(kind):
             return self._read_value(node, kind, path)
         elif isinstance(node, yaml.MappingNode):
             return self.build_section([node], kind, f"{path}.")

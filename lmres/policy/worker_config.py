@@ -15,6 +15,9 @@ from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import MAX_REPORTED
 from lmres.system.formatting import pluralize
 
+MAX_CHARS: Final = 64 * 1024
+MAX_DOTS_PER_LINE: Final = 128
+"""The TOML parser's time and memory grow with the square of a key's depth."""
 _FOLDER = "checkpoint.disk_folder"
 _FLUSH = "checkpoint.disk_flush_interval"
 FIELD_MAPPING: Final = {
@@ -88,8 +91,10 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     Raises:
         ConfigError: If the text is not valid TOML, or has unknown or invalid fields.
     """
+    text = re.sub(r"\r\n?", "\n", text)
+    _check_size(text, source)
     try:
-        document = msgspec.toml.decode(re.sub(r"\r\n?", "\n", text))
+        document = msgspec.toml.decode(text)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise ConfigError(f"policy {source}: not TOML: {error}; fix the syntax error") from error
 
@@ -106,12 +111,23 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     return _build_policy(settings), notes
 
 
+def _check_size(text: str, source: str) -> None:
+    if len(text) > MAX_CHARS:
+        raise ConfigError(f"policy {source}: found {len(text)} characters; allowed in TOML: at most {MAX_CHARS}")
+    for number, line in enumerate(text.split("\n"), 1):
+        if line.count(".") > MAX_DOTS_PER_LINE and not line.lstrip().startswith("#"):
+            raise ConfigError(
+                f"policy {source}: line {number}: found {line.count('.')} dots; allowed: at most {MAX_DOTS_PER_LINE}. "
+                "No field is nested in more than one table"
+            )
+
+
 def _validate(settings: dict[str, Any], source: str) -> None:
     problems = []
     if "schema_version" not in settings:
         problems.append("schema_version: missing; add 'schema_version = 1' above the first table")
     for name, value in settings.items():
-        if problem := _validate_field(name, value):
+        if problem := _validate_field(name, value, suggests=len(problems) < MAX_REPORTED):
             problems.append(problem)
 
     if problems:
@@ -142,7 +158,7 @@ def _build_policy(settings: dict[str, Any]) -> Policy:
     return msgspec.convert(tree, Policy)
 
 
-def _validate_field(name: str, value: object) -> str | None:
+def _validate_field(name: str, value: object, *, suggests: bool) -> str | None:
     """Return an error message if the TOML field is unknown or has an invalid value, else None."""
     if name in IGNORED_FIELDS or (name == _FLUSH and type(value) is int and value == 0):
         return None
@@ -154,7 +170,7 @@ def _validate_field(name: str, value: object) -> str | None:
             "Remove the line, since most programs need no adapter, or name an lmres adapter in a YAML policy"
         )
     if name not in FIELD_MAPPING:
-        hint = suggest_name(name, [*FIELD_MAPPING, *IGNORED_FIELDS])
+        hint = suggest_name(name, [*FIELD_MAPPING, *IGNORED_FIELDS]) if suggests else ""
         return f"{format_value(name)}: unknown field with value {format_value(value)}; {hint}"
 
     field_type: type = Policy

@@ -13,7 +13,7 @@ from pathlib import Path
 from lmres.policy.load import load_policy
 from lmres.policy.paths import resolve_directory
 from lmres.prefix.command import LaunchCommand
-from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choose_size, standby_endpoint
+from lmres.prefix.group import ClusterVote, GroupSize, choose_endpoint, choose_node_id, choose_size, standby_endpoint
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.run_ids import checkpoint_modes, derived_id, explicit_id
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
@@ -66,11 +66,17 @@ def effective_job(job: Job, command: LaunchCommand) -> Job:
     return job
 
 
-def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> RendezvousChoice:
+def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job, vote: ClusterVote) -> RendezvousChoice:
     """Combine the options of ``lmres run``, the command and the scheduler's job into rendezvous settings.
 
     The result is preliminary: ``Registration`` may still change the run id. Raises ConfigError if the settings are
     invalid or incomplete.
+
+    Args:
+        request: The options of ``lmres run``.
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        vote: Decides between a store cluster and a store on one host.
     """
     if command.nodes is None and job.tasks_per_host > 1:
         command = replace(command, nodes=(1, 1))
@@ -82,7 +88,7 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> 
         checkpoint_dir = resolve_directory(checkpoint_dir, what="the checkpoint directory")
 
     size = choose_size(command, job, request.standbys, policy)
-    endpoint = choose_endpoint(command, job, size.total)
+    endpoint = choose_endpoint(command, job, size.total, vote)
     moved = standby_endpoint(command, job, endpoint) if request.standbys else None
     if moved is not None:
         endpoint = moved
@@ -179,9 +185,10 @@ def _policy_path(conf: Mapping[str, str]) -> str:
 
 
 def _describe_secret(rendezvous: RendezvousChoice) -> str:
+    """Describe the user's choice. Without one, only the agent finds out whether the run has a secret, and logs that."""
     file = rendezvous.conf.get("secret_file")
     if file is None:
-        return "an automatic secret"
+        return ""
     return "no secret" if file.lower() == NO_SECRET else f"secret {file}"
 
 
@@ -215,7 +222,7 @@ def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str
         restarts,
         _describe_secret(rendezvous),
     )
-    line = ", ".join(parts)
+    line = ", ".join(filter(None, parts))
 
     if size.total == 1 and job.count > 1:
         line += f". It trains separately from the {pluralize(job.count - 1, 'other task')} of this job"

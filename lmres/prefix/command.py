@@ -18,7 +18,8 @@ TORCH_TIMEOUT_S = 900
 TORCH_MASTER_PORT = 29500
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """Matches the run id that torchrun generates for a single-host run."""
-_DEFAULT_ENDPOINTS = ("localhost:0", f"127.0.0.1:{TORCH_MASTER_PORT}")
+_STANDALONE_ENDPOINT = "localhost:0"
+_DEFAULT_ENDPOINTS = (_STANDALONE_ENDPOINT, f"127.0.0.1:{TORCH_MASTER_PORT}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +85,8 @@ def read_command(
     endpoint = chosen_endpoint
     if endpoint in _DEFAULT_ENDPOINTS and (config.max_nodes == 1 or request.is_worker):
         endpoint = ""
-    has_generated_id = not endpoint and _UUID.fullmatch(config.run_id) is not None
+    is_standalone = config.rdzv_endpoint == _STANDALONE_ENDPOINT  # even if other hosts join, each draws its own id
+    has_generated_id = (is_standalone or not endpoint) and _UUID.fullmatch(config.run_id) is not None
     is_static = config.rdzv_backend == "static"
 
     nodes: tuple[int, int] | None = (config.min_nodes, config.max_nodes)

@@ -4,8 +4,9 @@ The training group consists of the nodes that the command would have used withou
 """
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from lmres.errors import ConfigError
 from lmres.policy.schema import Policy
@@ -20,6 +21,9 @@ from lmres.system.advice import option_names
 from lmres.system.formatting import pluralize
 
 _ANY_ADDRESS = ("0.0.0.0", "::")
+
+ClusterVote: TypeAlias = Callable[[Sequence[str], bool], bool]
+"""Decides whether a job runs a store cluster on these hosts. Also gets whether this host could run a member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,8 +93,14 @@ def is_loopback_or_wildcard(host: str) -> bool:
     return is_loopback_host(host) or host in _ANY_ADDRESS
 
 
-def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
-    """Choose the store's endpoint for a run of up to ``total`` nodes.
+def choose_endpoint(command: LaunchCommand, job: Job, total: int, vote: ClusterVote) -> str:
+    """Choose the store's endpoint.
+
+    Args:
+        command: The rendezvous options of the wrapped command.
+        job: The scheduler's job.
+        total: The maximum number of nodes in the run.
+        vote: Is asked if the job qualifies for a cluster.
 
     Returns:
         A single endpoint, or the endpoints of etcd members separated by semicolons.
@@ -118,8 +128,8 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
     elif host in _ANY_ADDRESS:
         endpoint = join_host_port("127.0.0.1", port or DEFAULT_PORT)
 
-    members = _cluster_hosts(command, job, total)
-    if members and job.has_host(host):
+    members, is_able = _cluster_hosts(command, job, total)
+    if members and job.has_host(host) and vote(members, is_able):
         return ";".join(join_host_port(member, port or job.port) for member in members)
     return endpoint
 
@@ -157,14 +167,14 @@ def is_hosted_at_endpoint(conf: Mapping[str, str]) -> bool:
     return store_type is not None and store_type.is_hosted_by_one_agent and not store_type.has_path_endpoint
 
 
-def _cluster_hosts(command: LaunchCommand, job: Job, total: int) -> Sequence[str]:
-    """Return the hosts for the run's own store cluster, or none if the job or the store settings rule that out."""
+def _cluster_hosts(command: LaunchCommand, job: Job, total: int) -> tuple[Sequence[str], bool]:
+    """Return the hosts for the run's own store cluster, if it may have one, and whether this host can run a member."""
     store_type = requested_type(command.conf, default=CLUSTER_TYPE)
     if store_type is None or "is_host" in command.conf:
-        return ()
-    if store_type.cluster_size <= len(job.hosts) <= job.count <= total and store_type.can_start_cluster():
-        return job.hosts[: store_type.cluster_size]
-    return ()
+        return (), False
+    if store_type.cluster_size <= len(job.hosts) <= job.count <= total:
+        return job.hosts[: store_type.cluster_size], store_type.can_start_cluster()
+    return (), False
 
 
 def _missing_endpoint_message(job: Job, total: int) -> str:

@@ -5,6 +5,7 @@ The hooks intercept torchrun launches, and warn if a process starts to train wit
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import sys
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING
 from lmres.adapters.interpose.imports import when_imported
 from lmres.link.environment import ALONE_VARIABLE, find_launcher
 from lmres.prefix.reports import RunRequest, send_to_supervisor
+from lmres.system.collector import importing
 from lmres.system.log_output import write_log_line
 
 if TYPE_CHECKING:
@@ -48,6 +50,11 @@ def advice_for(names: Container[str]) -> str:
 def install() -> None:
     """Register the import hooks. This is called at interpreter startup."""
     request = RunRequest.from_env()
+    launcher, _ = find_launcher(sys.orig_argv)
+    if launcher in ("torchrun", "torch.distributed.run"):  # The time that this saves pays for lmres's own imports.
+        torch_import = contextlib.ExitStack()
+        torch_import.enter_context(importing())
+        when_imported("torch.distributed.launcher.api", lambda _: torch_import.close(), "the agent may leak memory")
     when_imported("torch.distributed.launcher.api", functools.partial(_rewrite_launches, request), _UNPROTECTED)
     when_imported("torch.optim.optimizer", functools.partial(_warn_on_first_optimizer, request), _UNPROTECTED)
     when_imported("accelerate.utils.launch", _use_torchrun_for_single_process, _UNPROTECTED)

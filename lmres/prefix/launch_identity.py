@@ -9,7 +9,7 @@ from dataclasses import asdict
 
 from lmres.errors import ConfigError
 from lmres.prefix.run_ids import command_digest, program_inputs
-from lmres.prefix.scheduler import detect_job
+from lmres.prefix.scheduler import Job, detect_job
 from lmres.rendezvous.agent.set_aside import Launch
 from lmres.rendezvous.torch_agent import find_torchrun_args
 
@@ -39,10 +39,15 @@ def current_launch() -> Launch:
     return _describe([args.training_script, *args.training_script_args], is_module=args.module)
 
 
+def current_job() -> Job:
+    """Return the scheduler's job, or an empty one if its variables are malformed, which torchrun alone tolerates."""
+    with contextlib.suppress(ConfigError):
+        return detect_job(os.environ)
+    return Job()
+
+
 def _describe(args: Sequence[str], *, is_module: bool) -> Launch:
     inputs = program_inputs(args, is_module=is_module)
-    job = ""
-    with contextlib.suppress(ConfigError):  # torchrun alone does not need the scheduler's variables
-        job = detect_job(os.environ).name
+    job = current_job().name
     program = args[0] if is_module else os.path.abspath(args[0])  # noqa: PTH100
     return Launch(program=program, command=command_digest([*args, json.dumps(inputs, sort_keys=True)]), job=job)

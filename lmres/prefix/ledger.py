@@ -2,7 +2,9 @@
 
 The file is ``DIRECTORY/.lmres-launches/RUN.json``. Hosts coordinate through POSIX record locks: byte 0 is a mutex for
 reads and writes, and each live launcher holds a shared lock on the byte that corresponds to its entry. The kernel
-releases that lock no matter how the launcher exits. The rules for matching a launch to an entry are in ``trainings``.
+releases that lock no matter how the launcher exits, but a file server may keep that of a dead host. The launchers of an
+entry therefore also touch a file beside the ledger (``lmres.system.file_pulse``). The rules for matching a launch to an
+entry are in ``trainings``.
 
 Buckets and some file systems do not support locks. In that case the supervisor provides an in-memory file, which covers
 only the launches of its own command on this host.
@@ -23,6 +25,7 @@ import msgspec
 
 from lmres.errors import ConfigError
 from lmres.prefix.trainings import HostLaunch, LedgerEntry, Outcome, find_training, new_run_id
+from lmres.system.file_pulse import Pulse, PulseWatch
 
 LEDGER_DIR = ".lmres-launches"
 VERSION = 1
@@ -63,25 +66,34 @@ class Ledger:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        self._is_in_memory = os.fstat(self._fd).st_nlink == 0  # then the kernel's word on a lock is final
+        self._pulse: Pulse | None = None
         self._index = 0
         self._launches = 0
         self._previous_entry: LedgerEntry | None = None
 
     def close(self) -> None:
+        if self._pulse is not None:
+            self._pulse.stop()
         os.close(self._fd)
 
-    def begin(self, launch: HostLaunch, *, is_exclusive: bool) -> str:
+    def begin(self, launch: HostLaunch, *, is_exclusive: bool, hosts: int = 1) -> str:
         """Find or create the entry for a launch, mark it as running, and return its run id.
 
         Args:
             launch: This host's launch.
             is_exclusive: Whether to raise ConfigError if another command is currently training under the same run id.
+            hosts: The number of hosts in the launch.
         """
+        dead_launches = self._find_dead_launches(launch)
         with self._transaction() as trainings:
-            running = {
-                entry.run_id for index, entry in enumerate(trainings) if entry.group and self._is_entry_locked(index)
-            }
-            if is_exclusive and launch.run_id in running and not launch.has_launched(trainings[0]):
+            for entry in trainings:
+                if (entry.run_id, entry.launches) in dead_launches:
+                    entry.group = []
+            locked = self._locked_entries(trainings).values()
+            running = {entry.run_id for entry in locked}
+            is_taken = launch.run_id in running and not any(map(launch.is_in_group_of, locked))
+            if is_exclusive and is_taken and not launch.has_launched(trainings[0]):
                 raise ConfigError(
                     f"another job is training with the id {launch.run_id!r} in this checkpoint directory. Use a "
                     "different --id, or wait for that job to finish"
@@ -102,7 +114,29 @@ class Ledger:
             self._index = trainings.index(training)
             self._launches = training.launches
             fcntl.lockf(self._fd, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _FIRST_ENTRY_LOCK + self._index)
+            if not self._is_in_memory:
+                self._pulse_path(self._index).touch()
+                self._pulse = Pulse(self._pulse_path(self._index), hosts)
             return training.run_id
+
+    def _locked_entries(self, trainings: list[LedgerEntry]) -> dict[int, LedgerEntry]:
+        return {index: entry for index, entry in enumerate(trainings) if entry.group and self._is_entry_locked(index)}
+
+    def _find_dead_launches(self, launch: HostLaunch) -> set[tuple[str, int]]:
+        """Return the run id and launch count of other groups' locked entries that show no sign of life.
+
+        This waits for such a sign, so it must not hold the mutex meanwhile.
+        """
+        if self._is_in_memory:
+            return set()
+        with self._transaction() as trainings:
+            locked = self._locked_entries(trainings)
+        others = ((index, entry) for index, entry in locked.items() if not launch.is_in_group_of(entry))
+        watches = [(entry, PulseWatch(self._pulse_path(index))) for index, entry in others]
+        return {(entry.run_id, entry.launches) for entry, watch in watches if not watch.wait_for_change()}
+
+    def _pulse_path(self, index: int) -> Path:
+        return self.path.with_suffix(f".{index}.alive")
 
     def end(self, outcome: Outcome | None) -> None:
         """Record the outcome of the launch that ``begin`` registered.

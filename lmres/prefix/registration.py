@@ -11,6 +11,7 @@ from pathlib import Path
 
 from lmres.errors import ConfigError, ExitCode
 from lmres.gemini.files.layout import run_folder
+from lmres.gemini.files.mount import make_folder
 from lmres.policy.paths import escape_dollars
 from lmres.prefix.choice import RendezvousChoice
 from lmres.prefix.command import LaunchCommand, split_endpoint
@@ -50,7 +51,7 @@ class Registration:
             command=request.socket,
             attempt=job.attempt,
         )
-        self._is_exclusive = self._launch.is_explicit and is_single_node and job.count == 1
+        self._is_exclusive = self._launch.is_explicit and not self._launch.task
 
     def predict(self) -> RendezvousChoice:
         """Return the settings that this launch would get if no other launch were running. Nothing is written."""
@@ -118,7 +119,7 @@ class Registration:
         path = self._shared_ledger_path()
         if path is not None:
             try:
-                path.parent.mkdir(parents=True, exist_ok=True)
+                make_folder(path.parent)
                 return self._register_in(path)
             except OSError as error:
                 write_log_line(
@@ -141,7 +142,7 @@ class Registration:
         launch = replace(self._launch, earlier_run_ids=reply.splitlines())
         ledger = Ledger(path)
         try:
-            run_id = ledger.begin(launch, is_exclusive=self._is_exclusive)
+            run_id = ledger.begin(launch, is_exclusive=self._is_exclusive, hosts=self._rendezvous.size.total)
             return ledger, run_id
         except BaseException:
             ledger.close()

@@ -12,10 +12,12 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 
+from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.launcher.api import LaunchConfig
 
-from lmres.errors import LmresError
+from lmres.errors import ConfigError, LmresError, exit_code_for_signal
 from lmres.link.environment import COMMAND_ID_VARIABLE, PTH_VARIABLE, RUN_VARIABLE, hide_bootstrap
+from lmres.policy.messages import format_value
 from lmres.policy.values import parse_number
 from lmres.prefix import choice, roll_call
 from lmres.prefix.choice import RendezvousChoice
@@ -33,11 +35,13 @@ from lmres.prefix.registration import Registration
 from lmres.prefix.reports import LocalRun, RunRequest, context_dirs, send_to_supervisor
 from lmres.prefix.run_ids import command_digest, command_inputs, explicit_id, runs_module
 from lmres.prefix.scheduler import RANK_VARIABLES, Job, detect_job
+from lmres.prefix.store_vote import StoreVote
 from lmres.rendezvous.options import BACKEND, DEFAULT_PORT, STORE_KEYS
 from lmres.rendezvous.torch_agent import find_torchrun_args
 from lmres.store.address import join_host_port
 from lmres.system.addresses import is_loopback, is_loopback_host
 from lmres.system.advice import record_lmres_run
+from lmres.system.container import leave_exit_code
 from lmres.system.user_secret import secret_dirs
 
 _REPLACED_OPTIONS = frozenset(
@@ -79,6 +83,11 @@ def rewrite_launch(request: RunRequest, config: LaunchConfig, program: Sequence[
     except SystemExit as system_exit:
         send_to_supervisor(request.socket, "exit", str(system_exit.code))
         raise
+    except SignalException as error:
+        send_to_supervisor(
+            request.socket, "exit", str(leave_exit_code() or int(exit_code_for_signal(error.sigval.name)))
+        )
+        raise
     finally:
         os.environ.update(saved_env)  # for a later launch in this process
 
@@ -107,7 +116,8 @@ def _prepare(
     ):
         command = replace(command, nodes=(1, 1))
 
-    rendezvous = _with_reachable_endpoint(choice.choose_rendezvous(request, command, job), command)
+    vote = stack.enter_context(contextlib.closing(StoreVote(job, _print_stderr)))
+    rendezvous = _with_reachable_endpoint(choice.choose_rendezvous(request, command, job, vote.wants_cluster), command)
     rendezvous = stack.enter_context(Registration(request, command, job, rendezvous).running())
     is_named = explicit_id(request, command) != ""
     record_launch(command.program_args, is_module=runs_module(command), is_named=is_named, is_first=is_first)
@@ -234,7 +244,7 @@ def dry_run(request: RunRequest, argv: Sequence[str]) -> tuple[str, str]:
 
     command = read_command(request, config, [str(entrypoint), *arguments], args, argv)
     job = choice.effective_job(detect_job(os.environ), command)
-    rendezvous = choice.choose_rendezvous(request, command, job)
+    rendezvous = choice.choose_rendezvous(request, command, job, lambda _hosts, is_able: is_able)
     rendezvous = Registration(request, command, job, rendezvous).predict()
 
     summary = choice.describe_choice(rendezvous, job, config.nproc_per_node)
@@ -251,6 +261,14 @@ def _torchrun_flags(
     rendezvous: RendezvousChoice, args: argparse.Namespace, parser: argparse.ArgumentParser
 ) -> list[str]:
     """Return the torchrun flags for the chosen settings, together with the user's other non-default options."""
+    for key, value in rendezvous.conf.items():
+        if "," in value:
+            raise ConfigError(
+                f"--dry-run: {key} is {format_value(value)}, but torchrun splits its settings at every comma, so no "
+                "torchrun command is equivalent. lmres run itself accepts the value; to get a command, use a path "
+                "without a comma, such as a symbolic link"
+            )
+
     non_default = {name: value for name, value in vars(args).items() if value != parser.get_default(name)}
     options = {
         "nnodes": f"{rendezvous.size.training}:{rendezvous.size.total}",

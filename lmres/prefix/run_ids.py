@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.gemini.files.layout import run_folder
+from lmres.gemini.files.layout import HISTORY_NAME, JOB_LOCK_NAME, run_folder
 from lmres.gemini.files.storage import open_storage
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import referenced_env_variables, value_digests
@@ -123,6 +123,6 @@ def checkpoint_modes(directory: str, run_id: str) -> list[str]:
     for mode, name in (("restart", run_id), ("quorum", f"{run_id}.0")):
         folder = run_folder(directory, name)
         with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read
-            if open_storage(folder).list(folder):
+            if any(entry.name not in (JOB_LOCK_NAME, HISTORY_NAME) for entry in open_storage(folder).list(folder)):
                 modes.append(mode)
     return modes

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import format_value
-from lmres.rendezvous.options import DEFAULT_PORT
+from lmres.store import DEFAULT_TCP_PORT
 
 MAX_HOSTS = 100_000
 SLURM_PORTS = range(20_000, 28_000, 2)
@@ -49,7 +49,7 @@ class Job:
     count: int = 1
     tasks_per_host: int = 1
     hosts: tuple[str, ...] = ()
-    port: int = DEFAULT_PORT
+    port: int = DEFAULT_TCP_PORT
     index: str = ""
     node: str = ""
     allocated: int = 0
@@ -264,7 +264,7 @@ def _with_master(job: Job, env: Mapping[str, str]) -> Job:
         host, _, _ = env.get("AZ_BATCH_MASTER_NODE", "").partition(":")
     if not host:
         return job
-    return replace(job, hosts=(host,), port=_read_int(env, "MASTER_PORT") or DEFAULT_PORT)
+    return replace(job, hosts=(host,), port=_read_int(env, "MASTER_PORT") or DEFAULT_TCP_PORT)
 
 
 def _is_srun_task(env: Mapping[str, str]) -> bool:

@@ -19,7 +19,6 @@ from pathlib import Path
 from lmres.errors import ConfigError
 from lmres.link.environment import BOOTSTRAP_DIR, PTH_VARIABLE, RUN_VARIABLE, bootstrap_env
 from lmres.prefix.hook import advice_for
-from lmres.prefix.ledger import Ledger
 from lmres.prefix.reports import MAX_MESSAGE_BYTES, SOCKET_TIMEOUT_S, RunRequest, peer_pid
 from lmres.rendezvous.workers.proctree import ProcessInfo, read_process, still_alive
 from lmres.rendezvous.workers.threads import read_status
@@ -118,6 +117,8 @@ class Supervisor:
 
     def _close_trainings(self) -> None:
         """Close the command's ledger entries if all have finished, so that its next invocation starts new runs."""
+        from lmres.prefix.ledger import Ledger  # not at the top, where it would delay the job's start
+
         for outcomes in self._outcomes.values():
             if any(outcome != "finished" for outcome in outcomes.values()):
                 return

@@ -80,6 +80,10 @@ class HostLaunch:
         """Return whether the same ``lmres run`` invocation has launched this training run before."""
         return training.command == self.command or training.run_id in self.earlier_run_ids
 
+    def is_in_group_of(self, training: LedgerEntry) -> bool:
+        """Return whether this host belongs to the group that has most recently launched the training run."""
+        return not set(training.group).isdisjoint(self.group)
+
     def changed_inputs(self, training: LedgerEntry) -> list[str]:
         """Return the names of the inputs that differ from the entry's, except those known to vary between hosts."""
         return [name for name in changed_names(training.inputs, self.inputs) if name not in training.per_host]
@@ -94,7 +98,7 @@ def find_training(launch: HostLaunch, trainings: Sequence[LedgerEntry], running:
         running: The run ids that currently have a live agent.
     """
     for training in trainings:
-        if training.run_id in running and set(training.group) & set(launch.group):
+        if training.run_id in running and launch.is_in_group_of(training):
             return training
 
     def dissimilarity(entry: LedgerEntry) -> tuple[bool, int]:

@@ -17,7 +17,6 @@ from lmres.quorum.collectives.device import make_restore_fn
 from lmres.quorum.collectives.reductions import Reduction
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
-from lmres.system.deprecation import deprecate
 
 MAX_SLOTS = 1024
 _IDLE_SAMPLES = 2
@@ -280,6 +279,3 @@ def _find_batch_size() -> int | None:
                 )
             batch_size = caller.batch_size
     return batch_size
-
-
-deprecate(__name__, "MAX_SLOTS", SampleAssigner="DistributedSampler(manager=...)")

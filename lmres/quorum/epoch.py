@@ -15,7 +15,6 @@ from enum import IntEnum
 import msgspec
 
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
-from lmres.system.deprecation import deprecate
 
 UNREACHABLE_TIMEOUT_S = 45.0
 """How long a joining replica waits before it evicts an unreachable member.
@@ -210,6 +209,7 @@ class MemberProgress:
             only the program's variables.
         is_in_loop: Whether the member is a joining replica that has already run its setup alone.
         variables_only: Whether the member is a joining replica that requests only the program's variables.
+        bars_healing: Whether no replica can join the member's live state. All replicas then restart for a joining one.
         compare_interval: The interval of the corruption check. A joining replica adopts its donor's value.
         donor_timeout_ms: The timeout that the member proposes for the donor (see ``donor_timeout_s``).
         finished_units: The number of finished collective units in each of the program's process groups.
@@ -222,6 +222,7 @@ class MemberProgress:
     is_between_syncs: bool = False
     is_in_loop: bool = False
     variables_only: bool = False
+    bars_healing: bool = False
     compare_interval: int = 1
     donor_timeout_ms: int = 0
     finished_units: tuple[int, ...]
@@ -286,6 +287,12 @@ def has_mixed_phases(progress: Sequence[MemberProgress]) -> bool:
     """
     in_loop_flags = {member.is_in_loop for member in progress}
     return len(in_loop_flags) > 1 and all(member.held_state is not HeldState.TRAINED for member in progress)
+
+
+def must_restart_all(progress: Sequence[MemberProgress]) -> bool:
+    """Return whether a replica asks to be healed, but can only join the others at a common snapshot."""
+    asks_to_join = any(member.held_state in (HeldState.NOTHING, HeldState.STORED) for member in progress)
+    return asks_to_join and any(member.bars_healing and member.can_donate for member in progress)
 
 
 def joiner_is_ahead(progress: Sequence[MemberProgress]) -> bool:
@@ -414,6 +421,3 @@ def _plan_result_transfers(finished: Mapping[int, tuple[int, ...]]) -> tuple[Res
             sender = next(i for i, member_counts in finished.items() if member_counts[group] == max_count)
             transfers.append(ResultTransfer(group=group, sender=sender, receivers=behind))
     return tuple(transfers)
-
-
-deprecate(__name__, "Epoch")

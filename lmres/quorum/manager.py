@@ -18,7 +18,6 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 import torch.distributed as dist
-from typing_extensions import deprecated
 
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.device_waits import is_in_backward
@@ -39,7 +38,6 @@ from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
 from lmres.quorum.state_sizes import HealMemory, publish_state_sizes
 from lmres.quorum.versions import VersionSwitch
-from lmres.system.deprecation import deprecate
 from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
@@ -310,12 +308,6 @@ class Manager:
     def assign_with(self, assigner: Assigner) -> None:
         """Register the object that counts each step's samples. Only ``DistributedSampler`` should call this."""
         self.assigner = assigner
-
-    @property
-    @deprecated("Manager.dealer is deprecated; use Manager.assigner instead")
-    def dealer(self) -> Assigner | None:
-        """Deprecated alias of ``assigner``."""
-        return self.assigner
 
     # -- the program's state -------------------------------------------------------------------------------------------
 
@@ -857,6 +849,3 @@ def _resolve_timeout_s(env_name: str, default: timedelta | None) -> float | None
     if default is None:
         return None
     return default.total_seconds()
-
-
-deprecate(__name__, "JOIN_S", "Assigner")

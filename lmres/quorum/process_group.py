@@ -22,7 +22,6 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 from torch.utils._pytree import tree_leaves
-from typing_extensions import deprecated
 
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup
@@ -32,7 +31,6 @@ from lmres.quorum.collectives.program_group import Tensors, reject_unsupported_c
 from lmres.quorum.collectives.works import FutureWork, completed_work
 from lmres.quorum.lighthouse.client import parse_host_port
 from lmres.store.address import join_host_port
-from lmres.system.deprecation import deprecate
 from lmres.system.time_limit import TimeLimit
 
 TIMEOUT = timedelta(seconds=60)
@@ -658,23 +656,6 @@ def unwrapped(pg: ProcessGroup | None) -> ProcessGroupGloo | None:
     return pg if isinstance(pg, ProcessGroupGloo) else None
 
 
-@deprecated("uses_nccl is deprecated; check whether the group is a ProcessGroupNCCL instead")
-def uses_nccl(pg: ProcessGroup | None) -> bool:
-    """Return whether a ``Manager`` with this process group reduces CUDA tensors with NCCL."""
-    if pg is None:
-        return bool(torch.cuda.is_available())
-    return isinstance(unwrapped(pg), ProcessGroupNCCL)
-
-
-@deprecated("own_timeout is deprecated; read ProcessGroupGloo.timeout instead")
-def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
-    """Return the timeout of a process group if it was set explicitly, and None otherwise."""
-    group = unwrapped(pg)
-    if group is None or group.timeout is TIMEOUT:
-        return None
-    return group.timeout
-
-
 class _UnsupportedProcessGroup:
     """A placeholder that can be imported but not instantiated, for programs that select their group by device."""
 
@@ -724,6 +705,3 @@ class ManagedProcessGroup(ProcessGroup):
 reject_unsupported_collectives(
     ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, but the program called {!r}"
 )
-
-
-deprecate(__name__, "TIMEOUT", "BackgroundCollectives", "unwrapped")

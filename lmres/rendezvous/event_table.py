@@ -126,6 +126,10 @@ AGENT_EVENTS = {
     "agent_refused": EventDescription(
         "another agent could not join", {"refused": "its node id", "host": "", "reason": ""}
     ),
+    "training_without_store": EventDescription(
+        "the store is lost, but the group is complete and keeps training; no recovery is possible for now", {}
+    ),
+    "store_rejoined": EventDescription("a new store has answered at the endpoint, and the run continues in it", {}),
     "generation_started": EventDescription(
         "this node's workers started; under a wrapper script, once the training processes are identified",
         dict.fromkeys(("slot", "world_size", "ranks", "pids", "resume_step"), ""),
@@ -239,7 +243,7 @@ _SNAPSHOT_KEY_FIELDS = {"step": "", "origin": "like a plan's `recovery_origin`"}
 STATE_EVENTS = {
     "checkpoint_captured": EventDescription(
         "a worker captured a snapshot; if snapshots are frequent, only some are reported",
-        {"rank": "", "step": "", "bytes": "", "blocking_ms": "", "trust": "always `unverified`"},
+        {"rank": "", "step": "", "bytes": "", "blocking_ms": ""},
     ),
     "checkpoint_verified": EventDescription(
         "a step passed the cross-rank check for silent data corruption",

@@ -16,7 +16,7 @@ from torch.distributed.elastic.agent.server import ElasticAgent
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousInfo
 
-from lmres.errors import ExitCode, InternalError
+from lmres.errors import ExitCode, InternalError, exit_code_for_signal
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.context import Extensions
@@ -29,6 +29,8 @@ from lmres.system.container import leave_exit_code
 from lmres.system.internal_errors import as_internal_error
 
 log = logging.getLogger("lmres")
+
+_LEAVE_CODES = (ExitCode.TRAINING_FAILED, ExitCode.STOPPED, ExitCode.PREEMPTED)
 
 
 class LmresHandler(RendezvousHandler):  # type: ignore[misc]
@@ -45,8 +47,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     does not expose the handler to its caller.
     """
     _is_started = False
-    _leave_code = int(ExitCode.TRAINING_FAILED)
-    """The exit code to use instead of 1 if another agent can continue the run."""
+    _leave_code: int | None = None
+    """The user's replacement for ``_LEAVE_CODES``, which applies if another agent can continue the run."""
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self._options = options
@@ -98,6 +100,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             return 0
         with self._exit_on_error():
             torch_agent.install_signal_handlers(self._node.leave_on_signal)
+            self._node.record_worker_log_dir(torch_agent.worker_log_dir(self._agent))
             verdict = self._node.next_action()
         if isinstance(verdict, AgentExit):
             self._exit(verdict)
@@ -128,7 +131,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def _start(self) -> None:
         self._agent = torch_agent.find_calling_agent()
         self._is_started = True
-        torch_agent.hide_launcher_traceback()
+        torch_agent.hide_launcher_traceback(self._exit_on_signal)
 
         if torch_agent.restarts_left(self._agent) == 0:
             log.warning(
@@ -145,7 +148,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         try:
             self._node.start(torch_agent.read_worker_spec(self._agent))
         except SignalException as error:  # the agent is still waiting for the store, so there are no workers to stop
-            self._exit_with_code(self._leave_code, f"{error.sigval.name} received")
+            self._exit_on_signal(error.sigval.name)
+
+    def _exit_on_signal(self, name: str) -> NoReturn:
+        self._exit_with_code(self._leave_code or int(exit_code_for_signal(name)), f"{name} received")
 
     def _on_lines_dropped(self, stream: str, lines: int) -> None:
         self._node.events.emit("output_dropped", self._node.generation, stream=stream, lines=lines)
@@ -154,8 +160,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         """Exit the agent, reporting the root cause of a training failure in torch's ``ChildFailedError`` format."""
         # Whether another agent can continue the run, in this job or in the next.
         can_continue = not agent_exit.run_over or agent_exit.by_signal
-        has_custom_code = self._leave_code != ExitCode.TRAINING_FAILED
-        if agent_exit.exit_code == ExitCode.TRAINING_FAILED and has_custom_code and can_continue:
+        if self._leave_code is not None and agent_exit.exit_code in _LEAVE_CODES and can_continue:
             self._exit_with_code(self._leave_code, agent_exit.reason)
 
         if agent_exit.cause is not None and agent_exit.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):

@@ -100,8 +100,8 @@ RDZV_CONF_KEYS: Final = {
 ENV_VARIABLES: Final = {
     "LMRES_ATTACH": "under a wrapper script: `1` if this process trains, `0` if not; does not apply to child processes",
     "LMRES_ALONE": "`1`: do not set `RANK` and related variables for a run's only worker, as with `lmres run --alone`",
-    "LMRES_LEAVE_CODE": "exit code (1 to 255) to use instead of 1 when an agent exits but another agent can continue"
-    " the run: after a signal, or when only this agent's restarts are used up",
+    "LMRES_LEAVE_CODE": "exit code (1 to 255) to use instead of 1, 77 or 143 when an agent exits but another agent"
+    " can continue the run: after a signal, or when only this agent's restarts are used up",
     "LMRES_SET_ASIDE_IN": "where `lmres-set-aside/` is created (default: the agent's working directory)",
     "LMRES_STORE_ENDS_WITH_AGENT": "`1` if the store process cannot outlive its agent, as in a systemd unit or a pod"
     " with `shareProcessNamespace`; `0` if it can. Detected automatically by default",
@@ -315,18 +315,19 @@ def is_valid_node_id(text: str) -> bool:
     return _NODE_ID.fullmatch(text) is not None and text not in {".", ".."}
 
 
-def encode_run_id(run_id: str) -> str:
+def encode_run_id(run_id: str, option: str | None = None) -> str:
     """Percent-encode a run id for use as one segment of a key. A long id is truncated and suffixed with a digest.
 
     Different run ids give different results. The result never contains ``/`` and is never ``.`` or ``..``.
 
     Raises:
-        ConfigError: If the run id is empty, too long or not printable.
+        ConfigError: If the run id is empty, too long or not printable. The message names ``option``, or else the option
+            of the command that has started this process.
     """
     if not 0 < len(run_id) <= MAX_RUN_ID_CHARS or not run_id.isprintable():
         raise ConfigError(
-            f"{option_names().run_id}: found {format_value(run_id)}; allowed: 1 to {MAX_RUN_ID_CHARS} printable "
-            "characters"
+            f"{option or option_names().run_id}: found {format_value(run_id)}; "
+            f"allowed: 1 to {MAX_RUN_ID_CHARS} printable characters"
         )
     # quote() keeps "~". Here it marks a shortened key, so that no run id can equal the shortened key of another.
     key = quote(run_id, safe="").replace("~", "%7E")

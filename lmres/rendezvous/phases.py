@@ -44,7 +44,7 @@ START_PART_ADVICE = {
     ),
     "data": "cache the dataset index in a file, and implement state_dict() and load_state_dict() on streaming datasets",
     "compilation": (
-        "if the run has no secret, set secret_file, so that standbys receive the compiler caches; compile the"
+        "if the run is not private, set secret_file, so that standbys receive the compiler caches; compile the"
         " repeated block instead of the whole model, since every start traces it again"
     ),
     "restore": "keep large data out of the training loop's variables; restoring from another host or from a checkpoint"
@@ -133,7 +133,7 @@ class RecoveryTimestamps:
 
     def phase_durations(self) -> dict[str, float | None]:
         """Return the seconds of each phase, in the order of ``PHASES``."""
-        stopped_ms = self.stopped_ms if self.stopped_ms is not None else self.planned_ms
+        stopped_ms = max(self.planned_ms, self.stopped_ms or 0)  # a readmitted node has stopped its workers long ago
         setup_done_ms = self.started_ms
         if setup_done_ms:
             setup_done_ms = max(setup_done_ms, self.setup_done_ms or 0)

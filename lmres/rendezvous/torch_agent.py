@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 import torch.distributed as dist
 from torch.distributed.elastic.agent.server import WorkerState
@@ -101,6 +101,12 @@ def read_worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
     )
 
 
+def worker_log_dir(agent: ElasticAgent | None) -> str | None:
+    """Return the directory for the workers' log files. torch creates it when it first starts workers."""
+    log_dir = getattr(getattr(agent, "_logs_specs", None), "_run_log_dir", None)
+    return None if log_dir is None else str(Path(os.path.realpath("/proc/self/cwd"), log_dir))
+
+
 def program_name(agent: ElasticAgent | None) -> str:
     get_name = getattr(_torch_worker_spec(agent), "get_entrypoint_name", lambda: "training")
     return str(get_name())
@@ -122,8 +128,7 @@ def preserve_worker_logs(agent: ElasticAgent | None, generation: int) -> None:
 
     torch would otherwise clear that directory on a restart that does not count against ``--max-restarts``.
     """
-    logs_specs = getattr(agent, "_logs_specs", None)
-    log_dir = getattr(logs_specs, "_run_log_dir", None)
+    log_dir = worker_log_dir(agent)
     if agent is None or log_dir is None or generation == 0:
         return
 
@@ -188,15 +193,20 @@ def make_child_failed_error(name: str, cause: Cause, directory: Path) -> ChildFa
     return error
 
 
-def hide_launcher_traceback() -> None:
-    """Print an uncaught ``ChildFailedError`` without its traceback, which shows only torchrun's own frames.
+def hide_launcher_traceback(exit_on_signal: Callable[[str], NoReturn]) -> None:
+    """Report torch's uncaught errors without their tracebacks, which show only torchrun's own frames.
 
-    The error must still be raised: callers of ``elastic_launch`` catch it, and torch copies it to the error file.
+    The errors must still be raised: callers of ``elastic_launch`` catch them, and torch copies them to the error file.
+
+    Args:
+        exit_on_signal: Called with the signal of a ``SignalException``. Python would otherwise exit with code 1.
     """
     previous_hook = sys.excepthook
 
     def print_exception(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
-        if isinstance(error, ChildFailedError):
+        if isinstance(error, SignalException):
+            exit_on_signal(error.sigval.name)
+        elif isinstance(error, ChildFailedError):
             previous_hook(kind, error.with_traceback(None), None)
         else:
             previous_hook(kind, error, frames)

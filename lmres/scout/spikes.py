@@ -106,9 +106,7 @@ class SpikeDetector:
             rate: The step's learning rate.
         """
         if self.rate < min(rate, self.top_rate) and rate < OUTLIER_FACTOR * self.top_rate:
-            self.calm = []
-            self.episode = []
-            self.far = 0.0
+            self.reset_level()
         self.rate = rate
 
         is_outlier_update = self.top_update > 0 and update > OUTLIER_FACTOR * self.top_update
@@ -131,6 +129,12 @@ class SpikeDetector:
         if is_spike or len(self.episode) >= MAX_EPISODE_STEPS:
             self._end_episode(update, has_recovered=False)
         return anomaly
+
+    def reset_level(self) -> None:
+        """Estimate the level anew, because a known cause has changed it."""
+        self.calm = []
+        self.episode = []
+        self.far = 0.0
 
     def spike_before_nan(self, step: int) -> LossAnomaly | None:
         """Return the ongoing loss spike that led up to a NaN at ``step``, or None if the loss was not elevated."""

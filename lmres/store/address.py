@@ -59,6 +59,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
         secret_file: The path of the run's secret. If set, only processes that know the secret can join the run.
         finds_secret: Whether the user has set no ``secret_file``, so that lmres must choose or find the secret.
         secret_dirs: Where to look for the secret besides the private directories of this process.
+        follows_new_store: Whether agents carry the run over to a new store at the endpoint, so that clients follow.
     """
 
     type: str = "tcp"
@@ -69,6 +70,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
     secret_file: str | None = None
     finds_secret: bool = False
     secret_dirs: tuple[str, ...] = ()
+    follows_new_store: bool = False
 
     @property
     def rdzv_conf(self) -> dict[str, str]:

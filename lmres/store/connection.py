@@ -39,11 +39,12 @@ class ConnectRequest:
         state_dir: The directory for the files of a store that is started here.
         secrets: The secret files to use.
         secret: The content of ``secrets.own``.
-        signed_key: The key of a record that every run has. Its signature shows which secret the run uses.
+        sealed_key: The key of a record that every run has. Only the run's secret opens it.
         hosting_options: The values of the store type's options that are marked ``is_for_hosting``, by key.
         is_host: Whether this process may start the store, or None to decide by the endpoint.
         local_addr: The address that the user has chosen for this host, if any.
         launch_group: The launch group, if ``lmres run`` has chosen the endpoint.
+        listed_hosts: The only hosts that may be admitted without a proof. If it is empty, any host may be.
         max_nodes: The largest number of nodes.
         timeout_s: How long to wait for the store to start.
         join_timeout_s: How long the run waits for a node.
@@ -57,11 +58,12 @@ class ConnectRequest:
     state_dir: Path
     secrets: SecretChoice
     secret: Secret | None
-    signed_key: str
+    sealed_key: str
     hosting_options: Mapping[str, str]
     is_host: bool | None
     local_addr: str | None
     launch_group: str | None
+    listed_hosts: tuple[str, ...]
     max_nodes: int
     timeout_s: float
     join_timeout_s: float
@@ -123,11 +125,19 @@ class StoreConnection:
 
     def is_private(self) -> bool:
         """Return whether only the user's processes can have written what this agent has read from the store so far."""
-        return self.secret is not None and self.access.opened_for is None
+        return self.secret is not None and self.access.is_private
+
+
+class ProbedService(Protocol):
+    """The part of a ``StoreClient`` that ``wait_for_store`` uses."""
+
+    def connect_probe(self, *, timeout_ms: int) -> None: ...
+
+    def close(self) -> None: ...
 
 
 def wait_for_store(
-    store: StoreClient,
+    store: ProbedService,
     request: ConnectRequest,
     timeout_s: float,
     *,

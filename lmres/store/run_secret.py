@@ -19,9 +19,10 @@ def describe_mismatch(reason: str = "") -> str:
     if reason:
         found += f": {reason}"
     return (
-        f"{found}. If the run is yours, {option_names().add_conf('secret_file=FILE')}, with the file that the run's "
-        "log names. Agents of different users or containers need one common file (see lmres secret), or "
-        "secret_file=none to run without a secret. If the run is someone else's, choose another port"
+        f"{found}. If the run is yours, run commands as its user on one of its hosts, or copy the file that the run's "
+        f"log names, and {option_names().add_conf('secret_file=FILE')}. Agents of different users or containers need "
+        "one common file (see lmres secret), or secret_file=none to run without a secret. If the run is someone "
+        "else's, choose another port"
     )
 
 
@@ -60,7 +61,7 @@ class FoundSecret:
 
     Attributes:
         secret: What its store and vaults demand, or None.
-        is_private: Whether it keeps other hosts out.
+        is_private: Whether no host has got it without a proof.
     """
 
     secret: Secret | None

@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 import psutil
-import tenacity
 
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.system.advice import option_names
@@ -130,6 +129,8 @@ def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
     if parse_address(host) is not None:
         return (host.strip("[]"),)
 
+    import tenacity  # not at the top, because most commands resolve no name
+
     def log_once(state: tenacity.RetryCallState) -> None:
         if state.attempt_number == WARN_AFTER_ATTEMPTS:
             log.warning(
@@ -191,6 +192,11 @@ def current_addresses(host: str) -> tuple[str, ...]:
         return system_lookup(host)
     except (OSError, UnicodeError):
         return ()
+
+
+def is_local_host(host: str) -> bool:
+    """Return whether a name or address currently belongs to this host."""
+    return is_local_endpoint(current_addresses(host), override=None)
 
 
 def gloo_interface(address: str) -> str | None:

@@ -30,11 +30,6 @@ class Secret:
         message = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
         return hmac.digest(self.key, message, "sha256")
 
-    def mask(self, data: bytes, nonce: bytes) -> bytes:
-        """Encrypt or decrypt a short value. A nonce must never be used for two different values."""
-        blocks = (self.digest(b"mask", nonce, b"%d" % start) for start in range(0, len(data), 32))
-        return bytes(byte ^ pad for byte, pad in zip(data, b"".join(blocks), strict=False))
-
 
 def random_secret() -> Secret:
     return Secret(secrets.token_hex(32).encode())

@@ -33,3 +33,14 @@ def gc_paused() -> Iterator[None]:
     finally:
         gc.enable()
         _pauses.pop()
+
+
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Pause the collector while this block imports modules, and exempt all present objects from later collections.
+
+    Modules live as long as the process, so scanning them is in vain. Only use this in lmres's own processes.
+    """
+    with gc_paused():
+        yield
+        gc.freeze()

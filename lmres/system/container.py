@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from lmres.errors import ConfigError, ExitCode
+from lmres.errors import ConfigError
 
 STORE_VARIABLE = "LMRES_STORE_ENDS_WITH_AGENT"
 LEAVE_VARIABLE = "LMRES_LEAVE_CODE"
@@ -67,12 +67,14 @@ def store_ends_with_agent(environ: Mapping[str, str] = os.environ) -> bool:
     return is_main_process(psutil.Process())
 
 
-def leave_exit_code(environ: Mapping[str, str] = os.environ) -> int:
-    """Return the exit code for an agent that leaves a run which another agent can continue.
+def leave_exit_code(environ: Mapping[str, str] = os.environ) -> int | None:
+    """Return the user's exit code for an agent that leaves a run which another agent can continue, or None.
 
-    ``LMRES_LEAVE_CODE`` overrides the default. Raises ConfigError if its value is invalid.
+    Raises ConfigError if the value of ``LMRES_LEAVE_CODE`` is invalid.
     """
-    value = environ.get(LEAVE_VARIABLE) or str(int(ExitCode.TRAINING_FAILED))
+    value = environ.get(LEAVE_VARIABLE)
+    if not value:
+        return None
     is_short_number = value.isascii() and value.isdecimal() and len(value) <= 3
     if not (is_short_number and 1 <= int(value) <= 255):
         raise ConfigError(f"{LEAVE_VARIABLE}: found {value!r}, expected an exit code from 1 to 255, such as 143")

@@ -47,6 +47,7 @@ def start_detached(
     log_path: Path,
     oom_score: int,
     inherit_sys_path: bool = False,
+    other_fds: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
     """Start a Python daemon that calls ``main(arguments)`` in the given module.
 
@@ -58,6 +59,7 @@ def start_detached(
         log_path: The file to which the daemon's stdout and stderr are appended.
         oom_score: The daemon's ``oom_score_adj``, one of the constants in ``lmres.system.oom_score``.
         inherit_sys_path: Whether to pass on ``sys.path``, for a daemon whose imports are not all known in advance.
+        other_fds: Further file descriptors that the daemon inherits.
 
     Raises:
         OSError: If the log cannot be opened or the process cannot be started.
@@ -81,7 +83,7 @@ def start_detached(
             stderr=log_file,
             cwd="/",
             env=os.environ | absolute_paths,
-            pass_fds=(listener.fileno(),),
+            pass_fds=(listener.fileno(), *other_fds),
             start_new_session=True,
         )
     set_oom_score(process.pid, oom_score)

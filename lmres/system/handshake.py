@@ -16,8 +16,8 @@ Rules:
 2. An end without a secret sends an all-zero nonce. Either both ends must have a secret, or neither.
 3. The server replies before it rejects a different version or secret, so that both ends can report the reason. It
    answers a wrong proof with zeros, and does not answer an unrelated protocol at all.
-4. A proof is an HMAC-SHA256 (RFC 2104) of both nonces and the preamble, so it cannot be replayed. Traffic after the
-   handshake is neither signed nor encrypted.
+4. A proof is an HMAC-SHA256 (RFC 2104) of both nonces and the preamble, so it cannot be replayed. Both ends
+   also derive a session key from the nonces, with which the store encrypts its traffic.
 5. A server may accept several secrets. The client proves first, so the server answers with the one that fits.
 """
 
@@ -57,7 +57,7 @@ class WireProtocol:
         return self.magic + b"%03d\r\n\r\n" % self.version
 
 
-STORE = WireProtocol("store", 3)
+STORE = WireProtocol("store", 4)
 PEERS = WireProtocol("peers", 2)
 VAULT = WireProtocol("vault", 3)
 PARTS = WireProtocol("parts", 2)
@@ -65,7 +65,7 @@ HEALING = WireProtocol("healing", 1)
 
 
 class ForeignService(NotTrusted):
-    """The peer did not send this protocol's preamble, so it is another service or predates the preamble."""
+    """The peer did not send this protocol's preamble, so it is another service."""
 
 
 class SecretMismatch(NotTrusted):
@@ -106,6 +106,10 @@ class Handshake:
     @property
     def is_done(self) -> bool:
         return not self.missing_bytes
+
+    def session_key(self) -> Secret | None:
+        """After the handshake, return a key that only the two ends of this connection have, if they have a secret."""
+        return None if self.secret is None else Secret(self._proof(self.secret, b"session"))
 
     def take_output(self) -> bytes:
         """Return the bytes that must be sent to the peer, and clear the output buffer."""
@@ -211,8 +215,8 @@ def perform_handshake(
     *,
     is_server: bool = False,
     timeout_s: float = TIMEOUT_S,
-) -> None:
-    """Perform the handshake on a blocking socket.
+) -> Secret | None:
+    """Perform the handshake on a blocking socket, and return its ``session_key``.
 
     Args:
         sock: The connected socket. Its timeout is restored on success.
@@ -248,3 +252,4 @@ def perform_handshake(
             sock.sendall(handshake.take_output())
         raise
     sock.settimeout(previous_timeout)
+    return handshake.session_key()

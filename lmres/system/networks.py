@@ -3,12 +3,24 @@
 As with ``NCCL_SOCKET_IFNAME``, the same setting can then be used on all hosts.
 """
 
+import fcntl
 import ipaddress
+import os
 import socket
+import struct
+from pathlib import Path
 
 import psutil
 
-from lmres.system.addresses import IpAddress, find_route
+from lmres.system.addresses import IpAddress, current_addresses, find_route
+from lmres.system.nccl_selector import is_selected
+
+_PRIVATE_NETWORKS = tuple(
+    map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
+_SIOCGIFFLAGS = 0x8913
+_IFF_RUNNING = 0x40
+_IFREQ_FLAGS = struct.Struct("16sH22x")
 
 
 def address_in_network(network: str) -> str | None:
@@ -33,14 +45,31 @@ def address_in_network(network: str) -> str | None:
 
 
 def other_addresses(address: str) -> tuple[str, ...]:
-    """Return this host's further addresses of the same family that other hosts might reach, fastest interface first."""
+    """Return this host's further addresses of the same family that may carry snapshots, fastest interface first.
+
+    Snapshots are not encrypted. So an address must be private, or on an interface that the job's collectives use.
+    """
     version = 6 if ":" in address else 4
-    speeds = {name: state.speed for name, state in psutil.net_if_stats().items()}
-    usable = sorted(_usable_addresses(), key=lambda entry: -speeds.get(entry[0], 0))
+    usable = sorted(_usable_addresses(), key=lambda entry: -_speed_mbps(entry[0]))
     others = (
-        other for _, other in usable if other.version == version and not (other.is_loopback or other.is_link_local)
+        other
+        for name, other in usable
+        if other.version == version
+        and not (other.is_loopback or other.is_link_local)
+        and (any(other in network for network in _PRIVATE_NETWORKS) or _carries_collectives(name, other))
     )
     return tuple(text for text in dict.fromkeys(map(str, others)) if text != address)
+
+
+def _carries_collectives(interface: str, address: IpAddress) -> bool:
+    """Return whether the job has selected an interface for NCCL or gloo, or one of them would by default."""
+    nccl_selector = os.environ.get("NCCL_SOCKET_IFNAME", "")
+    gloo_names = os.environ.get("GLOO_SOCKET_IFNAME", "")
+    if not nccl_selector and not gloo_names:
+        return interface.startswith("ib") or str(address) in current_addresses(socket.gethostname())[:1]
+    # A selector that only excludes, such as ``^docker``, does not say which of the other interfaces NCCL takes.
+    is_named = nccl_selector[:1] not in ("", "^") and is_selected(nccl_selector, interface)
+    return is_named or interface in gloo_names.split(",")
 
 
 def source_address(address: str) -> str | None:
@@ -78,16 +107,38 @@ def _matches_name(name: str, entry: str) -> bool:
     return entry == f"={name}" or name.startswith(entry)
 
 
+def _is_running(interface: str) -> bool:
+    """Return whether an interface is up and has a carrier. One whose driver does not answer counts as down.
+
+    ``psutil.net_if_stats`` would raise for all interfaces if one of them fails.
+    """
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            reply = fcntl.ioctl(sock, _SIOCGIFFLAGS, _IFREQ_FLAGS.pack(os.fsencode(interface), 0))
+    except OSError:
+        return False
+    _, flags = _IFREQ_FLAGS.unpack(reply)
+    return bool(flags & _IFF_RUNNING)
+
+
+def _speed_mbps(interface: str) -> int:
+    """Return the speed of an interface's link, or 0 if it is unknown."""
+    device, _, _ = interface.partition(":")  # eth0:1 is an alias of eth0
+    try:
+        return max(0, int(Path("/sys/class/net", device, "speed").read_bytes()))
+    except (OSError, ValueError):
+        return 0
+
+
 def _usable_addresses() -> list[tuple[str, IpAddress]]:
     """Return ``(interface, address)`` pairs for the interfaces that are up.
 
     Link-local IPv6 addresses are skipped, because they would need the peer's scope id.
     """
-    down = {name for name, state in psutil.net_if_stats().items() if not state.isup}
     entries_by_name = psutil.net_if_addrs()
 
     usable: list[tuple[str, IpAddress]] = []
-    for name in sorted(entries_by_name.keys() - down):
+    for name in sorted(filter(_is_running, entries_by_name)):
         addresses = []
         for entry in entries_by_name[name]:
             if entry.family not in (socket.AF_INET, socket.AF_INET6):

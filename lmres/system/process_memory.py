@@ -42,6 +42,11 @@ def host_mapped_bytes() -> int:
     return sum(_read_sizes("/proc/meminfo", b"AnonPages", b"Mapped"))
 
 
+def host_shared_bytes() -> int:
+    """Return the host's shared memory plus its mappings. Both have to shrink before a ``memfd`` is gone."""
+    return sum(_read_sizes("/proc/meminfo", b"Shmem", b"Mapped"))
+
+
 def resident_bytes(pid: int) -> int:
     """Return a process's resident memory. It is 0 as soon as the kernel begins to release that of an exiting one."""
     (resident,) = _read_sizes(f"/proc/{pid}/status", b"VmRSS")

@@ -138,6 +138,11 @@ def keep_run_secret(secret: Secret, *, is_for_any_home: bool = False) -> str:
     raise _no_place_error(directories)
 
 
+def is_run_secret_copy(file: str) -> bool:
+    """Return whether a file is from ``keep_run_secret``, so that someone else may know or have chosen its secret."""
+    return Path(file).name.startswith(_COPY_PREFIX)
+
+
 def _copies_in(directory: Path) -> list[Path]:
     """Return the copies of run secrets, newest first."""
 

@@ -46,12 +46,13 @@ FEATURES = {
     "store": Feature(
         "the tcp store, etcd, and the loss of the store",
         """*/store/* */store_host properties/store_engine */rendezvous/etcd_members */rendezvous/file_store
-        */cli/doctor_etcd""",
+        */cli/doctor_etcd sim/lost_store""",
     ),
     "security": Feature(
         "secrets, authentication and untrusted data",
         """*/store/secret */system/handshake */adapters/untrusted_graph */quorum/unpickling */gemini/channel
-        */rendezvous/state_dir */system/user_secret */adapters/withheld sim/access""",
+        */rendezvous/state_dir */system/user_secret */adapters/withheld sim/access
+        */system/credentials */system/networks */gemini/file_modes */rendezvous/run_lock""",
     ),
     "snapshots": Feature(
         "capturing the state, the vault, and copies on other hosts",
@@ -125,7 +126,7 @@ FEATURES = {
     ),
     "code": Feature(
         "pinned code and lmres update",
-        "*/*update */updates */replica_updates */update_arguments */code_* */link/version_history",
+        "*/*update */updates */replica_updates */update_arguments */code_* */link/version_history */bulk_reads",
     ),
     "quorum": Feature(
         "quorum mode, the lighthouse and torchft's API",
@@ -139,12 +140,13 @@ FEATURES = {
     ),
     "gpu": Feature(
         "CUDA and NCCL, on the simulated GPU",
-        "device/* e2e/*/device_* */adapters/cuda_graphs */*device_errors */rendezvous/gpu_workers */cli/doctor_gpu",
+        """device/* e2e/*/device_* */adapters/cuda_graphs */*device_errors */rendezvous/gpu_workers */cli/doctor_gpu
+        */adapters/device_meter""",
     ),
     "monitoring": Feature(
         "status, incidents, the log, events, metrics, the dashboard and the webhook",
         """*/observer/* */cli/run_commands */cli/top_and_dashboard */rendezvous/*output */rendezvous/log_lines
-        */rendezvous/event_log */rendezvous/recoveries */system/worker_output */project/released_json""",
+        */cli/report */rendezvous/event_log */rendezvous/recoveries */system/worker_output */project/released_json""",
     ),
     "tools": Feature(
         "lmres doctor, drill, bench and simulate",

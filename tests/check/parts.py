@@ -50,6 +50,7 @@ NEEDS = {
     "contract/quorum/test_links.py": "namespaces",
     "corpus/test_all.py::test_a_trainer_is_as_good_as_expected": "trainers",
     "corpus/test_device.py::test_a_quick_row": "contracts",
+    "generated/quorum/test_seeds.py": "stories",
     "generated/test_seeds.py": "stories",
     "e2e/frameworks/test_every_mode.py": "modes",
     "e2e/frameworks/test_recipes.py": "modes",

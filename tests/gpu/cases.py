@@ -47,7 +47,7 @@ def main() -> int:
     if not given.simulated:
         os.environ["REAL_GPUS"] = str(gpus)
     quiet = ["-p", "no:terminal", "-p", "no:cacheprovider", "-o", "addopts=", "--capture=no"]
-    files = sorted(map(str, E2E.glob("*/test_device_*.py")))
+    files = sorted(str(path) for path in E2E.glob("*/test_*.py") if "mark.gpus" in path.read_text())
     return pytest.main([*quiet, f"--basetemp={given.folder / 'cases'}", "-m", "gpus", *files], [Cases(gpus)])
 
 

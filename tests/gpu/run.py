@@ -32,6 +32,9 @@ SIMULATED_GB = (0.004,)
 LAST_LINES = 40
 CLEANUP_S = 15.0
 NEEDED = {
+    "cryptography": "cryptography",
+    "cffi": "cffi",
+    "pycparser": "pycparser",
     "msgspec": "msgspec",
     "psutil": "psutil",
     "yaml": "PyYAML",

@@ -21,6 +21,7 @@ def simulate_gpus(folder: Path, planted: str = "") -> None:
     """Make the trials of this process use the simulated device. ``folder`` gets the copies of the scripts."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(DEVICE_PACKAGES), os.environ.get("PYTHONPATH")]))
     trial.PROBE = _copy_with_prelude(trial.PROBE, folder, f"torch._C._cuda_getDeviceCount = lambda: {RANKS}")
+    trial.ASSUMPTIONS_SCRIPT = _copy_with_prelude(trial.ASSUMPTIONS_SCRIPT, folder, "")
     trial.PROGRAM = _copy_with_prelude(trial.PROGRAM, folder, planted)
 
 

@@ -43,7 +43,7 @@ def run_trial(trial: GpuTrial) -> None:
         nodes.append(node)
         check_fork_server(node)
 
-    results = gpu.check_strategy(trial, before_kill)
+    results = gpu.compare_with_baseline(trial, trial.run_baseline(), before_kill)
     for name, result in results.items():
         row(name, f"{result.status}: {result.found.splitlines()[0]}")
     failures = [result.found for result in results.values() if result.status == "fail"]

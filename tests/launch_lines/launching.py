@@ -22,6 +22,7 @@ from torch.distributed.launcher import api
 from lmres.prefix import roll_call
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.rewrite import rewrite_launch
+from lmres.prefix.store_vote import StoreVote
 from lmres.rendezvous.torch_agent import explicit_node_rank, host_index
 from tests.launch_lines.table import Task
 
@@ -63,6 +64,7 @@ def isolated(folder: Path) -> Iterator[None]:
         patches.setattr(socket, "create_server", server)
         patches.setattr(socket, "create_connection", MagicMock())
         patches.setattr(roll_call, "address_seen_by_peers", lambda port, timeout_s: None)
+        patches.setattr(StoreVote, "wants_cluster", lambda self, hosts, is_able: is_able)
         patches.setattr(torchrun, "determine_local_world_size", _worker_count)
         patches.setattr(torchrun.logger, "disabled", True)
         patches.setattr(torch.multiprocessing, "_set_thread_name", lambda name: None, raising=False)

@@ -18,7 +18,7 @@ from lmres.policy.schema import (
     policy_to_dict,
     policy_to_yaml,
 )
-from lmres.policy.strict_yaml import Section
+from lmres.policy.section import Section
 from lmres.policy.values import is_null_text
 from lmres.rendezvous.options import RDZV_CONF_KEYS, encode_run_id, parse_endpoint
 from tests.unit.rendezvous.options_kit import options

@@ -15,9 +15,9 @@ from lmres.rendezvous.agent import access
 from lmres.rendezvous.agent.connect import StoreConnection
 from lmres.rendezvous.protocol.records import ElasticRange
 from lmres.store.api import Txn, TxnResult
-from lmres.store.backends.tcp import REFUSAL_TIMEOUTS_S
 from lmres.store.tcp.admission import Admission, Refusal
 from lmres.store.tcp.client import StoreAccess
+from lmres.store.tcp.joining import REFUSAL_TIMEOUTS_S
 from lmres.system.auth import Secret
 from tests.sim.oracle import Violation
 from tests.sim.process import Process
@@ -48,7 +48,7 @@ class AccessWorld(World):
     def __init__(self, seed: int, *, trace: bool = False) -> None:
         chance = random.Random(f"access {seed}")
         super().__init__(seed, scenario=_scenario_of(chance), trace=trace)
-        self.cluster.on = False  # etcd hands out no secret
+        self.cluster.on = False  # one store process
         self.chance = chance
         self.sharing = chance.choice((0.0, 0.6, 1.0))
         self.admission = Admission(["n0"])
@@ -60,6 +60,8 @@ class AccessWorld(World):
         self.warnings = 0
         self.has_second_sharing_host = False
         self._lacked_at_ms = 0
+        self._vacant_at_ms = 0
+        self._disconnected: set[Process] = set()
         self._silent_ms = 0
 
     def launch(self, node_id: str, host_name: str | None = None) -> None:
@@ -91,17 +93,19 @@ class AccessWorld(World):
         self.applicants.remove(applicant)
         self.knows_secret[node_id] = True
         self.admission.on_agent_connect([address])
-        known = StoreAccess(run_secret=SECRET, opened_for=self.admission.opened_for)
+        known = StoreAccess(run_secret=SECRET, first_guest=self.admission.first_guest)
         connection = StoreConnection(mock.Mock(), address, node_id, secret=SECRET, access=known)
         monitor = access.AccessMonitor(connection, is_automatic=True)
         self.connections[super().launch(node_id)] = (address, connection, monitor)
 
     def _ask(self, address: str) -> Refusal | None:
-        was_private = self.admission.opened_for is None
-        refusal = self.admission.decide(address, is_agent=True)
+        was_private = self.admission.first_guest is None
+        refusal = self.admission.decide(address)
+        if refusal is None and self.now_ms - self._vacant_at_ms > NOTICE_MS:
+            raise Violation(f"full_runs_admit_nobody: {address} was admitted")
         is_spare = self.now_ms - self._lacked_at_ms > NOTICE_MS and self.has_second_sharing_host
         if refusal is None and was_private and is_spare:
-            raise Violation(f"private_unless_needed: the run was opened for {address}, which it does not need")
+            raise Violation(f"private_unless_needed: the run has admitted {address}, which it does not need")
         return refusal
 
     def _lacks_hosts(self) -> bool:
@@ -114,7 +118,7 @@ class AccessWorld(World):
             self.admission.demand = known.demand
 
         def answered(result: TxnResult) -> None:
-            known.opened_for = self.admission.opened_for
+            known.first_guest = self.admission.first_guest
             answer(result)
 
         super().request(txn, who, answered, fail)
@@ -126,6 +130,7 @@ class AccessWorld(World):
             return
         process = self.chance.choice(victims)
         address = self.connections[process][0]
+        self._disconnected.add(process)
         process.kill()
         noticed_ms = self.chance.choice((0, KEEPALIVE_MS))
         self.after(noticed_ms, lambda: self.admission.on_agent_disconnect([address]))
@@ -141,14 +146,19 @@ class AccessWorld(World):
         """Run the agents' monitors, let other users ask for the secret, and check the invariants."""
         if self.oracle.finished:
             return
+        self.admission.advance_time(TICK_MS)
+        for process, (address, *_) in self.connections.items():
+            if process not in self._disconnected and process not in self.living():  # it has exited by itself
+                self._disconnected.add(process)
+                self.admission.on_agent_disconnect([address])
         for process in self.living():
             address, _, monitor = self.connections[process]
             monitor.on_cycle(process.agent, process.clock_ms)
-            if self.admission.decide(address, is_agent=True) is None:
+            if self.admission.decide(address) is None:
                 raise Violation(f"other_users_stay_out: a user of {address} has got the secret")
-        if self.admission.opened_for is None and self.admission.decide("login", is_agent=False) is None:
-            raise Violation("private_unless_needed: a command has got the secret of a private run")
 
+        if len(self.living()) < self.scenario.max_nodes:
+            self._vacant_at_ms = self.now_ms
         if self._lacks_hosts():
             self._lacked_at_ms = self.now_ms
         for applicant in self.applicants:
@@ -157,10 +167,10 @@ class AccessWorld(World):
             if applicant.needed_ms > NOTICE_MS + (KEEPALIVE_MS if has_old_address else 0):
                 raise Violation(f"needed_hosts_join: {applicant.node_id} waits since {applicant.started_ms} ms")
 
-        is_silent = self.admission.opened_for is not None and not self.warnings and self.oracle.newest_plan()
+        is_silent = self.admission.first_guest is not None and not self.warnings and self.oracle.newest_plan()
         self._silent_ms = self._silent_ms + TICK_MS if is_silent else 0
         if self._silent_ms > NOTICE_MS:
-            raise Violation("never_weaker_in_silence: the run is open, and no agent has said so")
+            raise Violation("never_weaker_in_silence: the run is not private, and no agent has said so")
         self.after(TICK_MS, self.tick)
 
     def count_warning(self, *_: object) -> None:

@@ -562,7 +562,7 @@ class Process:
         self.notice = notice or self.notice
         if notice is None and self.leave is None:
             self.leave = LeaveRun(reason=f"{name} received again", planned=True)
-            self.end_reason, self.exit_code = name, 1
+            self.end_reason, self.exit_code = name, 143
             self._leave_since = self.world.now_ms
             self.stop_workers()
         self.wake(1)

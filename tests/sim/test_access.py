@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from lmres.rendezvous.agent import access
+from lmres.rendezvous.protocol.demand import demand_for_hosts
 from lmres.store.tcp.admission import Admission, Demand, Refusal
 from tests.sim.access import run_access
 from tests.sim.oracle import Violation
@@ -17,7 +18,7 @@ MAX_SEEDS = 100
 @pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"access{seed}")
 def test_the_secret_costs_no_job_and_is_not_weakened_in_silence(seed):
     world = run_access(seed)
-    assert world.admission.opened_for is None or world.sharing < 1
+    assert world.admission.first_guest is None or world.sharing < 1
 
 
 @pytest.mark.parametrize(("refusal", "first"), [(Refusal.NOT_NEEDED, 5), (Refusal.AGENT_HOST, 32), (Refusal.FULL, 52)])
@@ -29,10 +30,16 @@ def _full_once_it_trains(cache, now_ms):
     return Demand.FULL if cache.view.generation else Demand.NEEDED
 
 
+def _never_full(cache, now_ms):
+    demand = demand_for_hosts(cache, now_ms)
+    return Demand.ROOM if demand is Demand.FULL else demand
+
+
 PLANTED = {
     "late_hosts_are_refused": (access, "demand_for_hosts", _full_once_it_trains, "needed_hosts_join", 0),
     "dead_hosts_stay_connected": (Admission, "on_agent_disconnect", lambda *_: None, "needed_hosts_join", 34),
     "any_host_opens_the_run": (access, "demand_for_hosts", lambda *_: Demand.NEEDED, "private_unless_needed", 5),
+    "a_full_run_has_room": (access, "demand_for_hosts", _never_full, "full_runs_admit_nobody", 0),
     "hosts_of_agents_are_forgotten": (Admission, "on_agent_connect", lambda *_: None, "other_users_stay_out", 0),
     "agents_believe_in_privacy": (access.StoreConnection, "is_private", lambda _: True, "never_weaker_in_silence", 3),
 }

@@ -105,7 +105,7 @@ EXPECTED = {
     *(f"plan {a}" for a in ("start", "restart", "replace", "stop")),
     *(f"class {c}" for c in ("none", "process_crash", "user_exception", "out_of_memory", "unknown", "node_lost")),
     *(f"class {c}" for c in ("drain", "node_unhealthy")),
-    *(f"exit {c}" for c in (0, 1, 64, 69, 75, 76, -9)),
+    *(f"exit {c}" for c in (0, 1, 64, 69, 75, 76, 77, 143, -9)),
     "charged",
     "dismissed",
     "reserve used",

@@ -34,10 +34,10 @@ def test_sigterm_to_a_worker_to_an_agent_and_to_the_whole_job(tmp_path):
         b.signal(signal.SIGTERM)
         run.resumes("drain", "as")
         assert run.recoveries()[0]["steps_lost"] == 0
-        assert b.wait_exit() == 1 and b.events("agent_left")[0]["reason"] == "SIGTERM received"
+        assert b.wait_exit() == 143 and b.events("agent_left")[0]["reason"] == "SIGTERM received"
 
         signal_all([a, s], signal.SIGTERM)
-        assert [a.wait_exit(), s.wait_exit()] == [1, 1] and not ends(run.folder)
+        assert [a.wait_exit(), s.wait_exit()] == [143, 143] and not ends(run.folder)
         assert mentions(a.log, "all files", "--rdzv-id")
         run.cluster.assert_nothing_left(within_s=15)
         printed = run.printed()
@@ -72,7 +72,7 @@ def test_an_operator_rehearses_drains_rolls_back_and_stops(tmp_path):
         assert run.recovers("none", "as", may_go_back=True)["recovery_step"] == min(kept) < max(kept)
 
         lmres(run.cluster, "stop", "--wait")
-        assert [node.wait_exit() for node in nodes] == [1, 1, 1]
+        assert [node.wait_exit() for node in nodes] == [77, 77, 77]
         last = nodes[0].events("checkpoint_saved")[-1]
         assert (last["origin"], last["problem"]) == (run.now, "")
     with job(tmp_path / "next", tmp_path / "files") as run:

@@ -26,7 +26,8 @@ class PodEnd(NamedTuple):
 
 POD_ENDS = (
     PodEnd(0, False, "SuccessPolicy"),
-    PodEnd(1, False, "PodFailurePolicy", "FailJobSet"),  # lmres stop
+    PodEnd(1, False, "PodFailurePolicy", "FailJobSet"),
+    PodEnd(77, False, "PodFailurePolicy", "FailJobSet"),  # lmres stop
     PodEnd(64, False, "PodFailurePolicy", "FailJobSet"),
     PodEnd(76, False, "PodFailurePolicy", "FailJobSet"),
     PodEnd(75, False, "MaxFailedIndexesExceeded", "RestartJobSet"),

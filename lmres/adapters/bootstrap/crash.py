@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
 MAX_MESSAGE_CHARS = 4096
+MAX_ERROR_CHARS = 1 << 16
+"""Of a longer message, only the start and the end are examined, and written to the error file."""
 MAX_CAUSES = 8
 MAX_TRACEBACK_LINES = 20
 MAX_LINE_CHARS = 512
@@ -127,6 +129,10 @@ def _handle_crash(
             trace = None
     with contextlib.suppress(Exception):
         _report_crash(session, error, monotonic_ms, is_early=is_early)
+    with contextlib.suppress(Exception):  # the traceback is printed as it is, and ``lmres report`` must filter it
+        from lmres.system.credential_marks import write_marks
+
+        write_marks(session.environment["LMRES_STATE_DIR"])
 
     exit_request = None
     try:
@@ -169,10 +175,7 @@ def _is_program_error(error: BaseException) -> bool:
     from lmres.scout.evidence import classify_exception, is_outage
 
     type_name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
-    try:
-        message = str(error)
-    except Exception:  # the user's __str__ has failed
-        message = ""
+    message = _safe_str(error)
     finding = classify_exception(type_name=type_name, message=message)
     is_user_exception = finding.failure_class == "user_exception" and not type_name.startswith("lmres.")
     return is_user_exception and not is_outage(type_name, message)
@@ -204,17 +207,20 @@ def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: in
         monotonic_ms: The time of the crash on the monotonic clock.
         is_early: Whether the process may be a helper that failed before training. If so, no file is written.
     """
+    from lmres.system.credentials import redact
+
     error_type = type(error)
     error_file = os.environ.get(ERROR_FILE_VARIABLE)
     try:
         import traceback
 
-        traceback_text = "".join(traceback.format_exception(error))
+        traceback_text = redact("".join(map(_abbreviate, traceback.format_exception(error))))
     except Exception as failure:  # the user's __str__ failed, or memory ran out
         traceback_text = f"{error_type.__name__}: (no traceback: {type(failure).__name__})\n"
 
     type_name = f"{error_type.__module__}.{error_type.__qualname__}"
-    message = _append_outage_cause(_append_device_error(_safe_str(error)), error)
+    error_text = redact(_safe_str(error))
+    message = _append_outage_cause(_append_device_error(error_text), error)
     try:
         session.send(
             build_crash_report(session.step, monotonic_ms, type_name, message, traceback_text, is_early=is_early)
@@ -226,9 +232,7 @@ def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: in
             extra = {"py_callstack": traceback_text, "timestamp": str(int(time.time()))}
             temp_path = f"{error_file}.{os.getpid()}"
             with open(temp_path, "w") as file:
-                json.dump(
-                    {"message": {"message": f"{error_type.__name__}: {_safe_str(error)}", "extraInfo": extra}}, file
-                )
+                json.dump({"message": {"message": f"{error_type.__name__}: {error_text}", "extraInfo": extra}}, file)
             os.replace(temp_path, error_file)  # noqa: PTH105
 
 
@@ -289,9 +293,19 @@ def fail_worker(session: WorkerSession, type_name: str, message: str) -> NoRetur
 
 def _safe_str(value: BaseException) -> str:
     try:
-        return str(value)
-    except Exception as error:
+        return _abbreviate(str(value))
+    except Exception as error:  # the user's __str__ has failed
         return f"(no message: {type(error).__name__})"
+
+
+def _abbreviate(text: str) -> str:
+    """Omit the middle of a text that is longer than ``MAX_ERROR_CHARS``."""
+    if len(text) <= MAX_ERROR_CHARS:
+        return text
+    from lmres.system.credentials import join_ends, redact
+
+    note = f" [the middle of {len(text)} characters is omitted] "
+    return join_ends(redact(text[: MAX_ERROR_CHARS // 2]), note, redact(text[-MAX_ERROR_CHARS // 2 :]))
 
 
 def build_crash_report(

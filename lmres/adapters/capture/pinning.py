@@ -149,4 +149,4 @@ class MemoryPinner:
     def _clear_cuda_error(self) -> None:
         """Consume the error of a failed CUDA call, which this thread's next kernel launch would otherwise raise."""
         with contextlib.suppress(RuntimeError):
-            torch.zeros(1, device=self._device)
+            torch.ones(1, device=self._device)  # zeros would be a memset, and no kernel

@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import layout, program, subclasses
+from lmres.adapters.capture import program, subclasses
 from lmres.adapters.capture.collect import SCALER_TENSORS, SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous_strides
 from lmres.adapters.capture.layout import LoadedSnapshot
@@ -46,7 +46,6 @@ from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
-from lmres.system.deprecation import deprecate
 from lmres.system.formatting import join_truncated
 
 PARTIAL_RESTORE = "the state is restored only in part"
@@ -861,11 +860,3 @@ def _parse_placements(names: Sequence[str]) -> list[object] | None:
         else:
             return None
     return placements
-
-
-# Deprecated names that earlier releases exported.
-Loaded = LoadedSnapshot
-read = layout.read
-
-
-deprecate(__name__, "Loaded", "Misfit", "apply", "read")

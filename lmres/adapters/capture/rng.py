@@ -94,6 +94,16 @@ def is_generator(value: Any) -> bool:
     return isinstance(value, (torch.Generator, random.Random, *numpy_classes))
 
 
+def seed_generator(generator: Any, seed: int) -> None:
+    """Seed a random generator of torch, of ``random`` or of NumPy in place, with a number of up to 64 bits."""
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    else:
+        generator.seed(seed if isinstance(generator, random.Random) else divmod(seed, 1 << 32))
+
+
 def get_generator_state(generator: Any) -> Any:
     """Return the state of a ``random`` or NumPy generator object as JSON."""
     if isinstance(generator, random.Random):

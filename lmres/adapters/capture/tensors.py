@@ -183,13 +183,27 @@ def to_local(tensor: torch.Tensor, where: str) -> torch.Tensor:
     return tensor
 
 
+def local_part(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a DTensor's local shard, or any other tensor itself. Unlike ``to_local``, this checks nothing."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
+def has_readable_values(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor has elements in ordinary memory, which can be read without running a subclass's code."""
+    is_special = not _is_dense(tensor) or tensor.is_nested or tensor.is_quantized
+    return not is_special and tensor.numel() > 0 and not is_freed(tensor)
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided and not tensor.is_meta
+
+
 def is_freed(tensor: torch.Tensor) -> bool:
     """Return whether a tensor's storage was freed, as FSDP does with gathered parameters.
 
     Reading such a tensor would crash the process, or fail all work on its device.
     """
-    is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    if not is_dense or tensor.is_meta:
+    if not _is_dense(tensor):
         return False
     try:
         storage = tensor.untyped_storage()

@@ -20,7 +20,8 @@ format release     differences from the next row
 12     0.8.0       stores the strings of the setup instead of their digests (``variables.withheld``)
 13     0.9.0       no snapshots without variables (``adapters.declared``)
 14     0.10.0      no next batch, orders of lists, record of outputs or globals of packages; no large containers;
-                   snapshots without variables are from the next forward pass (``declared.metadata``)
+                   snapshots without variables are from the next forward pass (``declared.metadata``); no history of
+                   the variables in quorum mode (``replica.variable_history``)
 15     0.11.0
 ====== =========== ===================================================================================================
 

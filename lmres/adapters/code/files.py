@@ -33,18 +33,25 @@ def program_path(file: object, suffixes: tuple[str, ...] = _SUFFIXES) -> tuple[C
 
 class _Open(BuiltinWrapper):
     def prepare(self, args: list[Any], kwargs: dict[str, Any]) -> None:
-        found = program_path(args[0] if args else kwargs.get("file"))
-        if found is None:
-            return
-        session, path = found
-        mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
-        if str(mode).strip("rbt"):
-            session.attempt(session.on_write, path)
-        elif len(args) <= _OPENER_POSITION and kwargs.get("opener") is None:
-            copy = session.attempt(session.on_read, path)
-            # The first workers have no patch of ``os.stat``, which must agree. With an opener, the file keeps its name.
-            if copy is not None and session.settings.has_copies:
-                kwargs["opener"] = lambda _, flags: os.open(copy, flags)
+        """Do as little as possible for a file of a dataset, because a setup may open very many."""
+        file = args[0] if args else kwargs.get("file")
+        if type(file) is not str and isinstance(file, (str, bytes, os.PathLike)):
+            file = os.fsdecode(file)
+        if isinstance(file, str) and file.endswith(_SUFFIXES) and (session := sessions.current()) is not None:
+            mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
+            if str(mode).strip("rbt"):
+                if path := session.program_path(file):
+                    session.attempt(session.on_write, path)
+            elif not session.is_bulk_data(file) and len(args) <= _OPENER_POSITION and kwargs.get("opener") is None:
+                self._use_copy(session, file, kwargs)
+
+    @staticmethod
+    def _use_copy(session: CodeSession, file: str, kwargs: dict[str, Any]) -> None:
+        path = session.program_path(file)
+        copy = session.attempt(session.on_read, path) if path else None
+        # The first workers have no patch of ``os.stat``, which must agree. With an opener, the file keeps its name.
+        if copy is not None and session.settings.has_copies:
+            kwargs["opener"] = lambda _, flags: os.open(copy, flags)
 
 
 class _OpenCode(BuiltinWrapper):

@@ -6,7 +6,7 @@ import os
 import sys
 from io import FileIO
 
-from lmres.link.code import CONFIG_SUFFIXES, MAX_FILE_BYTES, is_in_config_folder, is_named_by, is_named_config
+from lmres.link.code import CONFIG_SUFFIXES, MAX_FILE_BYTES, is_in_config_folder, is_named_config, named_endings
 from lmres.link.modules import InstallLocations
 
 _FOREIGN_PARTS = ("/site-packages/", "/dist-packages/", "/torchinductor_", "/transformers_modules/")
@@ -16,6 +16,7 @@ _STATE_WORDS = frozenset({"latest", "last", "state", "status", "progress", "meta
 _CREDENTIAL_WORDS = frozenset({"token", "credential", "credentials", "creds", "secret", "secrets"})
 _DATA_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp", ".npy", ".npz", ".arrow", ".parquet")
 _MAX_ENTRIES = 1000
+_LARGE_FOLDER_ENTRIES = 100
 
 
 class ProgramPaths:
@@ -32,14 +33,15 @@ class ProgramPaths:
         if restart_context := os.environ.get("LMRES_RESTART_CONTEXT"):
             foreign.append(os.path.abspath(restart_context))
         self._foreign_prefixes = tuple(foreign)
-        self._arguments = list(sys.argv)
+        self._named_endings = named_endings(sys.argv)
         values = (argument.rpartition("=")[2] for argument in sys.argv[1:])
         named_configs = (os.path.abspath(value) for value in values if value.endswith(CONFIG_SUFFIXES))
+        self._large_folders: dict[str, bool] = {}
         self._roots = {os.getcwd(), *map(os.path.dirname, named_configs)}
 
     def contains(self, path: str) -> bool:
         """Return whether a file with this absolute path can belong to the program."""
-        if path.startswith(self._foreign_prefixes) or any(part in path for part in _FOREIGN_PARTS):
+        if path.startswith(self._foreign_prefixes) or any(map(path.__contains__, _FOREIGN_PARTS)):
             return False
         if path.startswith(self._unlikely_prefixes):
             return path.startswith(self._unusual_homes) or self.is_argument(path)
@@ -60,19 +62,25 @@ class ProgramPaths:
             return False
         if folder in self._roots or is_in_config_folder(path):
             return True
-        return not path.endswith(".json") and not _holds_data(folder)
+        return not path.endswith(".json") and not self._holds_data(folder)
+
+    def _holds_data(self, folder: str) -> bool:
+        """Return whether a folder has tensors or tables. A large folder is listed once, not for each of its files."""
+        if folder in self._large_folders:
+            return self._large_folders[folder]
+        try:
+            with os.scandir(folder) as entries:
+                names = [entry.name for _, entry in zip(range(_MAX_ENTRIES), entries)]  # noqa: B905
+        except OSError:
+            return False
+        holds_data = any(name.endswith(_DATA_SUFFIXES) for name in names)
+        if len(names) >= _LARGE_FOLDER_ENTRIES:
+            self._large_folders[folder] = holds_data
+        return holds_data
 
     def is_argument(self, path: str) -> bool:
         """Return whether the command line names this file."""
-        return is_named_by(path, self._arguments)
-
-
-def _holds_data(folder: str) -> bool:
-    try:
-        with os.scandir(folder) as entries:
-            return any(entry.name.endswith(_DATA_SUFFIXES) for _, entry in zip(range(_MAX_ENTRIES), entries))  # noqa: B905
-    except OSError:
-        return False
+        return f"/{path}".endswith(self._named_endings)
 
 
 def is_data(path: str, content: bytes) -> bool:

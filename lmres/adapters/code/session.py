@@ -62,6 +62,7 @@ class CodeSession:
         self.late_imports: set[str] = set()
         self.config_paths: set[str] = set()
         self._other_inputs = 0
+        self._data_folders: set[str] = set()  # those whose JSON files are no configuration, judging by their location
         self._is_child = is_child
         self._has_ended_setup = False
         self._inherited = set(self.version.entries)
@@ -123,6 +124,7 @@ class CodeSession:
         if (name, path) in self._loaded and not self.is_in_setup:
             self.follow_disk(path)
         self._loaded.add((name, path))
+        self._data_folders.clear()  # a new source folder may make some of them a part of the program
         self._follow_if_regenerated(path)
 
         if path not in self.version.entries:
@@ -189,6 +191,18 @@ class CodeSession:
         self._follow_if_regenerated(path)
         return self._existing_copy(path)
 
+    def is_bulk_data(self, file: str) -> bool:
+        """Return quickly whether a file is one of many samples in JSON, for which ``on_read`` would do nothing."""
+        if self._other_inputs < MAX_OTHER_INPUTS or not file.endswith(".json"):
+            return False
+        try:
+            path = file if file[0] == "/" else f"{os.getcwd()}/{file.removeprefix('./')}"
+        except OSError:  # the working directory was deleted
+            return False
+        if path.rpartition("/")[0] not in self._data_folders:
+            return False
+        return not (path in self._reads or path in self.version.entries or self.paths.is_argument(path))
+
     def _record_input(self, path: str, *, is_state: bool) -> None:
         """Add a file to ``config_paths``. A file that is not kept may be one of very many, so few of those count."""
         if path in self.config_paths:
@@ -238,7 +252,9 @@ class CodeSession:
         if _is_copying_tree():
             return False
         if not self.paths.is_configuration(path, self.version.source_folders()):
-            if not path.endswith(".json") and os.path.exists(path):
+            if path.endswith(".json"):
+                self._data_folders.add(path.rpartition("/")[0])
+            elif os.path.exists(path):
                 self.version.mark_unpinned(path)
             return False
         if self._read_counts[CONFIG] >= code.MAX_FILES[CONFIG]:

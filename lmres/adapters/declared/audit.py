@@ -24,7 +24,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from lmres.adapters.capture.tensors import plain_tensor_ops, view_as_bits
+from lmres.adapters.capture.tensors import has_readable_values, local_part, plain_tensor_ops, view_as_bits
 from lmres.adapters.declared import variables
 from lmres.adapters.declared.states import PlainState, source_of
 from lmres.adapters.declared.variables import CONTAINERS, SCALARS, Variable
@@ -142,8 +142,7 @@ class Audit:
 
     def describe_protected(self) -> str:
         """List what snapshots hold, by the names of the program's variables."""
-        tracked = (obj for kind in REGISTRY_NAMES for obj in getattr(self._objects, kind))
-        names = [self._names.get(id(obj), type(obj).__name__) for obj in tracked]
+        names = [self._names.get(id(obj), type(obj).__name__) for obj in self._objects.tracked()]
         registered = ", ".join(self._added_states) or "nothing"
         return f"{join_truncated(names, MAX_NAMES)} and the global random generators; registered: {registered}"
 
@@ -236,7 +235,7 @@ class Audit:
     def _take_look(self, frame: FrameType, step: int) -> _Look:
         look = _Look(step)
         roots = variables.frame_variables(frame)
-        tracked = [obj for kind in REGISTRY_NAMES for obj in getattr(self._objects, kind)]
+        tracked = self._objects.tracked()
         with plain_tensor_ops():
             registered = self._registered_roots()  # alive until the end, so that their ids are not reused
             skipped, memory = self._find_protected(registered)
@@ -289,8 +288,8 @@ class Audit:
         ids = {id(group) for optimizer in self._objects.optimizers for group in optimizer.param_groups}
         held = [obj for _, obj, _ in variables.walk(registered, ids)]
         self._registered_values = {obj for obj in held if type(obj) in (int, float)}
-        tensors = (_plain_tensor(obj) for obj in (*covered, *held) if isinstance(obj, torch.Tensor))
-        return ids, {tensor.untyped_storage().data_ptr() for tensor in tensors if tensor is not None}
+        tensors = (local_part(obj) for obj in (*covered, *held) if isinstance(obj, torch.Tensor))
+        return ids, {tensor.untyped_storage().data_ptr() for tensor in tensors if has_readable_values(tensor)}
 
 
 def _next_time(start_s: float) -> float:
@@ -299,18 +298,9 @@ def _next_time(start_s: float) -> float:
     return now_s + (now_s - start_s) / MAX_COST_SHARE
 
 
-def _plain_tensor(tensor: torch.Tensor) -> torch.Tensor | None:
-    """Return a tensor or its local shard, or None if it has no values that can be read without running its code."""
-    local = getattr(tensor, "_local_tensor", tensor)
-    is_dense = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
-    if not is_dense or local.is_meta or local.is_nested or local.is_quantized or local.is_complex():
-        return None
-    return local if local.numel() and local.untyped_storage().nbytes() else None
-
-
 def _read_tensor(tensor: torch.Tensor, covered: set[int]) -> _SeenTensor | None:
-    local = _plain_tensor(tensor)
-    if local is None or local.untyped_storage().data_ptr() in covered:
+    local = local_part(tensor)
+    if not has_readable_values(local) or local.is_complex() or local.untyped_storage().data_ptr() in covered:
         return None
     sample = local.detach()
     while not sample.is_contiguous() and sample.numel() > SAMPLED_ELEMENTS:

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import rng, rng_seeds
-from lmres.adapters.capture.tensors import plain_tensor_ops, view_as_bits
+from lmres.adapters.capture.tensors import has_readable_values, local_part, plain_tensor_ops, view_as_bits
 from lmres.adapters.declared.states import named_generators
 from lmres.adapters.steps.registry import ProgramObjects
 
@@ -34,15 +34,6 @@ _TWISTER_BYTES = 625 * 4
 """The words and the position of a Mersenne Twister."""
 _HAS_GAUSS = 3
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
-
-
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return getattr(tensor, "_local_tensor", tensor)
-
-
-def _is_readable(tensor: torch.Tensor) -> bool:
-    is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    return is_dense and not tensor.is_meta and tensor.is_contiguous() and tensor.data_ptr() != 0
 
 
 class _TensorMark:
@@ -68,23 +59,24 @@ class _TensorMark:
         return bool(self._values)
 
     def _has_moved(self) -> bool:
-        return [_local(tensor).data_ptr() for tensor in self._chosen] != self._addresses
+        return [local_part(tensor).data_ptr() for tensor in self._chosen] != self._addresses
 
     def _choose(self, tensors: Sequence[torch.Tensor]) -> None:
         self.marked = tensors
         with plain_tensor_ops():
-            chosen = [tensor for tensor in tensors if _is_readable(_local(tensor))]
-            self.is_complete = sum(_local(tensor).nbytes for tensor in chosen) <= MAX_COPIED_BYTES
+            readable = (tensor for tensor in tensors if has_readable_values(local_part(tensor)))
+            chosen = [tensor for tensor in readable if local_part(tensor).is_contiguous()]
+            self.is_complete = sum(local_part(tensor).nbytes for tensor in chosen) <= MAX_COPIED_BYTES
             if not self.is_complete:
                 chosen = [chosen[0], *chosen[:: -(len(chosen) // SAMPLED_TENSORS + 1)]]
             self._chosen = chosen
-            self._addresses = [_local(tensor).data_ptr() for tensor in chosen]
+            self._addresses = [local_part(tensor).data_ptr() for tensor in chosen]
             self._views = self._current_views()
 
     def _current_views(self) -> list[list[torch.Tensor]]:
         groups: dict[object, list[torch.Tensor]] = {}
         for tensor in self._chosen:
-            flat = _local(tensor).data.reshape(-1)
+            flat = local_part(tensor).data.reshape(-1)
             if not self.is_complete:
                 flat = flat[len(flat) // 2 :][:SAMPLED_ELEMENTS]
             groups.setdefault((flat.device, flat.dtype), []).append(flat)
@@ -222,7 +214,7 @@ class Bookmark:
         objects = self._objects
         self.release()
         self._is_listed = True
-        self._kept = [*objects.roots, *objects.optimizers, *objects.schedulers, *objects.scalers]
+        self._kept = objects.tracked()
         modules = objects.modules()
         buffers = [buffer for module in modules for buffer in module._buffers.values() if buffer is not None]
         parameters = objects.parameters(()) or objects.parameters(modules)

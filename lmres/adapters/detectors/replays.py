@@ -34,6 +34,8 @@ class ReplayRunner(StepListener):
         self._vault = vault
         self._reporter = reporter
         self._replayed_step = -1
+        self.on_begin: Callable[[], None] = lambda: None
+        """Called before each replay."""
         self.on_cost: Callable[[float, bool], None] = lambda _seconds, _is_calibration: None
         """Called with the seconds that each replay has cost, and whether it was part of the calibration."""
         self.player: Replayer | None = None
@@ -68,6 +70,7 @@ class ReplayRunner(StepListener):
             return
 
         self._replayed_step = step
+        self.on_begin()
         start_s = time.perf_counter()
         with profiled("lmres::replay"):
             self._run_guarded(lambda: player.on_step_boundary(step, list(self._engine.objects.roots), arguments))

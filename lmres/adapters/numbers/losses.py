@@ -77,6 +77,10 @@ class LossMonitor:
         reported_step, _ = (0, 0.0) if self._detector is None else self._detector.told
         return _last_good_step(reported_step) if reported_step else 0
 
+    def reset_level(self) -> None:
+        if self._detector is not None:
+            self._detector.reset_level()
+
     def on_second_update(self, step: int) -> None:
         """Suspend spike detection after a second update in one step, since adversarial losses need not decrease."""
         self._detect_from_step = step + spikes.CONFIRM_STEPS

@@ -88,6 +88,9 @@ class NumericsMonitor:
         """The last good step before the latest spike that was reported to the user, or 0."""
         return self._losses.step_before_spike
 
+    def reset_loss_level(self) -> None:
+        self._losses.reset_level()
+
     @property
     def is_check_due(self) -> bool:
         """Whether ``check`` should be called, because the program's time to handle non-finite values has run out."""

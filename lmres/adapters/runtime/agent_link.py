@@ -134,7 +134,9 @@ class WorkerSession:
 
         The message is dropped if the channel does not become writable within ``_SEND_TIMEOUT_MS``.
         """
-        return self.send_line(message.encode())
+        from lmres.system.credentials import redact  # this module must stay cheap to import
+
+        return self.send_line(message.encode(redact))
 
     def _send_partial_imports(self, names: list[str]) -> None:
         """Send a ``PartialImports`` message. Its module cannot be imported in the middle of another import."""

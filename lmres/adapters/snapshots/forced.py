@@ -42,6 +42,8 @@ class _LateReport:
         self._thread.join()  # the thread blocks only on the event
 
     def _run(self) -> None:
+        if self._reporter.extra_steps_before_pause():  # this pause is reported after those steps
+            return
         self._is_cancelled.wait(HOLD_S)
         with contextlib.suppress(VaultError):  # the snapshot is lost, and the pause times out
             while not self._is_cancelled.wait(POLL_S) and self._reporter.requested_pause_step() == self.step:
@@ -145,7 +147,7 @@ class ForcedSnapshots:
         if self._writer.nonfinite_step == step:
             raise CannotSave(f"the state of step {step} has infinite or NaN values")
         if self._taken_step != step and self._poll_forced(step, capture_point, wait_for_replication=False):
-            if self._writer.is_held(step) and not self._reporter.extra_steps_before_pause():
+            if self._writer.is_held(step):
                 raise _SnapshotHeld
             self._taken_step = step
         if self._taken_step == step and self._poll_forced(step, capture_point, wait_for_replication=True):

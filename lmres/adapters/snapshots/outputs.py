@@ -81,10 +81,18 @@ class OutputKeeper(StepListener):
         self._record = known.merge(replace(known, working_dirs=(self._start_folder,)))
         with self._engine.ours, _logging_errors("keep the earlier outputs while the setup runs again"):
             self._publish(self._record)
-            self._stashes = stash.keep(self._settings.run_id, self._record, self._mark_progress)
+            if self._has_agent_searched(self._record):
+                self._stashes = stash.find(self._settings.run_id, self._record)
+            else:
+                self._stashes = stash.keep(self._settings.run_id, self._record, self._mark_progress)
             for each in self._stashes:
                 each.join(self._attempt, self._rank)
                 self._entries |= each.entries
+
+    def _has_agent_searched(self, known: OutputRecord) -> bool:
+        """Return whether another search would be in vain. A search that finds no output leaves no stash to tell."""
+        searched = record.read_file(record.job_file(self._state_dir, self._settings.job_began_s, record.SEARCHED))
+        return searched is not None and searched.covers(known)
 
     def may_delete(self, path: str) -> bool:
         """Return whether an output can be put back if the setup deletes it, and nobody needs it meanwhile."""
@@ -185,7 +193,10 @@ class OutputKeeper(StepListener):
         working_dir = os.path.realpath("/proc/self/cwd")
         literals = _user_literals(frame)
         variables = (value for name, value in os.environ.items() if name in literals)
-        open_paths = [path for path, fds in open_files.open_for_writing("self").items() if min(fds) > 2]
+        descriptors = open_files.open_for_writing("self")
+        open_paths = [
+            path for path, fds in descriptors.items() if min(fds) > 2 and not open_files.is_shared_memory(path)
+        ]
         names = itertools.chain(sys.argv[1:], literals, variables, open_paths, self.find_names())
         known = OutputRecord(
             began_s=began_s,
@@ -208,9 +219,8 @@ class OutputKeeper(StepListener):
 def _setup_files(known: OutputRecord, since_s: float, likely: Iterable[str]) -> Iterator[tuple[str, int]]:
     """Yield the program's own files that were written since a Unix time, with their modification times."""
     per_folder: Counter[str] = Counter()
-    found = dict(
-        itertools.islice(search.written_since(replace(known, loop_began_s=since_s), since_s), MAX_EXAMINED_FILES)
-    )
+    written = search.written_since(replace(known, loop_began_s=since_s), since_s, enters_shared=False)
+    found = dict(itertools.islice(written, MAX_EXAMINED_FILES))
     for path in (*likely, *known.setup_files):  # the search may miss them among many other files
         with contextlib.suppress(OSError):
             status = os.lstat(path)

@@ -5,12 +5,15 @@ ranks take it, so every trigger must select the same step on all ranks.
 """
 
 import os
+import time
 from collections.abc import Callable
 from enum import Enum, auto
 
 from lmres.adapters.runtime import device_waits
+from lmres.adapters.runtime.device_clock import DeviceClock
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.step_hooks import cost
+from lmres.adapters.snapshots.device_meter import DeviceMeter
 from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Guard
@@ -69,6 +72,7 @@ class SnapshotSchedule:
     ) -> None:
         self.tuner = create_interval_tuner(settings)
         self.meter = OverheadMeter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        self._device_meter: DeviceMeter | None = None  # on a GPU, it replaces the times of ``meter`` for the tuner
         self.user_saves = ranks.SaveAnnouncer()
         self._follows_saves = not settings.is_of_replica and ranks.env_rank() != 0
         self._settings = settings
@@ -82,6 +86,7 @@ class SnapshotSchedule:
         self._steps_since_capture = 0  # counted from the start of the last capture
         self._is_measuring = False  # the time before the first capture is not representative of a step
         self._last_step = 0  # the last step whose capture started or was skipped deliberately
+        self._captured_step = 0  # the last step whose capture started
         self._holder_pid: int | None = None  # the vault that holds ``_last_step`` or does not need it
         self._reported_miss = 0
         self._replaced_miss = 0
@@ -150,7 +155,13 @@ class SnapshotSchedule:
         self.meter.hook_totals_ns.append(cost.steps_ns)
         if self._steps_since_capture == 1 and not self._is_measuring:
             self.meter.end_span(steps=1)  # exclude the time spent on setup and resume from the measurement
-        if self.meter.end_step(self.tuner, self._last_step):
+        if self._device_meter is None and device_waits.devices:
+            device = min(device_waits.devices, key=str)
+            self._device_meter = DeviceMeter(DeviceClock(device), self.tuner, self._vault)
+        if self._device_meter is not None:
+            if self._device_meter.end_step():
+                self._announce_choice(self._captured_step)
+        elif self.meter.end_step(self.tuner, self._last_step):
             self.report_interval()
         if self._follows_saves and not device_waits.devices:
             self.user_saves.on_step()
@@ -182,19 +193,25 @@ class SnapshotSchedule:
         """Record the start of a capture, and pass the overhead since the previous capture to the interval tuner."""
         self._shortage = None
         span = self.meter.end_span(steps=max(1, self._steps_since_capture))
-        if self._is_measuring:
+        if self._device_meter is not None:
+            self._device_meter.on_capture_start(step, span if self._is_measuring else None)
+        elif self._is_measuring:
             self.tuner.add_sample(span)
-            if not self.tuner.is_steady:  # the hooks also verify the first steps after a resume
-                self.meter.hook_totals_ns.clear()
-            if self.tuner.choice.steps > self.tuner.interval:
-                # A slower rank could receive the longer interval before it reaches this step, and would skip the step.
-                self._request_step(step)
-            self.report_interval()
+            self._announce_choice(step)
+        if self._is_measuring and not self.tuner.is_steady:  # the hooks also verify the first steps after a resume
+            self.meter.hook_totals_ns.clear()
 
         self._is_measuring = True
         self._steps_since_capture = 0
+        self._captured_step = step
         self._last_step = step
         self._holder_pid = None
+
+    def _announce_choice(self, captured_step: int) -> None:
+        if self.tuner.choice.steps > self.tuner.interval:
+            # A slower rank could receive the longer interval before it reaches this step, and would skip the step.
+            self._request_step(captured_step)
+        self.report_interval()
 
     def on_sealed(self, *, blocking_s: float, background_s: float) -> None:
         """Record a sealed snapshot and its cost.
@@ -207,6 +224,17 @@ class SnapshotSchedule:
         self._holder_pid = self._vault.pid
         self.meter.capture_s += blocking_s
         self.meter.copy_s += background_s
+        if self._device_meter is not None:
+            self._device_meter.on_sealed(blocking_s=blocking_s, now_s=time.monotonic())
+
+    def on_replay_begin(self) -> None:
+        if self._device_meter is not None:
+            self._device_meter.begin_replay()
+
+    def on_replay_end(self, seconds: float, is_calibration: bool) -> None:
+        self.meter.add_replay(seconds, is_calibration)
+        if self._device_meter is not None:
+            self._device_meter.end_replay(is_calibration=is_calibration)
 
     # -- requests to the group
 
@@ -245,8 +273,13 @@ class SnapshotSchedule:
         slowed down.
         """
         elapsed_s = self.meter.elapsed_s
+        if self._device_meter is None:
+            steps = self._steps_since_capture
+            since_s = elapsed_s
+        else:
+            steps, since_s = self._device_meter.since_capture
         return (
-            self.tuner.shorten_if_late(steps=self._steps_since_capture, since_s=elapsed_s)
+            self.tuner.shorten_if_late(steps=steps, since_s=since_s)
             or elapsed_s > self._last_report_s + OVERHEAD_REPORT_INTERVAL_S
         )
 

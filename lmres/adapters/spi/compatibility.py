@@ -16,15 +16,13 @@ from typing import Literal, TypeVar
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 
 _R = TypeVar("_R")
-Cost = Literal["logs", "jump", "exactness", "position", "protection"]
+Cost = Literal["logs", "exactness", "protection"]
 COST_DESCRIPTIONS: dict[Cost, str] = {
     "logs": "its logs may not continue where they left off after a failure",
-    "jump": "nothing is lost",
     "exactness": "a resume may not be exact (level state)",
-    "position": "a resume may not be exact (level state)",
     "protection": "no snapshots are taken",
 }
-"""The consequence of each cost, as shown to the user. Only custom adapters use ``jump`` and ``position``."""
+"""The consequence of each cost, as shown to the user."""
 
 COMPATIBILITY_ERRORS = (AttributeError, ImportError, LookupError, TypeError)
 """The exceptions that a removed name or a changed signature can cause."""

@@ -1,8 +1,7 @@
 """The protocols through which a framework adapter accesses the engine.
 
 The engine (``steps.engine``) tracks the program's steps. It implements the properties below as plain attributes, so
-reading them costs no function call. Adapters must not assign to them. ``released`` defines additional members for
-compatibility with earlier releases.
+reading them costs no function call. Adapters must not assign to them.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -11,8 +10,6 @@ from types import SimpleNamespace
 from typing import Any, Literal, Protocol, TypeVar
 
 import torch
-
-from lmres.system.deprecation import deprecate
 
 _R = TypeVar("_R")
 
@@ -109,7 +106,7 @@ class Engine(Memory, Protocol):
 
     @property
     def hooks(self) -> SimpleNamespace:
-        """Lists of callbacks by event. Only ``hooks.restored`` is still called, after the state has been restored."""
+        """``hooks.restored`` is a list of functions that are called after the state has been restored."""
 
     def running(self, module: str) -> Running:
         """Return the running functions of a module with their variables. Empty under ``workers.resume: declared``."""
@@ -140,15 +137,6 @@ class Engine(Memory, Protocol):
         """End protection immediately. During setup, ``refuse`` would wait for the first training forward pass."""
 
 
-Loop = Engine
-Reads = Loop
-Steps = Loop
-KeptState = AddedStates
-Objects = Collection
-Hooks = SimpleNamespace
-"""The names above are aliases for adapters that were written for earlier releases."""
-
-
 class Forwards(Protocol):
     """Reports forward passes to the engine, for frameworks such as Lightning that run program code inside them."""
 
@@ -160,14 +148,3 @@ class Forwards(Protocol):
 
     def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run program code as part of the current forward pass, so that nested forwards are not step boundaries."""
-
-
-deprecate(
-    __name__,
-    Hooks="types.SimpleNamespace",
-    KeptState="AddedStates",
-    Loop="Engine",
-    Objects="collections.abc.Collection",
-    Reads="Engine",
-    Steps="Engine",
-)

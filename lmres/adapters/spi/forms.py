@@ -7,8 +7,6 @@ from dataclasses import dataclass
 
 import torch
 
-from lmres.system.deprecation import deprecate
-
 SHARDED_REASON = "it is sharded"
 """The prefix of the reason that is reported when sharding prevents a module from being replayed."""
 
@@ -68,10 +66,3 @@ def is_sharded(parameter: torch.Tensor) -> bool:
 def is_flattened(module: torch.nn.Module) -> bool:
     """Return whether FSDP1 stores the module's parameters as slices of a flat parameter."""
     return any(getattr(parameter, "_fsdp_flattened", False) for parameter in module._parameters.values())
-
-
-Like = TensorSpec
-"""Deprecated alias of ``TensorSpec``, for adapters that were written for an earlier release."""
-
-
-deprecate(__name__, Like="TensorSpec")

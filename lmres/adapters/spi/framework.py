@@ -55,7 +55,6 @@ from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.compatibility import COST_DESCRIPTIONS, AdapterCompatibility, Cost
 from lmres.adapters.spi.engine import Engine, Forwards, Position, Running
 from lmres.adapters.spi.forms import FlatSlice, TensorSpec
-from lmres.adapters.spi.released import ReleasedFramework
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +78,7 @@ class Counters:
     lost: str = ""
 
 
-class Framework(ReleasedFramework):
+class Framework:
     """The base class of all framework adapters, and the adapter for plain PyTorch."""
 
     name = "pytorch"

@@ -107,9 +107,7 @@ def used_frameworks(roots: Iterable[Module]) -> list[Framework]:
     return [framework for framework in _frameworks if "torch" not in framework.packages and framework.is_used(roots)]
 
 
-def incompatibilities(roots: Iterable[Module], *costs: Cost) -> list[str]:
-    """Describe the incompatibilities with any of the given costs, for the frameworks that the program trains with."""
-    problems = []
-    for framework in used_frameworks(roots):
-        problems += [problem for cost, problem in framework.misfits().items() if cost in costs]
-    return problems
+def incompatibilities(roots: Iterable[Module], cost: Cost) -> list[str]:
+    """Describe the incompatibilities with this cost, for the frameworks that the program trains with."""
+    misfits = (framework.misfits() for framework in used_frameworks(roots))
+    return [problems[cost] for problems in misfits if cost in problems]

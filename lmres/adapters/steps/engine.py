@@ -27,7 +27,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -36,7 +36,6 @@ from lmres.adapters.interpose import patches
 from lmres.adapters.runtime import device_waits, step_hooks
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import AddedStates, Phase, Running
-from lmres.adapters.spi.released import ReleasedEngine
 from lmres.adapters.steps.boundaries import (
     CROSSED_BOUNDARY_REASON,
     MAX_BACKWARDS_WITHOUT_STEP,
@@ -90,7 +89,7 @@ class GraphListener(Protocol):
     def record_step(self, optimizer: torch.optim.Optimizer | None) -> None: ...
 
 
-class StepEngine(InternalCode, ReleasedEngine):
+class StepEngine(InternalCode):
     """Tracks the program's phase and step, and notifies the listeners and the resumer of its events.
 
     Framework adapters see this class through ``spi.engine.Engine``, which documents the remaining members.
@@ -116,6 +115,7 @@ class StepEngine(InternalCode, ReleasedEngine):
         self.resume_step = resume_step
         self.learned: dict[str, Any] = {}
         self.lost_times: Sequence[tuple[float, float]] = []
+        self.hooks = SimpleNamespace(restored=[])
         self.phase: Phase = "setup"
         self.steps = 0
         self.has_declared_steps = False
@@ -129,6 +129,8 @@ class StepEngine(InternalCode, ReleasedEngine):
         """Called at each training forward, even if the worker is not protected."""
         self.on_other_forward: Callable[[torch.nn.Module, ForwardArguments], None] | None = None
         """Called for each outermost module call that is not a training forward, until this rank trains."""
+        self.on_evaluation_forward: Callable[[torch.nn.Module], bool] | None = None
+        """Called for each such call between two steps in quorum mode. Returns whether it belongs to an evaluation."""
         self.is_passive = False
         """Whether this rank has no optimizer step, and derives its steps from those of other ranks."""
         self.checkpointer: AddedStates | None = None

@@ -166,8 +166,8 @@ class ForwardPatch:
             engine.on_forward(module, (args, kwargs))
         elif engine.on_other_forward is not None and not cuda_graphs.is_recording():
             engine.on_other_forward(module, (args, kwargs))
-        elif engine.is_followed and not engine.step_state.has_forward and self._has_trainable(module):
-            engine.step_state.is_evaluating = True
+        elif engine.on_evaluation_forward is not None and not engine.step_state.has_forward:
+            engine.step_state.is_evaluating |= engine.on_evaluation_forward(module)
 
     def _has_trainable(self, module: torch.nn.Module) -> bool:
         """Return whether a module has a trainable parameter.

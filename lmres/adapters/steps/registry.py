@@ -148,6 +148,10 @@ class ProgramObjects:
     schedulers: WeakRegistry = field(default_factory=WeakRegistry)
     scalers: WeakRegistry = field(default_factory=WeakRegistry)
 
+    def tracked(self) -> list[Any]:
+        """Return the objects of all registries."""
+        return [obj for kind in REGISTRY_NAMES for obj in getattr(self, kind)]
+
     def set_drop_callback(self, on_drop: Callable[[], None] | None) -> None:
         """Call ``on_drop`` when a model or an optimizer is garbage collected. None removes the callback."""
         self.roots.set_drop_callback(on_drop)

@@ -161,6 +161,12 @@ def submit(texts: Sequence[str], topic: str) -> None:
         store.set(result_key, "\0".join(results))
 
 
+def exchange(data: bytes, peers: Sequence[int], topic: str) -> list[bytes]:
+    """Publish this rank's data, and return that of the given ranks. Every rank must call this once per topic."""
+    _store().set(f"lmres/{topic}/{_rank()}", data)
+    return [_wait_for_key(f"lmres/{topic}/{peer}") for peer in peers]
+
+
 def poll(topic: str, count: int) -> list[str] | None:
     """Return the ``count`` results of ``first_nonempty``, or None if a rank has yet to take part."""
     if not _store().check([f"lmres/{topic}"]):

@@ -368,7 +368,7 @@ class CheckpointFiles:
     def _claim_folder(self, folder: Path) -> str:
         """Lock the folder until this process exits, write a new owner token, and return the token. Raises OSError."""
         token = secrets.token_hex(16)
-        folder.mkdir(parents=True, exist_ok=True)
+        mount.make_folder(folder)
         try:
             if mount.probe(folder).renames:
                 self._lock = (folder / LOCK_NAME).open("a")

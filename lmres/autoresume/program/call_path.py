@@ -233,10 +233,13 @@ class LoopTracker:
 
     Args:
         on_exit: Called when a training loop ends; see ``LoopExitWatcher``.
-        on_header: Called when the outermost loop is about to start an iteration or to end.
+        on_header: Called with its frame when the outermost loop is about to start an iteration or to end. Called with
+            None when another loop becomes the outermost one.
     """
 
-    def __init__(self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[], None]) -> None:
+    def __init__(
+        self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[FrameType | None], None]
+    ) -> None:
         self.has_exited = False
         """Whether the program has left its outermost training loop since the last step."""
         self.problem = ""
@@ -300,7 +303,7 @@ class LoopTracker:
 
         self.setup.reclassify_repeated(frame, is_repeated=is_repeated)
         if self.setup.calls != previous_calls:
-            self._on_header()
+            self._on_header(None)
 
     def _has_restarted(self, stack_info: StackInfo) -> bool:
         """Return whether a step re-enters a finished outermost loop, or repeats the last step outside any loop."""

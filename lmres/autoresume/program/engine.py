@@ -41,6 +41,15 @@ class ReplicaListener(Protocol):
     def on_boundary(self, step: int, frame: FrameType, arguments: ForwardArguments | None) -> None: ...
     def before_update(self, optimizer: torch.optim.Optimizer | None) -> None: ...
 
+    def on_outer_head(self, frame: FrameType) -> None:
+        """Handle the header of the outermost loop, if the steps run in an inner loop."""
+
+    def on_loop_exit(self) -> None:
+        """Handle the end of the outermost loop."""
+
+    def defer_reason(self, frame: FrameType) -> str:
+        """Return why no snapshot may be taken now, or an empty string."""
+
 
 class TrainingEndListener(Protocol):
     """The engine's interface to the ``TrainingEndHandler``, which observes loop exits."""
@@ -72,7 +81,7 @@ class ProgramEngine(StepEngine):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self.loops = LoopTracker(self._on_loop_exit, lambda: self.learned.update({ITERATION_START_KEY: self.steps}))
+        self.loops = LoopTracker(self._on_loop_exit, self._on_header)
         self.captures_at_forward = False
         """Whether snapshots are taken at a forward, because the program starts its loop at the resume step itself."""
         self.replica: ReplicaListener | None = None
@@ -193,8 +202,17 @@ class ProgramEngine(StepEngine):
         ):
             self.loops.stop_at_head(self._reach_boundary)
 
+    def _on_header(self, frame: FrameType | None) -> None:
+        self.learned[ITERATION_START_KEY] = self.steps
+        if self.replica is not None and frame is not None and len(self.loops.training_loops) > 1:
+            with self.ours:
+                self.replica.on_outer_head(frame)
+
     def _on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None:
         self.listeners.wake()
+        if self.replica is not None and not loop_exit.is_inner:
+            with self.ours:
+                self.replica.on_loop_exit()
         if self.end_listener is not None and self.is_protected:
             self.end_listener.on_loop_exit(frame, loop_exit)
 

@@ -27,6 +27,7 @@ MAX_FILES = 64
 MAX_MODULES = 512
 ARGUMENT_PREFIX = "argument "
 """The prefix of the keys for command-line arguments in ``SetupInputs.variables``."""
+_SOURCE_SUFFIXES = (".py", ".pyc")
 _SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/share/", "/usr/lib/")
 
 
@@ -55,6 +56,8 @@ class SetupInputs:
     def __init__(self) -> None:
         self.is_started = False
         self.paths: dict[str, None] = {}
+        self._input_folders: dict[str, str] = {}
+        """The resolved folders from which inputs were read, by their spelling. A setup may read very many files."""
         self.has_unnamed_load = False
         self._written: set[str] = set()
         self._is_recording = False
@@ -116,17 +119,26 @@ class SetupInputs:
     def _record_open(self, file: object, mode: str) -> None:
         if not self._is_recording or not isinstance(file, (str, os.PathLike)):
             return
+        text = file if type(file) is str else os.fsdecode(file)
         try:
-            path = os.path.abspath(os.fsdecode(file))  # noqa: PTH100
+            spelled_path = text if text[:1] == "/" else f"{os.getcwd()}/{text}"  # noqa: PTH109
         except OSError:  # the working directory was deleted
             return
 
-        is_writable = bool(mode.strip("rbt"))
-        if is_writable:
+        spelled_folder, _, name = spelled_path.rpartition("/")
+        folder = self._input_folders.get(spelled_folder)
+        is_like_earlier = folder is not None and name[:1] != "." and not name.endswith(_SOURCE_SUFFIXES)
+        path = f"{folder}/{name}" if is_like_earlier else os.path.normpath(spelled_path)
+        if mode.strip("rbt"):
             self._written.add(path)
             self.paths.pop(path, None)
-        elif path not in self._written and _may_be_input(path):
+        elif path in self._written:
+            return
+        elif is_like_earlier:
             self.paths[path] = None
+        elif _may_be_input(path):
+            self.paths[path] = None
+            self._input_folders[spelled_folder] = path.rpartition("/")[0]
 
 
 def _may_be_input(path: str) -> bool:
@@ -134,7 +146,7 @@ def _may_be_input(path: str) -> bool:
     state_dir = os.environ.get("LMRES_STATE_DIR")
     if path.startswith(_SYSTEM_FOLDERS) or (state_dir and path.startswith(state_dir)):
         return False
-    if path.endswith((".py", ".pyc")) or path.startswith(os.path.expanduser("~/.")):  # noqa: PTH111
+    if path.endswith(_SOURCE_SUFFIXES) or path.startswith(os.path.expanduser("~/.")):  # noqa: PTH111
         return False
     return is_user_file(path.rpartition("/")[0] + "/-")  # a dummy file name gives one cache entry per directory
 

@@ -86,10 +86,10 @@ class LoopExitWatcher:
     Args:
         on_exit: Called with the frame of a loop that has ended. During the call, the frame's offset and iterators
             appear as they were at the ``LoopExit``.
-        on_header: Called when the outermost loop is about to start an iteration or to end.
+        on_header: Called with its frame when the outermost loop is about to start an iteration or to end.
     """
 
-    def __init__(self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[], None]) -> None:
+    def __init__(self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[FrameType], None]) -> None:
         self._on_exit = on_exit
         self._on_header = on_header
         self._line_watcher = LineWatcher(self._on_line)
@@ -167,7 +167,7 @@ class LoopExitWatcher:
                         self._handle_exit(frame, watched, watched.pending_exit)
             elif loop.contains_line(line):
                 if watched.level == 0:
-                    self._on_header()
+                    self._on_header(frame)
                 # If the loop advances its iterator, it did not take an ``if done: break`` on its last line.
                 is_at_for_iter = loop.target is not None and frame.f_lasti in loop.exit_values
                 is_inner_for_loop = watched.level > 0 and loop.target is not None

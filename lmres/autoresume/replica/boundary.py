@@ -16,11 +16,14 @@ from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.program.call_path import CallPath
 from lmres.autoresume.replica.buckets import BucketOrders
+from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
 from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH
 from lmres.gemini.client.mapped import RestoredSnapshot
 
 DONOR_WEIGHTS_KEY = "fingerprint of the donor's weights"
 """Key in ``learned``, only in a state that a donor sends. The healed replica compares its weights with it."""
+NEEDS_KEY = "steps after which all replicas were needed"
+"""Key in ``learned`` for the last step boundaries that preceded an evaluation. A healed replica takes its donor's."""
 MAX_VARIABLE_BYTES = 1 << 20
 """Tensors in the program's variables that exceed this size are only sent with the complete state."""
 
@@ -69,6 +72,7 @@ class StepBoundary:
     _attachment: ProgramAttachment
     frame: FrameType
     arguments: ForwardArguments | None
+    _variables: RankLocalVariables | None = None
 
     @property
     def is_reachable(self) -> bool:
@@ -83,9 +87,17 @@ class StepBoundary:
         path, _ = self._attachment.engine.loops.get_call_path(self.frame)
         return CallPath(tuple(path.running), tuple(path.ended))
 
+    def capture(self) -> None:
+        """Take a snapshot in the vault now, unless snapshots are deferred. All ranks of the replica must call this."""
+        attachment = self._attachment
+        if self._variables is None or not self._variables.defer_reason(self.frame):
+            attachment.checkpointer.capture_now(attachment.engine.steps, (self.frame, self.arguments))
+
     def snapshot(self) -> LiveSnapshot:
         """Collect the training state at this boundary without copying its tensors."""
         attachment = self._attachment
+        if self._variables is not None:
+            self._variables.update(attachment.engine.steps, self.frame)
         attachment.engine.learned[DONOR_WEIGHTS_KEY] = resolve_hash(attachment.contents.fingerprint())
         try:
             return LiveSnapshot(attachment.checkpointer.collection.collect((self.frame, self.arguments)))
@@ -115,6 +127,11 @@ class DonorState(NamedTuple):
     state_bytes: int = 0
     orders: BucketOrders | None = None
     groups: tuple[tuple[str, bool], ...] = ()
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the state comes from a replica that is training, rather than from a stored snapshot."""
+        return self.orders is not None or not self.is_complete
 
     def as_restored(self) -> RestoredSnapshot:
         """Wrap the received bytes as a ``RestoredSnapshot``, as if they had come from the vault."""

@@ -4,6 +4,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from types import FrameType
+from typing import Any, NoReturn
 
 import torch
 
@@ -20,8 +21,10 @@ from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.replica.boundary import DonorState, StepBoundary
 from lmres.autoresume.replica.checks import ReplayControl
+from lmres.autoresume.replica.evaluations import EvaluationDetector
 from lmres.autoresume.replica.joining import Donors, JoiningReplica
-from lmres.autoresume.replica.rank_local_variables import RankLocalVariables, VariableStore
+from lmres.autoresume.replica.rank_local_variables import Peers, RankLocalVariables
+from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
@@ -80,10 +83,12 @@ class ReplicaEngine:
         vault: WorkerVault = NoVault()
         settings = _NO_VAULT_SETTINGS
         self.stored_snapshot = None
+        self._accepts_any = False
         try:
             if encoded_settings is not None:
                 decoded = ResumeSettings.decode(encoded_settings)
                 vault, self.stored_snapshot = open_vault(decoded, rank, self.reporter)
+                self._accepts_any = decoded.accept == "any"
                 # The other replicas train on, so a replica can neither end the run nor use its own checkpoint.
                 settings = replace(decoded, accept="any", steps_made=0)
         except StateError as error:  # the next plan falls back to an older snapshot
@@ -113,6 +118,10 @@ class ReplicaEngine:
         self.roots = self._engine.objects.roots
         self.optimizers = self._engine.objects.optimizers
         self._variables: RankLocalVariables | None = None
+        self._loop_exit_callback: Callable[[], None] = lambda: None
+        self._evaluations = EvaluationDetector()
+        self._is_updating = False
+        self._engine.on_evaluation_forward = self._evaluations.on_forward
 
     def _fail(self, error: Exception) -> None:
         fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
@@ -120,6 +129,7 @@ class ReplicaEngine:
     def _on_step(self, step: int) -> None:
         """Publish a completed step. After the first step of a fresh start, also report where the program began."""
         engine = self._engine
+        self._is_updating = False
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             has_loaded = self._attachment.user_checkpoints.variables_before_load is not None
             optimizer_step = None
@@ -144,8 +154,38 @@ class ReplicaEngine:
 
     @property
     def is_evaluating(self) -> bool:
-        """Whether the program has called a trainable model between two steps, without training it."""
+        """Whether the program has evaluated a model since its last step. See ``EvaluationDetector``."""
         return self._engine.step_state.is_evaluating
+
+    @property
+    def has_other_forward(self) -> bool:
+        """Whether the program has called a model without training it since the last boundary, even as in every step."""
+        return self._evaluations.has_other_forward
+
+    @property
+    def knows_training_step(self) -> bool:
+        """Whether this process has run enough steps to tell an evaluation from the model calls of every step."""
+        return self._evaluations.knows_training_step
+
+    @property
+    def is_computing_gradients(self) -> bool:
+        """Whether the program is between the first training forward of a step and its update."""
+        return self._engine.step_state.has_forward
+
+    @property
+    def is_updating(self) -> bool:
+        """Whether an optimizer step is running."""
+        return self._is_updating and self._engine.step_state.has_forward
+
+    @property
+    def learned(self) -> dict[str, Any]:
+        """Plain values that are stored with each snapshot, and that a donor sends along."""
+        return self._engine.learned
+
+    @property
+    def lost_samples(self) -> str:
+        """The name of rank-local samples that a missing replica cannot get any more, or an empty string."""
+        return "" if self._variables is None else self._variables.lost_samples
 
     @property
     def has_stepped(self) -> bool:
@@ -201,34 +241,46 @@ class ReplicaEngine:
         self._engine.set_replica(self)
 
     def on_boundary(self, step: int, frame: FrameType, arguments: ForwardArguments | None) -> None:
-        """Save the rank-local variables if that is due, then run the boundary callback. Called by the engine."""
-        if self._variables is not None and self.is_protected:
+        """Scan the variables if that is due, then run the boundary callback. Called by the engine."""
+        self._evaluations.on_boundary()
+        boundary = StepBoundary(self._attachment, frame, arguments, self._variables)
+        if self._variables is not None and self.is_protected and boundary.is_reachable:
             self._variables.on_boundary(step, frame)
-        self._boundary_callback(step, StepBoundary(self._attachment, frame, arguments))
+        self._boundary_callback(step, boundary)
+
+    def on_outer_head(self, frame: FrameType) -> None:
+        if self._variables is not None and self.is_protected:
+            self._variables.on_outer_head(frame)
+
+    def on_loop_exit(self) -> None:
+        self._loop_exit_callback()
+
+    def set_loop_exit_callback(self, callback: Callable[[], None]) -> None:
+        """Run a function when the program leaves its outermost training loop, before the final snapshot."""
+        self._loop_exit_callback = callback
+
+    def defer_reason(self, frame: FrameType) -> str:
+        return "" if self._variables is None else self._variables.defer_reason(frame)
 
     def before_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+        self._is_updating = True
         self._update_callback(optimizer)
+
+    def reset_loss_level(self) -> None:
+        """Let spike detection start anew, because the loss may have another scale from now on."""
+        self._attachment.numerics.monitor.reset_loss_level()
+
+    def refuse(self, reason: str) -> NoReturn:
+        """End the run, because quorum mode cannot train this program."""
+        fail_worker(self._session, "lmres.errors.ConfigError", reason)
 
     def add_state(self, name: str, owner: object) -> None:
         """Add an object with ``state_dict`` and ``load_state_dict`` to the snapshots."""
         self._attachment.contents.added_states[name] = owner
 
-    def track_local_variables(
-        self,
-        store: VariableStore,
-        run_in_thread: Callable[[Callable[[], None], str], None],
-        rank: int,
-        ranks_per_replica: int,
-    ) -> None:
-        """Start saving the variables that only this rank changes. See ``RankLocalVariables``.
-
-        Args:
-            store: The run's store, which holds the variables.
-            run_in_thread: Runs a function in a background thread with the given name.
-            rank: The worker's global rank, as the program sees it.
-            ranks_per_replica: The number of ranks in each replica group.
-        """
-        self._variables = RankLocalVariables(self._attachment, store, run_in_thread, rank, ranks_per_replica)
+    def track_local_variables(self, store: VariableStore, peers: Peers) -> None:
+        """Start finding and saving the variables that differ between ranks. See ``RankLocalVariables``."""
+        self._variables = RankLocalVariables(self._attachment, store, peers, requires_own_samples=not self._accepts_any)
 
     def check_numerics(self) -> None:
         """Terminate this worker if a numerical fault has corrupted its parameters."""
@@ -305,7 +357,14 @@ class ReplicaEngine:
         stored = self.stored_snapshot
         self.stored_snapshot = None
         self._attachment.resumer = JoiningReplica(
-            self._attachment, donors, self.reporter, stored, received, self._fail, self._variables, self._settings
+            self._attachment,
+            donors,
+            self.reporter,
+            stored,
+            received,
+            self._fail,
+            self._variables,
+            self._settings,
         )
         self._engine.set_resumer(self._attachment.resumer)
 

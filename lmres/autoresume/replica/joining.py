@@ -3,10 +3,10 @@
 The program runs its setup alone, and then seeks along the running replicas' call path, as after a restart
 (``lmres.autoresume.resume``). At its first loop, it fetches the donor's variables, so that the outer loops start in the
 right iteration. At the restore point, it first restores the *local snapshot*, if the vault has one for its slot. It
-then applies successive donor states, following ``restore_rules``, until it has received a complete state.
+then applies successive donor states, following ``restore_rules``, until it has received a complete state. Throughout,
+``own_values`` decides which variables keep the values of this rank.
 """
 
-import ast
 import contextlib
 import functools
 import logging
@@ -33,9 +33,11 @@ from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.replica import buckets
-from lmres.autoresume.replica.boundary import DONOR_WEIGHTS_KEY, DonorState, StepBoundary
+from lmres.autoresume.replica.boundary import DONOR_WEIGHTS_KEY, NEEDS_KEY, DonorState, StepBoundary
+from lmres.autoresume.replica.current_item import rewind_loop
+from lmres.autoresume.replica.own_values import OwnValues
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
-from lmres.autoresume.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
+from lmres.autoresume.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules
 from lmres.autoresume.resume import restore, stateful_files
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.cross_rank import CrossRankRules
@@ -51,6 +53,7 @@ from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
+from lmres.system.formatting import join_truncated
 from lmres.system.linux import mtime_barrier
 from lmres.system.torch_support import explain_error
 
@@ -84,6 +87,9 @@ class Donors(Protocol):
     def end_setup(self) -> None:
         """Record that the program has reached the restore point, so later collectives are not part of its setup."""
 
+    def fetch_complete_state(self, *, is_needed: bool) -> DonorState | None:
+        """Fetch the complete state without catching up first, if any rank of this replica needs that."""
+
     def fetch_next_state(self, restore_s: float | None) -> DonorState:
         """Fetch a newer state from the donor.
 
@@ -113,7 +119,7 @@ class JoiningReplica(ResumeListener):
         stored: This slot's snapshot from the vault, if any.
         received: Another replica's stored snapshot, if all replicas resume from it together.
         on_failure: Terminates the process with the given error.
-        variables: Restores the variables that only this rank changes, or None if they are not tracked.
+        variables: Tracks the variables that differ between ranks, or None if the run has only one replica.
         settings: This worker's resume settings.
     """
 
@@ -162,7 +168,7 @@ class JoiningReplica(ResumeListener):
         self._baseline: Any = None
         self._outer_loop_writer: ProgramWriter | None = None
         self._local_restore: tuple[ProgramWriter, LocalSnapshotRules] | None = None
-        self._unchanged = UnchangedVariables()
+        self._own_values: OwnValues | None = None
         self._sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine))
 
         if received is not None:
@@ -237,22 +243,25 @@ class JoiningReplica(ResumeListener):
         """Restore the variables for a loop that the seeker skipped."""
         self._sandbox.record_skip()
         with self._handle_errors():
-            assert self._outer_loop_writer is not None
-            self._outer_loop_writer.write_skipped_loop(frame, loop, index, is_deep=False)
+            self._seeking_writer(frame).write_skipped_loop(frame, loop, index, is_deep=False)
 
     def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         """Restore the variables of an outer loop, or the whole state if this is the innermost loop."""
-        if loop.target is not None:
-            self._unchanged.loop_variables.update(
-                node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)
-            )
         with self._handle_errors():
-            assert self._outer_loop_writer is not None
             if is_last:
                 self._on_restore_point(frame, None, loop)
-            else:
-                # A deep write would give objects the donor's rank and data, which would later pass for this rank's.
-                self._outer_loop_writer.write_early(frame, is_deep=False)
+                return
+            # A deep write would give objects the donor's rank and data, which would later pass for this rank's.
+            self._seeking_writer(frame).write_early(frame, is_deep=False)
+            if self._own_values is not None and len(self._call_path.running) > 1:
+                self._own_values.prepare_prologue(frame, loop)
+
+    def _seeking_writer(self, frame: FrameType) -> ProgramWriter:
+        """Return the writer of the donor's plain variables, which leaves the rank-local ones alone."""
+        assert self._outer_loop_writer is not None
+        if self._own_values is not None:
+            self._own_values.keep_while_seeking(frame)
+        return self._outer_loop_writer
 
     def on_loop_exited(self, site: LoopSite) -> None:
         self._fail(f"left its loop {site} before reaching the step of the running replicas")
@@ -293,18 +302,30 @@ class JoiningReplica(ResumeListener):
         stateful_files.restore_open_files(self._attachment.outputs)
         self._baseline = contents.take_baseline(frame)
         stateful_files.backups.update(self._attachment.outputs.end_setup(frame))
-        if self._variables is not None:
-            self._variables.read()
+        record = None if self._variables is None else self._variables.store.read_record()
 
         self._join()
         captured = self._read_state()
+        if local is not None and (local.step > captured.step or local.call_path.running != captured.call_path.running):
+            local = None
+        if self._variables is not None and record is not None and self._donor_state is not None:
+            own_values = OwnValues(contents, record, local, self._variables.store.rank)
+            own_values.observe(captured)
+            if not self._donor_state.is_complete:
+                complete = self._donors.fetch_complete_state(is_needed=own_values.needs_complete_state_now)
+                if complete is not None:
+                    self._donor_state = complete
+                    captured = self._read_state()
+                    own_values.observe(captured)
+            self._own_values = own_values
+
         self._outer_loop_writer = self._make_writer(
             captured, DonorRules(captured, contents, None, omitted=self._omitted_tensors)
         )
         if self._is_update:
             self._update = self._prepare_update(captured, self._outer_loop_writer)
 
-        if local is not None and local.step <= captured.step and local.call_path.running == captured.call_path.running:
+        if local is not None:
             rules = LocalSnapshotRules(local, contents)
             writer = self._make_writer(local, rules)
             self._local_restore = writer, rules
@@ -312,7 +333,6 @@ class JoiningReplica(ResumeListener):
                 places.copy_previous_outputs(
                     engine, writer.renames, local.metadata.set_up.files, contents.setup_metadata.files
                 )
-            self._unchanged.observe(captured)
 
     def _prepare_update(self, captured: SnapshotReader, writer: ProgramWriter) -> ProgramUpdate:
         """Prepare to apply the same new settings as the replicas that resume from their own snapshots."""
@@ -392,8 +412,11 @@ class JoiningReplica(ResumeListener):
         self._outer_loop_writer = None
         self._donors.end_setup()
 
+        own_values = self._own_values
         batches = FetchedBatches(
-            contents.walk(scopes(frame) | contents.registered_roots() | {ARGUMENTS_ROOT: arguments}), contents.passes
+            contents.walk(scopes(frame) | contents.registered_roots() | {ARGUMENTS_ROOT: arguments}),
+            contents.passes,
+            own_values.on_restore_point(frame) if own_values is not None else (),
         )
         local_step = self._restore_local_snapshot(batches, boundary, loop)
         self._local_restore = None
@@ -410,26 +433,81 @@ class JoiningReplica(ResumeListener):
         while True:
             start_s = time.perf_counter()
             donor_state = self._donor_state
+            if donor_state.is_complete and loop is not None and self._take_own_item(batches, step, boundary, loop):
+                step = donor_state.step
             captured = self._read_state()
-            unchanged = self._unchanged.observe(captured) if local_step else {}
-            steps_ahead = captured.step - step
-            rules = DonorRules(
-                captured, contents, batches, steps_ahead=steps_ahead, unchanged=unchanged, omitted=self._omitted_tensors
-            )
-            self._restore_state(
-                captured, rules, self._make_writer(captured, rules), boundary, loop, is_complete=donor_state.is_complete
-            )
+            self._apply_donor_state(captured, batches, step, boundary, loop, is_complete=donor_state.is_complete)
             if donor_state.is_complete:
                 break
             step = captured.step
             self._donor_state = self._donors.fetch_next_state(time.perf_counter() - start_s)
 
-        if self._variables is not None:
-            self._variables.restore(frame, captured, local_step)
+        self._finish_own_values(captured, frame)
         if self._update is not None:
             self._update.apply(frame)
             self._update = None
         self._start_participating(captured, donor_state.as_restored(), start_s, is_at_forward=arguments is not None)
+
+    def _apply_donor_state(
+        self,
+        captured: SnapshotReader,
+        batches: FetchedBatches,
+        step: int,
+        boundary: StepBoundary,
+        loop: SourceLoop | None,
+        *,
+        is_complete: bool,
+    ) -> None:
+        """Write a donor's state into the program, whose variables are at ``step``. See ``_restore_state``."""
+        own_nodes: set[int] = set()
+        if (own_values := self._own_values) is not None:
+            own_values.observe(captured)
+            if own_values.has_missed_prologue:
+                self._donors.restart_worker(captured.call_path)
+            own_values.assign_recorded(boundary.frame)
+            own_nodes = own_values.keep_own(captured, boundary.frame)
+        rules = DonorRules(
+            captured,
+            self._attachment.contents,
+            batches,
+            steps_ahead=captured.step - step,
+            own_nodes=own_nodes,
+            omitted=self._omitted_tensors,
+        )
+        self._restore_state(
+            captured, rules, self._make_writer(captured, rules), boundary, loop, is_complete=is_complete
+        )
+
+    def _take_own_item(self, batches: FetchedBatches, step: int, boundary: StepBoundary, loop: SourceLoop) -> bool:
+        """Give the loop this rank's item of the donor's step, if it needs one. Return whether it has got one."""
+        own_values = self._own_values
+        if own_values is None or not loop.target_names or not own_values.has_own_items(boundary.frame, loop):
+            return False
+        captured = self._read_state()
+        if captured.call_path.exit or not rewind_loop(captured.graph, boundary.frame):
+            return False
+        self._apply_donor_state(captured, batches, step, boundary, loop, is_complete=False)
+        own_values.take_own_item(boundary.frame, loop)
+        return True
+
+    def _finish_own_values(self, donor: SnapshotReader, frame: FrameType) -> None:
+        """Complete this rank's own values. Raises ResumeError if it would train on wrong samples."""
+        own_values, self._own_values = self._own_values, None
+        if own_values is None or self._variables is None:
+            return
+        lacking = own_values.finish(frame, donor.step)
+        if lacking and not donor.call_path.exit:
+            problem = (
+                f"this rank's value of {join_truncated(lacking)} at step {donor.step} is lost, and cannot be computed"
+                " again"
+            )
+            if self._variables.requires_own_samples:
+                raise ResumeError(
+                    f"{problem}. Compute it from the epoch at the top of the outermost loop, or set recovery.accept to"
+                    " any to train on with an older value"
+                )
+            self._attachment.verifier.findings.differences.append(problem)
+        self._variables.continue_history(own_values.history(), frame)
 
     def _restore_local_snapshot(self, batches: FetchedBatches, boundary: StepBoundary, loop: SourceLoop | None) -> int:
         """Restore this slot's snapshot if it is usable. Return its step, or 0 if nothing was restored."""
@@ -437,6 +515,8 @@ class JoiningReplica(ResumeListener):
             return 0
         writer, rules = self._local_restore
         rules.fetched_batches = batches if self._donor_state is not None else ()
+        if self._own_values is not None:
+            rules.recomputed_nodes = self._own_values.keep_recomputed(self._local_snapshot.graph)
         self._restore_state(self._local_snapshot, rules, writer, boundary, loop, is_complete=True)
         return self._local_snapshot.step
 
@@ -478,7 +558,7 @@ class JoiningReplica(ResumeListener):
 
         live_objects = restore.find_targets(captured, written, objects, search_heap=True, is_matched=writer.is_matched)
         self._attachment.engine.announce_new_model()
-        if self._donor_state is not None and not self._donor_state.is_complete:  # the donor has already trained
+        if self._donor_state is not None and self._donor_state.is_live:  # the donor has already trained
             buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
         if is_complete:
             skipped = differences if is_last else []
@@ -536,11 +616,12 @@ class JoiningReplica(ResumeListener):
             verifier.findings.differences.append(
                 captured.metadata.unsought or "the state was restored at the first forward"
             )
-        verifier.findings.differences.extend(incompatibilities(engine.objects.roots, "exactness", "position"))
+        verifier.findings.differences.extend(incompatibilities(engine.objects.roots, "exactness"))
         verifier.call_after_step(check_structure)
 
         duration_ms = (time.perf_counter() - start_s) * 1000
         self._reporter.report_restored(captured.step, restored.source, restored.bytes, duration_ms)
+        engine.learned[NEEDS_KEY] = captured.metadata.learned.get(NEEDS_KEY, [])
         donor_weights = captured.metadata.learned.get(DONOR_WEIGHTS_KEY)
         if donor_weights and donor_weights == resolve_hash(contents.fingerprint()):
             verifier.findings.matched = "weights"

@@ -1,344 +1,399 @@
-"""Use the store to preserve small variables that only one rank changes, such as rank 0's best validation result.
+"""Find the variables that differ between ranks, and preserve what a joining replica needs to get its own.
 
-No donor has these values, and a snapshot may be older than the file that they describe. Each rank therefore writes its
-changed plain variables to the store at the loop head after it saves a user checkpoint. Rank 0 also does so
-periodically.
+A donor cannot provide such a value, so each rank keeps a ``VariableHistory`` while it trains:
 
-The rank's next process restores a value only if there is no sign that another replica also changes the variable:
+1. It *scans* its variables after its first steps, and then as often as the time budget allows. Replicas exchange the
+   digests of these scans. A variable whose digests differ once is *rank-local* from then on. The first change of a
+   plain value causes a scan too, because a best result may first differ between two exchanges.
+2. It writes its rank-local values to the store, because its snapshots are lost with its node.
+3. Rank-local *samples*, such as ``order[rank::world]``, are watched at every step. If the outermost loop computes them,
+   the rank records the inputs, from which a joining replica computes its own. If they change elsewhere while a replica
+   is missing, that replica cannot get its own. The rank then keeps its last snapshot, and all replicas return to it.
 
-- The donor's value is unchanged since its setup, or since a heal of the donor that preceded the saved value.
-- The *witness* rank has never changed the variable. This is needed because a counter that all ranks update may happen
-  to be back at its initial value. The witness for replica 0 is the first rank of replica 1, which writes its variables
-  for this purpose. For all other replicas, the witness is rank 0.
+``own_values`` is the joining replica's side.
 """
 
-import json
+import copy
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-import msgspec
-from xxhash import xxh3_64_intdigest
+import torch
 
-from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.capture import rng
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.autoresume.attachment import ProgramAttachment
-from lmres.autoresume.replica.restore_rules import equals_baseline
-from lmres.autoresume.snapshots.captured import GRAPH, SnapshotReader
-from lmres.autoresume.variables import compare, nodes, views
-from lmres.autoresume.variables.nodes import Graph, Kind, is_node
-from lmres.autoresume.variables.scopes import Scope, scopes, user_object_paths
-from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
-from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
-from lmres.autoresume.variables.walk import WalkResult
+from lmres.autoresume.replica.variable_history import (
+    Change,
+    DigestTable,
+    OuterIteration,
+    RankRecord,
+    VariableHistory,
+)
+from lmres.autoresume.replica.variable_scan import VariableScan, estimate_bytes, serialize
+from lmres.autoresume.replica.variable_store import VariableStore
+from lmres.autoresume.replica.variable_watch import PlainValueWatch, SampleWatch
+from lmres.autoresume.variables import locations
+from lmres.autoresume.variables.nodes import NUMBERS
+from lmres.autoresume.variables.withheld import must_not_be_shown
 from lmres.system.torch_support import explain_error
 
 log = logging.getLogger("lmres")
 
-MIN_WRITE_INTERVAL_S = 10.0
-"""The minimum time between two periodic writes."""
+INITIAL_SCANS = 4
+"""A process scans after each of its first steps, to see which variables change in every step."""
 MAX_TIME_FRACTION = 0.001
-"""The maximum fraction of the training time that periodic writes may take."""
-INITIAL_SCANS = 3
-"""A witness scans its variables after each of this many initial steps, in order to observe counters changing."""
-WRITE_WAIT_S = 1.0
-MAX_CONTAINER_ITEMS = 4096
-MAX_TENSOR_ELEMENTS = 64
-MAX_RECORD_BYTES = 256 << 10
-"""The size limit for the record of a witness, including rank 0. The largest values are dropped to fit."""
-MAX_SMALL_RECORD_BYTES = 4 << 10
-"""The size limit for the record of any other rank."""
-_HEALED_DIGESTS_KEY = "variables of the donor"
-_CONTAINER_LABELS = ("builtins:list", "builtins:dict", "builtins:set", "builtins:tuple", "collections:deque")
+"""The share of the training time that periodic scans may take."""
+MIN_SCAN_INTERVAL_S = 2.0
+MAX_SCANS_PER_S = 100
+"""The limit for the periodic scans of all ranks together, each of which sends requests to the store."""
+MAX_TABLE_ENTRIES = 2048
+MAX_INPUT_BYTES = 32 << 20
+"""Larger samples are not recorded as inputs of a prologue."""
 
 
-class _Record(msgspec.Struct, frozen=True):
-    """One rank's serialized variables after ``step``, keyed by their owner's path and their name."""
+class Peers(Protocol):
+    """The other replicas, as far as the variables depend on them."""
 
-    step: int = 0
-    values: dict[str, bytes] = {}
+    def next_rank(self) -> int | None:
+        """Return this rank's counterpart in the next live replica, or None if no other replica is training."""
 
-
-class _Variable(NamedTuple):
-    value: Any
-    is_changed: bool
+    def is_complete(self) -> bool:
+        """Return whether no replica is missing."""
 
 
-class VariableStore(Protocol):
-    """The operations on the run's store that this module needs. They raise RuntimeError on failure."""
+class _BeforePrologue(NamedTuple):
+    """The variables at the head of the outermost loop.
 
-    def find(self, key: str) -> bytes | None: ...
-    def set(self, key: str, value: bytes) -> None: ...
+    Attributes:
+        inputs: The serialized numbers and random generators.
+        samples: The live samples, each with a copy.
+    """
+
+    inputs: dict[int, bytes]
+    samples: dict[int, tuple[Any, Any]]
 
 
 class RankLocalVariables:
-    """Saves one rank's variables to the store, and restores them in the rank's next process.
+    """Keeps the ``VariableHistory`` of one rank. The engine calls it at each step boundary and outer loop head.
 
     Args:
         attachment: The lmres components that are attached to the program.
-        store: The run's store.
-        run_in_thread: Runs a function in a background thread with the given name.
-        rank: The worker's global rank, as the program sees it.
-        ranks_per_replica: The number of ranks in each replica group.
+        store: This rank's keys in the run's store.
+        peers: The other replicas.
+        requires_own_samples: Whether a replica must not train on older samples of its own.
+
+    Attributes:
+        lost_samples: The name of the samples that a missing replica cannot get, or an empty string.
     """
 
     def __init__(
-        self,
-        attachment: ProgramAttachment,
-        store: VariableStore,
-        run_in_thread: Callable[[Callable[[], None], str], None],
-        rank: int,
-        ranks_per_replica: int,
+        self, attachment: ProgramAttachment, store: VariableStore, peers: Peers, *, requires_own_samples: bool
     ) -> None:
+        self.requires_own_samples = requires_own_samples
+        self.store = store
+        self.lost_samples = ""
         self._engine = attachment.engine
         self._contents = attachment.contents
-        self._store = store
-        self._run_in_thread = run_in_thread
-        self._key = f"variables/{rank}"
-        witness_rank = ranks_per_replica if rank < ranks_per_replica else 0
-        self._witness_key = f"variables/{witness_rank}"
-        self._writes_periodically = rank in (0, ranks_per_replica)
-        self._saved_record = _Record()
-        self._witness_record = _Record()
-        self._changed_keys: set[str] = set()
+        self._checkpointer = attachment.checkpointer
+        self._peers = peers
+        self._history = VariableHistory()
+        self._digests: dict[int, int] = {}
+        self._changed_last: set[int] = set()
+        """The variables that changed in the step before the last scan."""
+        self._unoffered: set[int] = set()
+        """The variables whose current digests have not been offered for comparison."""
+        self._sample_starts: dict[int, tuple[int, int]] = {}
+        """The length of each list of samples, and the digest of its first item."""
+        self._watches: list[SampleWatch | PlainValueWatch] = []
+        self._has_own_items = False
+        """Whether the items of the outermost loop differ between ranks."""
+        self._before_prologue: _BeforePrologue | None = None
+        self._header_step = -1
+        self._header_s = time.monotonic()
+        self._serialized: dict[int, tuple[int, bytes]] = {}
+        """The digest and the serialized value of each variable in the last record."""
+        self._exchanges = 0
+        self._interval = 1
+        self._last_exchange = (0, 0.0)
         self._has_saved = False
-        self._needs_retry = False
+        self._has_warned = False
         self._has_failed = False
-        self._num_scans = 0
-        self._next_write_s = 0.0
-        self._write_done = threading.Event()
-        self._write_done.set()
         attachment.user_checkpoints.register_training_save_hook(self._on_save)
 
     def _on_save(self) -> None:
-        self._has_saved = True
+        self._has_saved = True  # a value such as the best result must not be older than the file that it describes
+
+    # -- called by the engine ------------------------------------------------------------------------------------------
 
     def on_boundary(self, step: int, frame: FrameType) -> None:
-        """Write the variables to the store if a write is due. Waits at most ``WRITE_WAIT_S`` for the store."""
-        uses_timer = self._writes_periodically or self._needs_retry
-        is_due = self._has_saved or (uses_timer and time.monotonic() >= self._next_write_s)
-        if not is_due or not self._write_done.is_set():
-            return
+        """Scan the variables if that is due. Call this before a snapshot or a donation at this boundary."""
+        if self.lost_samples and self._peers.is_complete():  # all replicas have made the same change
+            self.lost_samples = ""
+            self._has_warned = False
+            self._checkpointer.capture_soon()
+        is_exchange = self._exchanges < INITIAL_SCANS or step % self._interval == 1
+        has_changed = self._before_prologue is not None or any(watch.has_changed(frame) for watch in self._watches)
+        must_save = self._has_saved or has_changed
+        if is_exchange or must_save or self.store.comparisons:
+            self._run(self._scan_and_publish, step, frame, is_exchange, must_save)
+
+    def on_outer_head(self, frame: FrameType) -> None:
+        """Count an iteration of the outermost loop, and record the inputs of its prologue if they may be needed."""
+        step = self._engine.steps
+        if step != self._header_step:
+            now_s = time.monotonic()
+            self._history.outer = OuterIteration(self._history.outer.number + 1)
+            self._history.outer_s = now_s - self._header_s
+            self._history.recomputable = set()
+            self._header_step = step
+            self._header_s = now_s
+            if self._digests:
+                self._history.write(self._engine.learned)
+        if self._history.rank_local_samples or self._has_own_items:
+            self._run(self._record_inputs, step, frame)
+
+    def defer_reason(self, frame: FrameType) -> str:
+        """Prepare for a snapshot. Return why the previous one must be kept instead, or an empty string."""
+        if self._peers.is_complete():
+            return self.lost_samples and f"{self.lost_samples} has just changed"
+        if not self.lost_samples:
+            self.update(self._engine.steps, frame)
+        elif not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s differs between ranks, and has changed while a replica is missing. No snapshot is taken until that"
+                " replica returns, and then all replicas repeat the steps since the last one. To avoid that, compute it"
+                " at the top of an outer loop over the epochs",
+                self.lost_samples,
+            )
+        return self.lost_samples and f"a missing replica could not get its own value of {self.lost_samples}"
+
+    def update(self, step: int, frame: FrameType) -> None:
+        """Bring the history in ``learned`` up to date, because another replica may be healed from this step."""
+        if self._history.step != step or not self._digests:
+            self._run(lambda: self._scan(step, VariableScan(self._contents, frame)))
+
+    def continue_history(self, history: VariableHistory, frame: FrameType) -> None:
+        """Continue from a donor's history after a heal. The variables now have this rank's values."""
+        scan = VariableScan(self._contents, frame)
+        history.changes = {
+            variable: Change(scan.digests.get(variable, change.digest), change.since)
+            for variable, change in history.changes.items()
+        }
+        history.write(self._engine.learned)
+        self._scan(history.step, scan)
+
+    def _run(self, work: Callable[..., None], *arguments: object) -> None:
         if self._has_failed or not self._contents.setup_metadata:
             return
-
-        start_s = time.monotonic()
-        self._has_saved = False
-        self._num_scans += 1
         try:
-            data = self._engine.guarded(self._encode_record, step, frame)
+            self._engine.guarded(work, *arguments)
         except Exception as error:  # may come from program code, such as reading the state of a data stream
             reraise_if_from_signal(error)
             self._has_failed = True
-            log.warning(
-                "failed to save the variables that only this rank changes: %s; training continues, but they may be"
-                " stale after this replica restarts",
-                explain_error(error),
-            )
+            self._engine.give_up(f"failed to compare the variables with other replicas: {explain_error(error)}")
+
+    # -- scanning ------------------------------------------------------------------------------------------------------
+
+    def _scan_and_publish(self, step: int, frame: FrameType, is_exchange: bool, must_save: bool) -> None:
+        start_s = time.monotonic()
+        self._has_saved = False
+        scan = VariableScan(self._contents, frame)
+        self._scan(step, scan)
+        if is_exchange:
+            self._exchange(step)
+        self.store.write_record(self._make_record(scan), must_wait=must_save)
+        if is_exchange:
+            self._choose_interval(step, start_s)
+
+    def _scan(self, step: int, scan: VariableScan) -> None:
+        """Add a scan to the history."""
+        is_first = not self._digests
+        if is_first:  # a resume has restored ``learned`` by now
+            outer = self._history.outer
+            self._history = VariableHistory.read(self._engine.learned)
+            self._history.first_step = step
+            if outer.number:
+                self._history.outer = OuterIteration(self._history.outer.number + outer.number)
+            self._digests = scan.digests | {key: change.digest for key, change in self._history.changes.items()}
+            self._unoffered = {key for key, place in scan.locations.items() if not scan.is_in_setup_object(place)}
+
+        history = self._history
+        changed = {variable for variable, digest in scan.digests.items() if self._digests.get(variable) != digest}
+        if step == history.step + 1:
+            history.volatile |= changed & self._changed_last
+        if step != history.step:
+            self._changed_last = changed if step == history.step + 1 else set()
+        history.step = step
+        history.outer_s = max(history.outer_s, time.monotonic() - self._header_s)
+        while self.store.comparisons:
+            comparison = self.store.comparisons.popleft()
+            history.differing |= comparison.differing
+            history.compared.update(comparison.samples)
+
+        self._digests = scan.digests
+        self._find_samples(scan, changed)
+        unrecorded = history.samples | (scan.changed_since_setup() if is_first else set())
+        for variable in changed | (unrecorded - history.changes.keys()):
+            history.changes[variable] = Change(scan.digests[variable], step)
+            if variable in history.watched:
+                history.first_changes[variable] = history.changes[variable]
+            self._unoffered.add(variable)
+            if (number := locations.position_of(scan.value(variable))) is not None:
+                history.record_early_value(variable, number)
+        for variable in history.changes.keys() - scan.locations.keys():
+            del history.changes[variable]
+
+        self._on_new_samples(scan, changed & history.samples)
+        self._watch(scan)
+        history.write(self._engine.learned)
+
+    def _find_samples(self, scan: VariableScan, changed: set[int]) -> None:
+        """Update the history's ``samples``, and the ``volatile`` variables that are none."""
+        history = self._history
+        loops = self._engine.loops.training_loops
+        if loops:
+            history.volatile |= scan.within_targets(loops[-1].loop)
+        if len(loops) > 1:
+            self._has_own_items = not history.differing.isdisjoint(scan.within_targets(loops[0].loop))
+
+        history.samples = scan.find_samples(history.volatile)
+        starts = {
+            variable: (len(value), locations.digest(value[0]))
+            for variable in history.samples | (self._sample_starts.keys() & scan.locations.keys())
+            if type(value := scan.value(variable)) is list and value
+        }
+        for variable in changed & starts.keys() & self._sample_starts.keys():
+            old_length, old_first = self._sample_starts[variable]
+            length, first = starts[variable]
+            if length > old_length and first == old_first:  # a log, to which the program appends
+                history.volatile.add(variable)
+                history.samples.discard(variable)
+        self._sample_starts = starts
+
+    def _watch(self, scan: VariableScan) -> None:
+        """Watch the rank-local samples, and the program's plain values that have never changed."""
+        history = self._history
+        newest_first = sorted(history.rank_local_samples, key=lambda variable: -history.unchanged_since(variable))
+        unchanged = (variable for variable in scan.locations if variable not in history.changes)
+        plain_values = PlainValueWatch(scan, filter(scan.is_program_data, unchanged))
+        history.watched = plain_values.variables
+        self._watches = [SampleWatch(scan, newest_first), plain_values]
+
+    def _on_new_samples(self, scan: VariableScan, changed: set[int]) -> None:
+        """Handle changed samples: record how the prologue computed them, or that no other replica can compute them."""
+        history = self._history
+        before, self._before_prologue = self._before_prologue, None
+        rank_local = sorted(filter(history.is_rank_local, changed))
+        if before is None:
+            history.recomputable -= changed
+            if rank_local and self.requires_own_samples:
+                self.lost_samples = scan.locations[rank_local[0]].name
             return
 
-        if self._num_scans >= INITIAL_SCANS:
-            elapsed_s = time.monotonic() - start_s
-            self._next_write_s = start_s + max(MIN_WRITE_INTERVAL_S, elapsed_s / MAX_TIME_FRACTION)
-        self._write_done.clear()
-        self._run_in_thread(lambda: self._write(data), "lmres-variables")
-        self._write_done.wait(WRITE_WAIT_S)
+        inputs = before.inputs
+        for variable in changed & before.samples.keys():
+            value, copied = before.samples[variable]
+            if scan.value(variable) is value:
+                inputs[variable] = serialize(copied)
+        history.outer = OuterIteration(history.outer.number, inputs)
+        history.recomputable = changed
+        if rank_local:  # from an older snapshot, a replica on a new node could not get the earlier samples
+            self._checkpointer.capture_soon()
 
-    def _encode_record(self, step: int, frame: FrameType) -> bytes:
-        """Encode the variables that this rank has changed, dropping the largest to stay within the size limit."""
-        values = self._serialize_changed(self._walk(frame))
-        _, healed_digests = self._engine.learned.get(_HEALED_DIGESTS_KEY, (0, {}))
-        self._changed_keys.update(
-            key for key, value in values.items() if xxh3_64_intdigest(value) != healed_digests.get(key)
-        )
+    def _record_inputs(self, step: int, frame: FrameType) -> None:
+        self._before_prologue = None
+        scan = VariableScan(self._contents, frame)
+        history = self._history
+        inputs = {}
+        samples = {}
+        for variable, location in scan.locations.items():
+            value = scan.value(variable)
+            has_changed_now = self._digests.get(variable) != scan.digests[variable]
+            has_changed = has_changed_now or variable in history.changes
+            if rng.is_generator(value) or (
+                type(value) in NUMBERS and has_changed and not scan.is_iterator_state(variable)
+            ):
+                inputs[variable] = serialize(value)
+            elif variable in history.samples:
+                if history.is_rank_local(variable) and has_changed_now and self.requires_own_samples:
+                    self.lost_samples = location.name  # after the last step of the iteration
+                if estimate_bytes(value) <= MAX_INPUT_BYTES:
+                    samples[variable] = value, value.clone() if isinstance(value, torch.Tensor) else copy.copy(value)
+        self._before_prologue = _BeforePrologue(inputs, samples)
 
-        sizes = {key: len(key) + len(value) for key, value in values.items() if key in self._changed_keys}
-        selected = {}
-        remaining_bytes = MAX_RECORD_BYTES if self._writes_periodically else MAX_SMALL_RECORD_BYTES
-        for key in sorted(sizes, key=sizes.__getitem__):
-            remaining_bytes -= sizes[key]
-            if remaining_bytes >= 0:
-                selected[key] = values[key]
-        return msgspec.msgpack.encode(_Record(step, selected))
+    # -- publishing ----------------------------------------------------------------------------------------------------
 
-    def _write(self, data: bytes) -> None:
-        try:
-            self._store.set(self._key, data)
-            self._needs_retry = False
-        except RuntimeError as error:
-            log.debug("failed to write this rank's variables to the store: %s; retrying later", error)
-            self._needs_retry = True
-        finally:
-            self._write_done.set()
+    def _exchange(self, step: int) -> None:
+        history = self._history
+        self._exchanges += 1
+        peer = self._peers.next_rank()
+        if peer is None:
+            return
+        uncompared = history.samples - history.compared
+        candidates = (self._unoffered | uncompared) & self._digests.keys() - history.differing
+        offered = sorted(candidates, key=lambda variable: (variable not in history.changes, variable))
+        self._unoffered = set(offered[MAX_TABLE_ENTRIES:])
+        digests = {variable: self._digests[variable] for variable in offered[:MAX_TABLE_ENTRIES]}
+        self.store.exchange(DigestTable(step, digests, history.differing), self._digests, uncompared, peer)
 
-    def _walk(self, frame: FrameType) -> WalkResult:
-        return self._contents.walk(scopes(frame) | self._contents.registered_roots())
+    def _choose_interval(self, step: int, start_s: float) -> None:
+        """Choose the steps between two exchanges. It is a power of two, so that the ranks' exchanges coincide."""
+        now_s = time.monotonic()
+        last_step, last_s = self._last_exchange
+        self._last_exchange = step, now_s
+        if last_step and step > last_step:
+            step_s = max(1e-4, (start_s - last_s) / (step - last_step))
+            budgets_s = (now_s - start_s) / MAX_TIME_FRACTION, self.store.world_size / MAX_SCANS_PER_S
+            self._interval = 2 ** max(1, math.ceil(math.log2(max(MIN_SCAN_INTERVAL_S, *budgets_s) / step_s)))
 
-    def _serialize_changed(self, walk: WalkResult) -> dict[str, bytes]:
-        """Serialize the small plain variables that differ from the baseline, or have differed before."""
+    def _make_record(self, scan: VariableScan) -> RankRecord:
+        """Collect the values that no donor may have, smallest first."""
+        history = self._history
+        shared = history.volatile | history.compared
+        changes = {
+            key: change for key, change in history.changes.items() if history.is_rank_local(key) or key not in shared
+        }
+        inputs = history.outer.inputs
+        if inputs is not None:
+            inputs = {variable: value for variable, value in inputs.items() if history.is_rank_local(variable)}
+            if sum(map(len, inputs.values())) > self.store.max_bytes // 2:
+                inputs = None
+
+        space = self.store.max_bytes - sum(map(len, (inputs or {}).values()))
+        sizes = {variable: estimate_bytes(scan.value(variable)) for variable in changes}
         serialized = {}
-        for key, variable in _find_variables(walk.graph, self._contents.baseline.graph).items():
-            has_changed = variable.is_changed or key in self._changed_keys
-            if has_changed and _is_small_plain_value(walk.graph, variable.value):
-                value = variable.value
-                if is_node(value):
-                    value = walk.objects[value[0]]
-                data, *_ = serialize_objects({"value": value})
-                serialized[key] = data
-        return serialized
-
-    # -- in a new process ----------------------------------------------------------------------------------------------
-
-    def read(self) -> None:
-        """Read the records of this rank's previous process and its witness. Raises RuntimeError if the store fails."""
-        self._saved_record = self._read(self._key)
-        self._witness_record = self._read(self._witness_key)
-        self._changed_keys = set(self._saved_record.values)
-
-    def _read(self, key: str) -> _Record:
-        try:
-            data = self._store.find(key)
-            if data is None:
-                return _Record()
-            return msgspec.msgpack.decode(data, type=_Record)
-        except msgspec.DecodeError as error:
-            log.warning("ignoring a rank's saved variables, because the store key %s has invalid data: %s", key, error)
-            return _Record()
-
-    def restore(self, frame: FrameType, donor: SnapshotReader, local_step: int) -> None:
-        """Restore the saved variables that no other replica changes. Call this after restoring the donor's state.
-
-        Args:
-            frame: The program's stack frame at the restore point.
-            donor: The donor's state.
-            local_step: The step of the local snapshot if that was restored first, or else 0.
-        """
-        saved = self._saved_record
-        walk = self._walk(frame)
-        graph = nodes.decode(donor.read_blob(GRAPH), Graph)  # the restore has modified ``donor.graph``
-        donor_changes = {
-            key for key, variable in _find_variables(graph, donor.baseline_graph).items() if variable.is_changed
-        }
-        digests = {
-            key: xxh3_64_intdigest(value)
-            for key, value in self._serialize_changed(walk).items()
-            if key in donor_changes
-        }
-
-        # The values that the donor received when it was healed itself, and has not changed since.
-        healed_step, healed_digests = donor.metadata.learned.get(_HEALED_DIGESTS_KEY, (0, {}))
-        inherited = set()
-        if healed_step <= saved.step:
-            inherited = {key for key, digest in digests.items() if healed_digests.get(key) == digest}
-
-        owners = {path: walk.objects[index] for index, path in user_object_paths(walk.graph).items()}
-        if saved.step <= donor.step:
-            for key in sorted(saved.values.keys() - self._witness_record.values.keys()):
-                path, name = json.loads(key)
-                is_newest = key in inherited or (key not in donor_changes and local_step <= saved.step)
-                if path not in owners or not is_newest:
-                    continue
-                try:
-                    _assign(owners[path], name, saved.values[key])
-                except ValueError as error:
-                    log.warning("failed to restore a variable that only this rank changes: %s; skipping it", error)
-
-        _, earlier_digests = self._engine.learned.get(_HEALED_DIGESTS_KEY, (0, {}))
-        self._engine.learned[_HEALED_DIGESTS_KEY] = donor.step, earlier_digests | digests
-
-
-def _find_variables(graph: Graph, baseline: Graph) -> dict[str, _Variable]:
-    """Return the variables, attributes and dict entries of the user objects that existed at the end of setup.
-
-    Each key is the JSON encoding of the owner's path and the name. A dict that was empty in the baseline counts as a
-    single value.
-    """
-    variables = {}
-    matches = compare.match_nodes(graph, baseline)
-    for index, path in user_object_paths(graph).items():
-        node = graph[index]
-        if node.kind is Kind.SCOPE:
-            baseline_index = matches.get(index)
-        else:
-            baseline_index = node.first
-        if baseline_index is None:
-            continue
-        baseline_node = baseline[baseline_index]
-        if node.label in _CONTAINER_LABELS and not baseline_node.keys:
-            continue
-
-        baseline_values = baseline_node.parts()
-        for name, value in node.parts().items():
-            if type(name) is int:
+        for variable in sorted(sizes, key=sizes.__getitem__):
+            value = scan.value(variable)
+            if sizes[variable] > space or not self._is_recorded(scan, variable):
                 continue
-            if is_node(value):
-                child_baseline_index = graph[value[0]].first
-                if child_baseline_index is not None and baseline[child_baseline_index].keys:
-                    continue  # each entry of this dict counts as a separate variable
-            is_changed = not equals_baseline(graph, value, baseline, baseline_values.get(name, MISSING))
-            variables[json.dumps([path, name])] = _Variable(value, is_changed)
-    return variables
+            digest, data = self._serialized.get(variable, (None, b""))
+            if digest != changes[variable].digest:
+                data = serialize(value)
+            if len(data) <= space:
+                space -= len(data)
+                serialized[variable] = changes[variable].digest, data
+        self._serialized = serialized
 
+        early_values = {key: values for key, values in history.early_values.items() if history.is_rank_local(key)}
+        own = VariableHistory(
+            step=history.step,
+            changes=changes,
+            differing=history.differing,
+            watched=history.watched,
+            first_changes=history.first_changes,
+            early_values=early_values,
+            outer=OuterIteration(history.outer.number, inputs),
+        )
+        return RankRecord(own, {variable: data for variable, (_, data) in serialized.items()})
 
-def _is_small_plain_value(graph: Graph, value: Any) -> bool:
-    """Return whether a graph value is a number, string, path or small tensor, or a small container of those."""
-    pending = [value]
-    for entry in pending:  # children are appended during the iteration
-        if not is_node(entry):
-            continue
-
-        node = graph[entry[0]]
-        if node.kind in (Kind.TENSOR, Kind.ARRAY):
-            info = TensorNodeData(*node.data)
-            if info.source == ValueSource.VIEW:
-                base_index = node.items[0][0]
-                is_self_contained = graph[base_index].first is None
-            else:
-                is_self_contained = info.source == ValueSource.STORED
-            is_small = not info.is_sharded and math.prod(info.shape) <= MAX_TENSOR_ELEMENTS
-            if not is_small or not is_self_contained:
-                return False
-        elif node.kind is not Kind.VALUE:
-            is_container = node.label in _CONTAINER_LABELS and node.kind <= Kind.TUPLE
-            if not is_container:
-                return False
-
-        pending += [*(node.keys or ()), *node.items]
-        if len(pending) > MAX_CONTAINER_ITEMS:
+    def _is_recorded(self, scan: VariableScan, variable: int) -> bool:
+        """Return whether the record holds a variable's value. A heal replaces a batch and a busy generator anyway."""
+        value = scan.value(variable)
+        if variable in self._history.volatile and (scan.holds_batch(variable) or rng.is_generator(value)):
             return False
-    return True
-
-
-def _assign(owner: Any, name: str | list[Any], serialized: bytes) -> None:
-    """Deserialize a saved value and assign it to a member of ``owner``.
-
-    An existing container is updated in place, because the program may hold other references to it.
-
-    Args:
-        owner: The scope, object or dict to assign to.
-        name: The name of a variable or attribute, or a one-element list that holds a dict key.
-        serialized: The saved value.
-
-    Raises:
-        ValueError: If the value cannot be deserialized.
-    """
-    value = restore_objects(serialized, {"value": MISSING})["value"]
-    if value is MISSING:
-        raise ValueError(f"cannot deserialize the saved value of {name}")
-
-    members: dict[Any, Any] = owner.variables() if type(owner) is Scope else views.to_node(owner).parts()
-    member_key = name if isinstance(name, str) else tuple(name)
-    live = members.get(member_key)
-    if type(live) is type(value) and isinstance(value, views.CONTAINERS):
-        if isinstance(value, dict):
-            views.set_items(live, list(value), list(value.values()))
-        else:
-            views.set_items(live, None, list(value))
-    elif isinstance(name, str):
-        views.set_attribute(owner, name, value)
-    else:
-        owner[name[0]] = value
+        return not (scan.is_iterator_state(variable) or must_not_be_shown(scan.locations[variable].name, value))

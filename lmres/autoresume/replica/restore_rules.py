@@ -4,23 +4,20 @@ They extend the rules of ``lmres.autoresume.resume.cross_rank`` in three ways:
 
 1. The batch that the loop has already fetched stays in place across all restores. Its data loader refills it.
 2. A data stream is read forward from its current position.
-3. If the local snapshot was restored first, a variable keeps its local value if the donor's loop never changed it. For
-   example, rank 0 may evaluate the model alone and track the best result. ``rank_local_variables`` provides newer
-   values for such variables, and also works on a new node.
+3. The variables that ``own_values`` chooses keep this rank's values.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
-from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.capture.nested import nested_items
 from lmres.autoresume.program.loaders.mover import LoaderRestorer
 from lmres.autoresume.program.loaders.passes import LoaderPosition, LoaderTracker, get_loader_pass, is_stream
 from lmres.autoresume.resume.cross_rank import CrossRankRules, may_be_batch
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node, same_value
-from lmres.autoresume.variables.tensors import SOURCE_FIELD, WHERE_FIELD, TensorNodeData, ValueSource
+from lmres.autoresume.variables.nodes import Graph, Kind
+from lmres.autoresume.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
 from lmres.autoresume.variables.walk import WalkResult
 
 MAX_CATCH_UP_BATCHES = 32
@@ -28,11 +25,18 @@ MAX_CATCH_UP_BATCHES = 32
 
 
 class FetchedBatches:
-    """The batches that this process's loops had already fetched when it reached the restore point."""
+    """The batches that this process's loops had already fetched when it reached the restore point.
 
-    def __init__(self, live_walk: WalkResult, passes: LoaderTracker) -> None:
+    Args:
+        live_walk: The program's variables at the restore point.
+        passes: Tracks this process's loader passes.
+        samples: Values that serve many steps, such as the order of an epoch. They are no batches.
+    """
+
+    def __init__(self, live_walk: WalkResult, passes: LoaderTracker, samples: Collection[object]) -> None:
         pairs = zip(live_walk.objects, live_walk.graph, strict=True)
-        self._tensors = {id(obj): obj for obj, node in pairs if may_be_batch(node)}
+        sample_ids = set(map(id, nested_items(list(samples))))
+        self._tensors = {id(obj): obj for obj, node in pairs if may_be_batch(node) and id(obj) not in sample_ids}
         self._batches: dict[int, tuple[object, list[Any]]] = {}
         for iterator in passes:
             loader_pass = get_loader_pass(iterator)
@@ -97,82 +101,6 @@ class _DonorIteratorRestorer(LoaderRestorer):
             super().move(iterator, loader, position, state)
 
 
-class UnchangedVariables:
-    """Tracks the variables that have had their baseline value in every donor state so far.
-
-    A counter may happen to be back at its initial value. Integers and booleans therefore only qualify once two
-    different steps have been observed, and loop variables never qualify.
-    """
-
-    def __init__(self) -> None:
-        self.loop_variables: set[str] = set()
-        self._candidates: dict[tuple[str, object], tuple[int, object]] | None = None
-        self._observed_steps: set[int] = set()
-
-    def observe(self, captured: SnapshotReader) -> dict[int, set[object]]:
-        """Process another donor state, and return the names of the still unchanged variables, by node index."""
-        unchanged = self._find_unchanged(captured.graph, captured.baseline_graph)
-        self._observed_steps.add(captured.step)
-        if self._candidates is not None:
-            unchanged = {key: entry for key, entry in unchanged.items() if key in self._candidates}
-        self._candidates = unchanged
-
-        names_by_node: dict[int, set[object]] = {}
-        for (_, name), (index, value) in unchanged.items():
-            may_be_counter = type(value) in (int, bool)
-            if len(self._observed_steps) > 1 or not may_be_counter:
-                names_by_node.setdefault(index, set()).add(name)
-        return names_by_node
-
-    def _find_unchanged(self, graph: Graph, baseline: Graph) -> dict[tuple[str, object], tuple[int, object]]:
-        """Return the variables that equal the baseline, as ``(owner's path, name): (owner's index, value)``."""
-        matches = compare.match_nodes(graph, baseline)
-        indices = {id(node): index for index, node in enumerate(graph)}
-        unchanged: dict[tuple[str, object], tuple[int, object]] = {}
-        for path, node in nodes.reachable_nodes(graph, [0]):
-            index = indices[id(node)]
-            if node.kind is Kind.SCOPE:
-                baseline_index = matches.get(index)
-            elif node.kind is Kind.OBJECT:
-                baseline_index = node.first
-            else:
-                continue
-            if baseline_index is None or index == 0:  # node 0 is the root
-                continue
-
-            baseline_values = baseline[baseline_index].parts()
-            if not baseline_values:
-                continue
-            for name, value in node.parts().items():
-                is_candidate = type(name) is not int and name not in self.loop_variables
-                if is_candidate and equals_baseline(graph, value, baseline, baseline_values.get(name, MISSING)):
-                    unchanged[path, name] = index, value
-        return unchanged
-
-
-def equals_baseline(graph: Graph, value: Any, baseline: Graph, baseline_value: Any) -> bool:
-    """Return whether a value equals its baseline value, and references no object that may have changed.
-
-    Args:
-        graph: The object graph that contains ``value``.
-        value: A plain value, or a reference to a node of ``graph``.
-        baseline: The object graph at the end of setup.
-        baseline_value: The corresponding value in ``baseline``, or ``MISSING``.
-    """
-    if not compare.is_unchanged(graph, value, baseline, baseline_value):
-        return False
-    if not is_node(value):
-        return True
-
-    node = graph[value[0]]
-    baseline_node = baseline[baseline_value[0]]
-    if node.kind in (Kind.TENSOR, Kind.ARRAY):
-        return TensorNodeData(*node.data).source == ValueSource.CONSTANT
-    children = [*node.values, *node.items]
-    is_plain = node.kind in (Kind.OBJECT, Kind.TUPLE, Kind.VALUE) and not any(map(is_node, children))
-    return is_plain and same_value(children, [*baseline_node.values, *baseline_node.items])
-
-
 class DonorRules(CrossRankRules):
     """Decides which of this rank's values to keep when restoring a donor's state.
 
@@ -181,7 +109,7 @@ class DonorRules(CrossRankRules):
         contents: Provides access to this process's variables and data loaders.
         fetched_batches: The batches that the program holds, or None before the restore point, where no loader is moved.
         steps_ahead: The number of steps by which the donor's state is ahead of this process's variables.
-        unchanged: The variables that keep their local values, from ``UnchangedVariables.observe``.
+        own_nodes: The nodes that keep this rank's values, from ``OwnValues.keep_own``.
         omitted: The names of the tensors that the donor did not send.
     """
 
@@ -194,7 +122,7 @@ class DonorRules(CrossRankRules):
         fetched_batches: FetchedBatches | None,
         *,
         steps_ahead: int = 0,
-        unchanged: Mapping[int, Collection[object]] | None = None,
+        own_nodes: Collection[int] = (),
         omitted: Collection[str] = (),
     ) -> None:
         mover = None
@@ -202,13 +130,13 @@ class DonorRules(CrossRankRules):
             mover = _DonorIteratorRestorer(contents.passes, captured.graph, fetched_batches, steps_ahead)
         super().__init__(captured, contents, mover)
         self._fetched_batches = fetched_batches or ()
-        self._unchanged = unchanged or {}
+        self._own_nodes = own_nodes
         self._omitted = omitted
 
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
         """Return the indices of the graph nodes that keep their local value, including tensors that were not sent."""
         omitted_names = {name for name, item in self._captured.item_names.items() if item in self._omitted}
-        omitted_nodes = set()
+        omitted_nodes = set(self._own_nodes)
         for index, node in enumerate(self._captured.graph):
             if node.kind in (Kind.TENSOR, Kind.ARRAY) and node.data[SOURCE_FIELD] == ValueSource.STORED:
                 stored_name = node.data[WHERE_FIELD][0]
@@ -218,10 +146,6 @@ class DonorRules(CrossRankRules):
 
     def _is_local_batch(self, tensor: object) -> bool:
         return tensor in self._fetched_batches
-
-    def _rank_local_keys(self, index: int, live_node: GraphNode, live: Any) -> Iterator[Any]:
-        yield from self._unchanged.get(index, ())
-        yield from super()._rank_local_keys(index, live_node, live)
 
 
 class LocalSnapshotRules(CrossRankRules):
@@ -235,11 +159,12 @@ class LocalSnapshotRules(CrossRankRules):
     def __init__(self, captured: SnapshotReader, contents: ProgramContents) -> None:
         super().__init__(captured, contents, LoaderRestorer(contents.passes, captured.graph))
         self.fetched_batches: FetchedBatches | tuple[()] = ()
+        self.recomputed_nodes: Collection[int] = ()
 
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
-        """Return the indices of the graph nodes to leave untouched: log files and already fetched batches."""
+        """Return the indices of the graph nodes to leave untouched: log files, fetched batches, recomputed values."""
         graph = self._captured.graph
-        indices = set()
+        indices = set(self.recomputed_nodes)
         for index, live_index in matches.items():
             node = graph[index]
             if node.kind is Kind.FILE:

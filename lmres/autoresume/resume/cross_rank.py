@@ -7,12 +7,13 @@ This happens after the world size has changed, and when a replica group is heale
 2. A data loader is moved to the same fraction of its pass, but uses this rank's sampler or stream.
 3. Items that a loop has already taken from its iterator are this rank's data, and are kept. So are open files and the
    offset of a strided range.
-4. Objects that the loop created keep their rank-specific values: integers with a name such as ``rank``, and the
-   arguments of a generator function.
+4. A generator function that the loop has called keeps the lists that it was given.
 5. An RNG keeps its state if the two ranks seeded it differently.
+
+The other values that differ between ranks are found by comparing digests: see ``new_ranks`` for a new world size, and
+``lmres.autoresume.replica.own_values`` for a heal.
 """
 
-import re
 import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -29,10 +30,6 @@ from lmres.autoresume.variables import values
 from lmres.autoresume.variables.nodes import GraphNode, Kind, is_node
 from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
 from lmres.autoresume.variables.walk import WalkResult
-
-_RANK_SPECIFIC_NAME = re.compile(
-    r"(?i)(^|[._:])(rank|process_index|shard_(id|index)|world(_size)?|num_(replicas|samples|shards)|total_size)$"
-)
 
 
 class CrossRankRules:
@@ -105,15 +102,11 @@ class CrossRankRules:
         # Only the epoch is written. Rereading the dataset up to its position sets the other attributes.
         if issubclass(type(live), torch.utils.data.IterableDataset):
             yield from (name for name in node.names if "epoch" not in name)
-        elif node.first is None:
-            live_parts = live_node.parts() if node.names else {}
-            yield from (
-                name for name in node.names if type(live_parts.get(name)) is int and _RANK_SPECIFIC_NAME.search(name)
-            )
-            if type(live) is types.GeneratorType:
-                code = live.gi_code
-                arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-                yield from (name for name in arguments if type(live_parts.get(name)) is list)
+        elif node.first is None and type(live) is types.GeneratorType:
+            code = live.gi_code
+            arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+            live_parts = live_node.parts()
+            yield from (name for name in arguments if type(live_parts.get(name)) is list)
 
 
 def may_be_batch(node: GraphNode) -> bool:

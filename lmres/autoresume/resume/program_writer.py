@@ -311,6 +311,10 @@ class ProgramWriter(VariableWriter):
                 else:
                     views.set_attribute(live, key, part)
 
+    def skip_nodes(self, indices: Collection[int]) -> None:
+        """Leave these captured nodes out of all later writes."""
+        self._rules.skipped_nodes = {*self._rules.skipped_nodes, *indices}
+
     def fill_in_place(self, objects: Sequence[object]) -> None:
         """Mark objects that the write must update in place instead of replacing them."""
         self._rules.in_place = self._package_objects | {id(obj): obj for obj in objects}
@@ -476,7 +480,7 @@ class ProgramWriter(VariableWriter):
         items = itertools.islice(frames.read_stack(frame, slots[-1]), max_items)
         if not loop.advance_until(items, variables, is_at_captured_item):
             return f"the loop '{loop.statement.id.text}' did not yield the item at which the snapshot was taken"
-        self._rules.skipped_nodes = {*self._rules.skipped_nodes, iterator_index}
+        self.skip_nodes([iterator_index])
         return ""
 
     # -- at the restore point ------------------------------------------------------------------------------------------
@@ -515,7 +519,7 @@ class ProgramWriter(VariableWriter):
                 findings.data_mismatch_causes.append(USER_CHECKPOINT_MOVED_DATA)
             # Rereading a downstream source has already consumed this source's items.
             if saved.node in consumed_nodes and not sources.is_counted(source):
-                self._rules.skipped_nodes = {*self._rules.skipped_nodes, saved.node}
+                self.skip_nodes([saved.node])
                 continue
 
             consumed_nodes.update(index for index, _ in opaque.iter_upstream(graph, [saved.node]))
@@ -536,7 +540,7 @@ class ProgramWriter(VariableWriter):
                 self._reread_sources.append(source)
             elif not has_replies:
                 findings.unverified.append(caveat)
-            self._rules.skipped_nodes = {*self._rules.skipped_nodes, saved.node}
+            self.skip_nodes([saved.node])
             self.has_reread_data = True
 
     def write(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> dict[str, Any]:

@@ -197,7 +197,7 @@ class ProgressRescaler:
         length = done + 1 + len(remaining)
         if length == len(new_range):
             return _StepLoop(head, node, done, length, new_range, 1)
-        scales_with_ranks = _is_scaled_length(len(new_range), length, self._ratio) or _is_near(
+        scales_with_ranks = is_scaled_length(len(new_range), length, self._ratio) or _is_near(
             len(new_range) / length, self._ratio
         )
         if not scales_with_ranks:
@@ -252,7 +252,7 @@ class ProgressRescaler:
         if position.batch_size and loader.batch_size:
             ratio *= position.batch_size / loader.batch_size
         # If the length does not fit that ratio, the ranks do not split the same samples as before.
-        if not _is_scaled_length(loader_length(loader), position.length, ratio):
+        if not is_scaled_length(loader_length(loader), position.length, ratio):
             return loader_length(loader) / position.length
         if type(loader.sampler) is DistributedSampler and loader.batch_size:
             global_batch = loader.batch_size * loader.sampler.num_replicas
@@ -428,7 +428,7 @@ def _running_passes(graph: Graph, matches: Mapping[int, int], live: WalkResult) 
             yield _RunningPass(node, position, loader, fetched_ahead)
 
 
-def _is_scaled_length(length: int, old_length: int, ratio: float) -> bool:
+def is_scaled_length(length: int, old_length: int, ratio: float) -> bool:
     return abs(length - old_length * ratio) < max(1, ratio)
 
 

@@ -5,7 +5,9 @@ ranks may have the same donor. ``progress`` converts the donor's batch and step 
 variables are restored only if they can be resharded.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 
@@ -16,17 +18,21 @@ from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.outputs import reused_names
 from lmres.autoresume.resume.cross_rank import CrossRankRules
+from lmres.autoresume.resume.new_ranks import NewRankValues
 from lmres.autoresume.resume.progress import ProgressRescaler
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.variables import nodes
 from lmres.autoresume.variables.compare import VariableDifference
-from lmres.autoresume.variables.nodes import Kind
+from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.system.formatting import join_truncated
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
+
+_WORLD_SIZED_NAME = re.compile(r"(?i)(^|[._:])(world(_size)?|num_(replicas|samples|shards)|total_size)$")
+"""Integers that follow from the world size. They are equal on all ranks, so no comparison finds them."""
 
 
 def make_resize_report(
@@ -95,6 +101,12 @@ class ResizeRules(CrossRankRules):
         self.progress = ProgressRescaler(captured, self.heads, resharded.old_world_size / resharded.world_size)
         self._resharded = resharded
         self._differences = verifier.findings.differences
+        self._own_values: NewRankValues | None = None
+
+    def compare_ranks(self, setup_walk: WalkResult) -> set[int]:
+        """Return the captured nodes that hold another rank's values. All ranks must call this after their setup."""
+        self._own_values = NewRankValues(self._captured, setup_walk, self._resharded)
+        return self._own_values.kept_nodes
 
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
         try:
@@ -114,7 +126,16 @@ class ResizeRules(CrossRankRules):
                 f"the tensors in {join_truncated(sorted(names), 20)} cannot be resharded and are not restored:"
                 " use DTensors"
             )
-        return unrestorable | super().rank_local_nodes(matches, live_walk)
+        assert self._own_values is not None
+        self._own_values.on_restore_point(live_walk)
+        return unrestorable | self._own_values.kept_nodes | super().rank_local_nodes(matches, live_walk)
+
+    def _rank_local_keys(self, index: int, live_node: GraphNode, live: Any) -> Iterator[Any]:
+        yield from super()._rank_local_keys(index, live_node, live)
+        node = self._captured.graph[index]
+        if node.first is None and node.names:
+            live_parts = live_node.parts()
+            yield from (n for n in node.names if type(live_parts.get(n)) is int and _WORLD_SIZED_NAME.search(n))
 
     def record_lowered_counters(self, engine: Memory) -> None:
         """Protect the files that are named after a counter which the conversion has lowered."""

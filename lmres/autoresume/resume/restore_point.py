@@ -275,7 +275,7 @@ class RestorePoint:
             findings.differences.append(notes.unsought)
         elif skipped_seek:  # the loops have got their positions back
             findings.unverified.append(notes.unsought or LOOP_NOT_FOUND)
-        findings.unverified += incompatibilities(attempt.engine.objects.roots, "exactness", "position")
+        findings.unverified += incompatibilities(attempt.engine.objects.roots, "exactness")
         if attempt.engine.refusal_reason:
             findings.unverified.append(attempt.engine.refusal_reason)
 

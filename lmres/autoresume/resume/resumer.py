@@ -563,10 +563,8 @@ class Resumer(ResumeListener):
         self._state = state
         if writer is not None:
             self._copy_previous_outputs(writer, changes)
-
-        if attempt.captured.has_graph and writer is not None:
-            files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
-            self._sandbox.register_open_files(setup_walk.objects, files)
+        if isinstance(writer, ProgramWriter):
+            self._prepare_graph(writer, setup_walk)
 
         if self._prefers_user_checkpoint(step, writer):
             self._use_user_checkpoint(step)
@@ -583,6 +581,14 @@ class Resumer(ResumeListener):
             )
             if controller.agree_on_warmup(setup_walk):
                 state.warmup_controller = controller
+
+    def _prepare_graph(self, writer: ProgramWriter, setup_walk: WalkResult) -> None:
+        """Tell the sandbox about the captured files, and leave out the values that belong to another rank."""
+        attempt = self._attempt
+        files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
+        self._sandbox.register_open_files(setup_walk.objects, files)
+        if attempt.resize_rules is not None:
+            writer.skip_nodes(attempt.resize_rules.compare_ranks(setup_walk))
 
     def _restore_open_files(self) -> None:
         has_left_loop = self._settings.is_new_job and bool(self._attempt.captured.call_path.exit)

@@ -2,6 +2,9 @@
 
 Only plain appends continue in the real file. For any other writer, the scratch file's contents become the new real
 file, and the old file is kept under another name (``stateful_files``).
+
+A scratch file is unlinked at once, and only the program has a descriptor for it. It therefore disappears when the
+program closes it, and a resume needs no more descriptors than the program itself.
 """
 
 import builtins
@@ -25,12 +28,10 @@ class _ScratchFile(NamedTuple):
 
     Attributes:
         path: The absolute path of the real file.
-        file: The open temporary file.
         is_copy: Whether it started as a copy of the real file, because the program also reads it.
     """
 
     path: str
-    file: IO[bytes]
     is_copy: bool
 
 
@@ -43,7 +44,8 @@ class ScratchFiles:
         """The files that the program writes, and for each whether it writes at the end of the file."""
         self.positioned: Collection[str] | None = None
         """The paths of the files that variables hold, so that the snapshot has their offsets. None if unknown."""
-        self._by_inode: dict[int, _ScratchFile] = {}
+        self._by_name: dict[str, _ScratchFile] = {}
+        """The scratch files by their former names, which are not reused as inode numbers are."""
         self._directory: tempfile.TemporaryDirectory[str] | None = None
 
     def track(self, file: IO[bytes], *, is_at_end: bool) -> None:
@@ -51,15 +53,15 @@ class ScratchFiles:
 
     def opener(self, path: str, flags: int) -> int:
         """Create a scratch file for ``path`` and return its descriptor. Pass this method to ``open`` as ``opener``."""
-        scratch = tempfile.TemporaryFile()  # noqa: SIM115
         is_copy = not flags & os.O_CREAT
-        inode = os.fstat(scratch.fileno()).st_ino
-        self._by_inode[inode] = _ScratchFile(os.path.abspath(path), scratch, is_copy)  # noqa: PTH100
-        if is_copy:
-            with self._original_open(path, "rb") as real:
-                shutil.copyfileobj(real, scratch)
-            scratch.flush()
-        return os.open(f"/proc/self/fd/{scratch.fileno()}", flags & ~os.O_EXCL)
+        fd, name = tempfile.mkstemp(prefix="lmres-scratch-")
+        with self._original_open(fd, "wb") as scratch:
+            os.unlink(name)  # noqa: PTH108
+            self._by_name[_name_of(fd)] = _ScratchFile(os.path.abspath(path), is_copy)  # noqa: PTH100
+            if is_copy:
+                with self._original_open(path, "rb") as real:
+                    shutil.copyfileobj(real, scratch)
+            return os.open(f"/proc/self/fd/{fd}", flags & ~os.O_EXCL)
 
     def path_for(self, path: str) -> str:
         """Return a path with the same name in a scratch folder."""
@@ -74,7 +76,7 @@ class ScratchFiles:
             flags = _access_flags(fd)
             if flags & (os.O_APPEND | os.O_WRONLY) and os.fstat(fd).st_nlink:
                 file.flush()
-                path = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
+                path = _name_of(fd)
                 if self._is_appendable(path, fd):
                     _redirect_fd(fd, self.opener(path, flags | os.O_CREAT))
                 else:  # the writer needs all of its bytes in one file
@@ -98,11 +100,9 @@ class ScratchFiles:
                     os.lseek(real_fd, 0, os.SEEK_END)
                 _redirect_fd(fd, real_fd)
 
-        for scratch in self._by_inode.values():
-            scratch.file.close()
         if self._directory is not None:
             self._directory.cleanup()
-        self._by_inode = {}
+        self._by_name = {}
         self._directory = None
 
     def _is_appendable(self, path: str, fd: int) -> bool:
@@ -125,9 +125,11 @@ class ScratchFiles:
         if not is_append or stateful_files.is_truncated_stream(scratch.path):
             stateful_files.move_to_backup(scratch.path)
 
-        scratch.file.seek(0)
-        with self._original_open(scratch.path, "ab") as target:
-            shutil.copyfileobj(scratch.file, target)
+        with (
+            self._original_open(f"/proc/self/fd/{fd}", "rb") as source,
+            self._original_open(scratch.path, "ab") as real,
+        ):
+            shutil.copyfileobj(source, real)
 
         real_fd = os.open(scratch.path, _access_flags(fd))
         offset = os.lseek(fd, 0, os.SEEK_CUR)
@@ -150,17 +152,18 @@ class ScratchFiles:
 
     def _descriptors(self) -> Iterator[tuple[int, _ScratchFile]]:
         """Yield the program's descriptors of scratch files."""
-        internal_fds = {scratch.file.fileno() for scratch in self._by_inode.values()}
-        if not internal_fds:
+        if not self._by_name:
             return
 
         for fd in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
-            if fd in internal_fds:
-                continue
             with contextlib.suppress(OSError):  # the descriptor that ``listdir`` used is already closed
-                scratch = self._by_inode.get(os.fstat(fd).st_ino)
-                if scratch is not None and os.path.sameopenfile(fd, scratch.file.fileno()):
+                scratch = self._by_name.get(_name_of(fd))
+                if scratch is not None:
                     yield fd, scratch
+
+
+def _name_of(fd: int) -> str:
+    return os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
 
 
 def _mark_restarted(fd: int) -> None:

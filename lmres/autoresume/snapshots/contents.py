@@ -63,6 +63,7 @@ from lmres.autoresume.variables.tensors import ValueSource
 from lmres.autoresume.variables.views import has_opaque_type
 from lmres.autoresume.variables.walk import WalkResult, sampled_objects, walk
 from lmres.link.modules import InstallLocations
+from lmres.link.outputs.open_files import is_shared_memory
 
 ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
 REPLIES_ROOT = f"{SYNTHETIC_PREFIX}replies in queues"
@@ -160,7 +161,7 @@ class ProgramContents(StateContents):
             numbers=numeric_cli_options(),
             life={**process_variables, "pid": str(os.getpid()), "host": socket.gethostname()},
             generators=rng_seeds.seed_digests(rng_seeds.collect_states({})),
-            files=places.written_files(),
+            files=[path for path in places.written_files() if not is_shared_memory(path)],
             source=functools.reduce(operator.xor, set(source_hashes.values()), 0),
             sources=source_hashes,
             inputs=self.text.digest(),

@@ -101,7 +101,9 @@ class ProgramSource(SnapshotSource):
         return ("" if is_restorable else self._seek_problem()) or self._contents.forecast.reason
 
     def defer_reason(self, frame: FrameType) -> str:
-        return self._handlers.defer_reason(frame) or self.background.defer_reason()
+        replica = self._engine.replica
+        reason = self._handlers.defer_reason(frame) or self.background.defer_reason()
+        return reason or ("" if replica is None else replica.defer_reason(frame))
 
     def collect_when_ready(self, collect: Callable[[], CollectedState]) -> CollectedState | None:
         """Return the state to capture, or None while the program has unfinished work in the background."""

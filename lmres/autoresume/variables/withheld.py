@@ -8,14 +8,16 @@ A *withheld* string is stored as a placeholder with its digest. The next process
 2. Paths are stored, because a resume must find the earlier outputs. So are strings shorter than ``MIN_CHARS``.
 3. If the name of a location or an environment variable suggests a credential, its value is withheld even if it is
    short. From ``MIN_CHARS`` on, it is also withheld from loop state, and from within longer strings.
+4. A credential that the loop has assigned to such a name is treated in the same way, but its placeholder holds the
+   encrypted value (``loop_credentials``).
 
 So names only add protection. They never decide whether a difference is found.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
+import functools
 import hashlib
 import itertools
 import os
@@ -23,24 +25,21 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
-from lmres.autoresume.variables import nodes
+from lmres.autoresume.variables import loop_credentials, nodes
 from lmres.autoresume.variables.nodes import IMMUTABLE, Graph, GraphNode, Kind, is_node
 from lmres.autoresume.variables.values import RecordList
 from lmres.autoresume.variables.views import MEMBER_PREFIXES
+from lmres.system import credentials
+from lmres.system.credentials import MIN_CHARS, PathRecognizer, suggests_credential
 
-MIN_CHARS = 8
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "
-_PLACEHOLDER = re.compile(f"{_MARK}[0-9a-f]{{32}}\0")
-_CREDENTIAL_NAME = re.compile(
-    r"(?<![a-z])(token|secrets?|pass(word|wd|phrase)s?|credentials?|auth|authorization|cookies?"
-    r"|(api|access|secret|private|license|account|subscription)[-_]?keys?)(?![a-z])"
-)
+_SEALED_MARK = f"{_MARK}sealed "
+_PLACEHOLDER = re.compile(f"{_MARK}[0-9a-f]{{32}}\0|{_SEALED_MARK}([A-Za-z0-9+/=.]*)\0")
+_MAX_LOOP_CREDENTIALS = 32
+"""The limit on the loop's current credentials, and on its earlier ones, which a log or a header may still hold."""
 _URL_WITH_LOGIN_OR_QUERY = re.compile(r"://\S*[@?]")
-_CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _BYTES_ENCODING = "latin-1"
-_credentials: set[str] = set()
-"""The values that rule 3 has found in this process, so that messages omit them."""
 
 
 def is_withheld(value: object) -> bool:
@@ -55,11 +54,6 @@ def placeholder_of(text: str) -> str:
     return f"{_MARK}{digest.hexdigest()}\0"
 
 
-def suggests_credential(name: str) -> bool:
-    """Return whether the name of a variable, a key or a location suggests that its value is a credential."""
-    return _CREDENTIAL_NAME.search(_CAMEL_CASE.sub("_", name).lower()) is not None
-
-
 def must_not_be_shown(name: str, value: object) -> bool:
     """Return whether a message must omit a value, because of its name, its form or its origin in the environment."""
     if type(value) is not str:
@@ -67,27 +61,11 @@ def must_not_be_shown(name: str, value: object) -> bool:
     from_environment = set(os.environ.values())
     if suggests_credential(name) or value in from_environment or _URL_WITH_LOGIN_OR_QUERY.search(value):
         return True
-    paths = _PathRecognizer()
-    parts = (text for text in from_environment | _credentials if len(text) >= MIN_CHARS and text in value)
+    paths = PathRecognizer()
+    parts = (
+        text for text in (*from_environment, *credentials.remembered()) if len(text) >= MIN_CHARS and text in value
+    )
     return not all(map(paths.is_path, parts))
-
-
-class _PathRecognizer:
-    """Recognizes paths by their first component, which costs no access to the file system for each string."""
-
-    def __init__(self) -> None:
-        self._entries: dict[str, Collection[str]] = {}
-
-    def is_path(self, text: str) -> bool:
-        folder = "/" if text.startswith("/") else "."
-        first, separator, _ = text.lstrip("/").partition("/")
-        if separator and first in (".", "..", "~"):
-            return True
-        if folder not in self._entries:
-            self._entries[folder] = ()
-            with contextlib.suppress(OSError):  # the working directory may be deleted or unreadable
-                self._entries[folder] = set(os.listdir(folder))  # noqa: PTH208
-        return first in self._entries[folder]
 
 
 class SetupStrings:
@@ -99,10 +77,12 @@ class SetupStrings:
     """
 
     def __init__(self, baseline: Graph, *, only_credentials: bool = False) -> None:
-        paths = _PathRecognizer()
+        paths = PathRecognizer()
+        self._paths = paths
         named = {text for text in _named_credentials(baseline) if text and not paths.is_path(text)}
         self._credentials = {text: placeholder_of(text) for text in sorted(named) if len(text) >= MIN_CHARS}
-        _credentials.update(self._credentials)
+        credentials.remember(self._credentials)
+        self._loop_credentials: dict[str, str] = {}
 
         self._by_owner: dict[int, dict[str, str]] = {}
         """The placeholders of the strings that each node of the baseline holds, also in its tuples and scopes."""
@@ -127,6 +107,7 @@ class SetupStrings:
     def encode(self, graph: Graph, *, is_baseline: bool = False) -> bytes:
         """Serialize a graph, or the baseline itself, with placeholders."""
         concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+        self._find_loop_credentials(concealed)
         encoded = nodes.encode(concealed)
         if self._conceal_credentials(concealed, encoded):
             return nodes.encode(concealed)
@@ -135,9 +116,21 @@ class SetupStrings:
     def conceal(self, graph: Graph, *, is_baseline: bool = False) -> Graph:
         """Return a copy of a graph, or of the baseline itself, with placeholders."""
         concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
-        if self._credentials:
+        self._find_loop_credentials(concealed)
+        if self._credentials or self._loop_credentials:
             self._conceal_credentials(concealed, nodes.encode(concealed))
         return concealed
+
+    def _find_loop_credentials(self, concealed: Graph) -> None:
+        """Record the strings of rule 4, given a graph from which the setup's strings are already withheld."""
+        found = dict.fromkeys(itertools.islice(loop_credentials.find(concealed), _MAX_LOOP_CREDENTIALS))
+        for text in found:
+            is_known = text in self._credentials or text in self._loop_credentials
+            if not (is_known or is_withheld(text) or self._paths.is_path(text)):
+                self._loop_credentials[text] = f"{_SEALED_MARK}{loop_credentials.seal(text)}\0"
+                credentials.remember([text])
+        for text in [text for text in self._loop_credentials if text not in found][:-_MAX_LOOP_CREDENTIALS]:
+            del self._loop_credentials[text]
 
     def _conceal_by_owner(self, graph: Graph, *, is_baseline: bool) -> Graph:
         concealed = list(graph)
@@ -148,19 +141,17 @@ class SetupStrings:
         return concealed
 
     def _conceal_credentials(self, graph: Graph, encoded: bytes) -> bool:
-        """Apply rule 3 in place, and return whether the graph had a credential. ``encoded`` is its serialization."""
+        """Apply rules 3 and 4 in place, and return whether the graph had a credential. ``encoded`` is its bytes."""
         # A search of the bytes is much faster than one of each string, and normally finds nothing.
-        present = [text for text in self._credentials if text.encode(errors="surrogatepass") in encoded]
+        placeholders = self._loop_credentials | self._credentials
+        present = [text for text in placeholders if text.encode(errors="surrogatepass") in encoded]
         if not present:
             return False
         pattern = re.compile("|".join(map(re.escape, sorted(present, key=len, reverse=True))))
         for index, node in enumerate(graph):
             graph[index] = copy.copy(node)
-            _map_texts(graph[index], lambda text: pattern.sub(self._placeholder_of_match, text))
+            _map_texts(graph[index], lambda text: pattern.sub(lambda match: placeholders[match[0]], text))
         return True
-
-    def _placeholder_of_match(self, match: re.Match[str]) -> str:
-        return self._credentials[match[0]]
 
     @staticmethod
     def _conceal_in_owner(graph: Graph, owner: int, placeholders: dict[str, str]) -> None:
@@ -196,16 +187,11 @@ def _setup_texts(node: GraphNode) -> Iterator[str]:
 
 def _named_credentials(baseline: Graph) -> Iterator[str]:
     """Yield the strings under a name that suggests a credential, in the environment and in a baseline."""
-    yield from (value for name, value in os.environ.items() if suggests_credential(name) or name.endswith("_KEY"))
-    is_credential: dict[object, bool] = {}  # a model repeats a few names many times
+    yield from credentials.environment_credentials()
     for node in baseline:
         loop_variables = node.data if node.kind is Kind.SCOPE and node.data else ()
         for name, part in (*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items, strict=False)):
-            if type(name) is not str or name in loop_variables:
-                continue
-            if name not in is_credential:
-                is_credential[name] = suggests_credential(name)
-            if not is_credential[name]:
+            if type(name) is not str or name in loop_variables or not suggests_credential(name):
                 continue
             if type(part) is str:
                 yield part
@@ -279,10 +265,13 @@ def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -
         return False
     known = {placeholder_of(text): text for text in find_strings()}
 
+    unseal = functools.cache(loop_credentials.unseal)
+
+    def original(match: re.Match[str]) -> str:
+        return (unseal(match[1]) if match[1] else known.get(match[0])) or match[0]
+
     def revealed(text: str) -> str:
-        if _MARK not in text:
-            return text
-        return _PLACEHOLDER.sub(lambda match: known.get(match[0], match[0]), text)
+        return _PLACEHOLDER.sub(original, text) if _MARK in text else text
 
     for graph in pending:
         for node in graph:

@@ -11,13 +11,15 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.adapters.interpose.table import OPTIONAL, TABLE
-from lmres.cli.command import CommandOutput, number_in_range
+from lmres.cli.command import number_in_range
 from lmres.cli.doctor import gpu, host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.cli.doctor.run import check_run, check_store_types, is_store_reachable
 from lmres.cli.doctor.site import SiteSettings
+from lmres.cli.output import CommandOutput
 from lmres.cli.run_selection import add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
+from lmres.drill.gpu.assumptions.table import ASSUMPTIONS
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
 from lmres.policy.paths import resolve_directory
@@ -26,8 +28,6 @@ from lmres.rendezvous.options import file_store_endpoint, parse_options
 from lmres.rendezvous.protocol.records import MAX_SLOT
 from lmres.store.backends.table import DEFAULT_TYPE, STORE_TYPES
 from lmres.system.storage_url import local_directory
-
-HELP = "check this host and the installed plugin; exit 1 if a check fails"
 
 
 def render(findings: Mapping[str, CheckResult]) -> str:
@@ -80,7 +80,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--gpu",
         action="store_true",
-        help="instead of the other checks, try a recovery on all visible GPUs with DDP and FSDP2, and measure the cost",
+        help="instead of the other checks, try a recovery on all visible GPUs, and check the assumptions about them",
+    )
+    parser.add_argument(
+        "--only",
+        metavar="CHECK",
+        nargs="+",
+        help=f"with --gpu, run only these of {', '.join(gpu.PARTS)}, or single assumptions by their names",
     )
     parser.add_argument(
         "--trial-limit",
@@ -152,11 +158,14 @@ def _run_gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
             raise ConfigError(f"--{option.replace('_', '-')}: has no effect with --gpu; run lmres doctor once for each")
     if arguments.trial_limit == 0:
         raise ConfigError("--trial-limit: found 0, which would skip all trials of --gpu; give a positive time limit")
+    for name in arguments.only or ():
+        if name not in gpu.PARTS and name not in ASSUMPTIONS:
+            raise ConfigError(f"--only: found {name!r}, expected one of {', '.join([*gpu.PARTS, *ASSUMPTIONS])}")
     exit_on_signals()
     pinned_bytes = None
     if arguments.total_state_gib is not None:
         pinned_bytes = memory.pinned_bytes(arguments.total_state_gib, arguments.sharded_over or 1)
-    return gpu.run_gpu_checks(arguments.trial_limit or gpu.DEFAULT_TIMEOUT_S, pinned_bytes)
+    return gpu.run_gpu_checks(arguments.trial_limit or gpu.DEFAULT_TIMEOUT_S, pinned_bytes, arguments.only or gpu.PARTS)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
@@ -165,6 +174,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         raise ConfigError("--sharded-over: requires the size of the training state; give --total-state-gib too")
     if arguments.gpu:
         return _emit(_run_gpu_trials(arguments), output)
+    if arguments.only:
+        raise ConfigError("--only: selects among the checks of --gpu; give --gpu too")
     if arguments.patches:
         _list_patches(output)
         return 0
@@ -185,6 +196,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         with suppress(ConfigError):  # the policy check reports what is wrong
             policy = load_policy(arguments.policy)
 
+    vault_bytes = memory.vault_bytes(policy, arguments.total_state_gib, arguments.sharded_over or 1)
     findings = run_checks(
         {
             "torch": launch.check_torch,
@@ -206,7 +218,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "shared_memory": host.check_shared_memory,
             "open_files": host.check_open_files,
             "process_control": host.check_process_control,
-            "scheduler": lambda: scheduler.check_scheduler(policy),
+            "scheduler": lambda: scheduler.check_scheduler(policy, vault_bytes=vault_bytes),
             "health": lambda: host.check_health(policy),
             "run": lambda: check_run(run, arguments.policy),
             "hosts": lambda: _check_hosts(arguments, endpoint, policy) if arguments.hosts else {},

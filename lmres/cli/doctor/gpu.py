@@ -1,35 +1,50 @@
-"""``lmres doctor --gpu``: test a recovery on all visible GPUs, with DDP, with FSDP2 and with a CUDA graph."""
+"""``lmres doctor --gpu``: check the assumptions about the GPUs, and try a recovery with DDP, FSDP2 and a CUDA graph."""
 
 import platform
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from lmres import __version__
-from lmres.cli.doctor import gpu_checks, host, launch
+from lmres.cli.doctor import gpu_checks, gpu_fallback, host, launch
 from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.drill.cluster import ClusterError, Node
-from lmres.drill.gpu.trial import STRATEGIES, GpuTrial, TrialTimeout, Workload, probe_machine, time_pinning
+from lmres.drill.gpu.assumptions.table import ASSUMPTIONS
+from lmres.drill.gpu.trial import (
+    STRATEGIES,
+    GpuTrial,
+    RunResult,
+    TrialTimeout,
+    Workload,
+    check_assumptions,
+    probe_machine,
+    time_pinning,
+)
 from lmres.gemini.memory import measure_headroom
 from lmres.policy.schema import Policy
 from lmres.system.formatting import pluralize
 
 DEFAULT_TIMEOUT_S = 285.0
-"""Default time limit of the GPU trials, chosen so that the command ends within five minutes including cleanup."""
+"""Default time limit of the GPU trials together, of each repetition, and of each assumption's check."""
+PARTS = (*STRATEGIES, "pinning", "assumptions")
 WORKLOAD = Workload()
 SAMPLE_BYTES = 256 << 20
 """How much memory is pinned for each GPU if the size of the job is unknown."""
 
 
-def run_gpu_checks(limit_s: float, pinned_bytes: int | None = None) -> dict[str, CheckResult]:
+def run_gpu_checks(
+    limit_s: float, pinned_bytes: int | None = None, only: Collection[str] = PARTS
+) -> dict[str, CheckResult]:
     """Check the installation and the GPUs, and run the trials if those checks pass. Progress goes to stderr.
 
     Args:
-        limit_s: The time limit of the trials. Pinning ``pinned_bytes`` has a separate limit of the same length.
+        limit_s: The time limit of the trials. Each later step has a separate limit of the same length.
         pinned_bytes: The host memory that the job's workers pin on one host, if known.
+        only: The ``PARTS`` and the single assumptions to check.
     """
     deadline_s = time.monotonic() + limit_s
     versions = f"lmres {__version__}, Python {platform.python_version()}, {platform.platform()}"
@@ -48,20 +63,68 @@ def run_gpu_checks(limit_s: float, pinned_bytes: int | None = None) -> dict[str,
         software = ", ".join(f"{component} {version}" for component, version in machine.versions.items())
         results["gpu_software"] = CheckResult("ok" if machine.gpus else "skip", software)
         results["gpus"] = gpu_checks.check_gpus(machine)
-        if any(result.status == "fail" for result in results.values()):
+        if _has_failure(results):
             return results
 
         ranks = len(machine.gpus)
-        for strategy, description in STRATEGIES.items():
-            print(f"lmres: trying a recovery with {description} on {pluralize(ranks, 'GPU')}", file=sys.stderr)
-            trial = GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
-            results |= run_checks({f"{strategy}_resume": partial(check_strategy, trial)})
+        trials = [
+            GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
+            for strategy in STRATEGIES
+            if strategy in only
+        ]
+        results |= _run_trials(trials, limit_s)
 
-        print("lmres: timing the pinning of host memory, and the exit of killed workers", file=sys.stderr)
-        if pinned_bytes is not None:
+        if "pinning" in only:
+            print("lmres: timing the pinning of host memory, and the exit of killed workers", file=sys.stderr)
             deadline_s = time.monotonic() + limit_s
-        results |= run_checks({"pinning": partial(_check_pinning, folder, ranks, pinned_bytes, deadline_s)})
+            results |= run_checks({"pinning": partial(_check_pinning, folder, ranks, pinned_bytes, deadline_s)})
+
+        if names := [name for name in ASSUMPTIONS if name in only or "assumptions" in only]:
+            print(f"lmres: checking {pluralize(len(names), 'assumption')} about CUDA and NCCL", file=sys.stderr)
+            try:
+                results |= gpu_checks.rate_assumptions(check_assumptions(folder, ranks, names, limit_s))
+            except ClusterError as error:
+                results["assumptions"] = _failure("checking the assumptions", error, gpu_checks.BUG_REPORT_ADVICE)
     return results
+
+
+def _run_trials(trials: list[GpuTrial], limit_s: float) -> dict[str, CheckResult]:
+    """Run the trials. If a protected run fails although its baseline works, look for a policy that passes."""
+    results: dict[str, CheckResult] = {}
+    failed: list[tuple[GpuTrial, RunResult]] = []
+
+    def run(trial: GpuTrial) -> dict[str, CheckResult]:
+        try:
+            baseline = trial.run_baseline()
+        except ClusterError as error:
+            advice = "check that torch and NCCL work on these GPUs; NCCL_DEBUG=WARN shows more"
+            return {f"{trial.strategy}_resume": _failure("the baseline without protection", error, advice)}
+        compared = compare_with_baseline(trial, baseline)
+        if _has_failure(compared):
+            failed.append((trial, baseline))
+        return compared
+
+    def passes_without(parts: list[str]) -> bool:
+        policy = gpu_fallback.policy_without(parts)
+        change = f" without {', '.join(parts)}" if parts else ""
+        for trial, baseline in failed:
+            print(f"lmres: trying {STRATEGIES[trial.strategy]} again{change}", file=sys.stderr)
+            repetition = replace(trial, policy=policy, deadline_s=time.monotonic() + limit_s)
+            if _has_failure(compare_with_baseline(repetition, baseline)):
+                return False
+        return True
+
+    for trial in trials:
+        description = STRATEGIES[trial.strategy]
+        print(f"lmres: trying a recovery with {description} on {pluralize(trial.ranks, 'GPU')}", file=sys.stderr)
+        results |= run_checks({f"{trial.strategy}_resume": partial(run, trial)})
+    if failed:
+        results |= run_checks({"fallback_policy": partial(gpu_fallback.find_passing_policy, passes_without)})
+    return results
+
+
+def _has_failure(results: Mapping[str, CheckResult]) -> bool:
+    return any(result.status == "fail" for result in results.values())
 
 
 def _check_pinning(folder: Path, ranks: int, job_bytes: int | None, deadline_s: float) -> dict[str, CheckResult]:
@@ -84,22 +147,20 @@ def _check_pinning(folder: Path, ranks: int, job_bytes: int | None, deadline_s: 
     return gpu_checks.check_pinning(times, job_bytes)
 
 
-def check_strategy(trial: GpuTrial, before_kill: Callable[[Node], None] | None = None) -> dict[str, CheckResult]:
-    """Test one parallelism strategy by comparing an unprotected baseline with a run in which a worker is killed.
+def compare_with_baseline(
+    trial: GpuTrial, baseline: RunResult, before_kill: Callable[[Node], None] | None = None
+) -> dict[str, CheckResult]:
+    """Compare a protected run, in which a worker is killed, with the unprotected baseline.
 
     Args:
         trial: The trial to run.
+        baseline: The result of its baseline.
         before_kill: Called with the node just before its worker is killed.
 
     Returns:
         The results for the resume, the GPU memory and the overhead by name, or a single failure if a run failed.
     """
     resume = f"{trial.strategy}_resume"
-    try:
-        baseline = trial.run_baseline()
-    except ClusterError as error:
-        advice = "check that torch and NCCL work on these GPUs; NCCL_DEBUG=WARN shows more"
-        return {resume: _failure("the baseline without protection", error, advice)}
     try:
         protected = trial.run_with_kill(before_kill)
     except ClusterError as error:

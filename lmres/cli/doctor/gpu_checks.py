@@ -5,11 +5,14 @@ Timings never fail a check, because other jobs on the host can distort them.
 
 import math
 from collections import Counter
+from collections.abc import Sequence
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.text import format_bytes, format_seconds
-from lmres.drill.gpu.reports import FinalState, Machine
+from lmres.drill.gpu.assumptions.table import ASSUMPTIONS
+from lmres.drill.gpu.reports import Checked, FinalState, Machine
 from lmres.drill.gpu.trial import PinningTimes, RunResult
+from lmres.system.formatting import join_truncated
 
 MIN_FREE_BYTES = 2 << 30
 """Free GPU memory that a trial needs for its model and for the NCCL and cuBLAS buffers."""
@@ -58,6 +61,24 @@ def check_gpus(machine: Machine) -> CheckResult:
     if busy:
         return CheckResult("warn", details, f"another job may distort the times; {_SELECT_IDLE}")
     return CheckResult("ok", details)
+
+
+def rate_assumptions(results: Sequence[Checked]) -> dict[str, CheckResult]:
+    """Return a summary named ``assumptions``, and a failed result under the name of each broken assumption."""
+    held = sum(result.status == "holds" for result in results)
+    unchecked: dict[str, list[str]] = {}
+    failures = {}
+    for result in results:
+        assumption = ASSUMPTIONS[result.name]
+        if result.status == "unchecked":
+            unchecked.setdefault(result.detail, []).append(result.name)
+        elif result.status == "broken":
+            found = f"assumed: {assumption.statement}\nfound: {result.detail}"
+            failures[result.name] = CheckResult("fail", found, f"{assumption.consequence}; {BUG_REPORT_ADVICE}")
+
+    lines = [f"{held} of {len(results)} assumptions about CUDA, NCCL and torch are confirmed"]
+    lines += [f"not checked ({reason}): {join_truncated(names)}" for reason, names in unchecked.items()]
+    return {"assumptions": CheckResult("warn" if failures else "ok", "\n".join(lines)), **failures}
 
 
 def check_resume(baseline: RunResult, protected: RunResult) -> CheckResult:

@@ -131,7 +131,7 @@ def is_loopback_endpoint(endpoint: str | None) -> bool:
 
 
 def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
-    """Check that the secret file is valid, and warn if a run with this endpoint may get no secret."""
+    """Check that the secret file is valid, and warn if a run with this endpoint may not be private."""
     if file is not None and file.lower() == NO_SECRET:
         return CheckResult("warn", f"secret_file is {NO_SECRET}, so {NO_SECRET_WARNING}", make_secret_advice())
     if file:
@@ -148,8 +148,8 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
     if is_loopback_endpoint(endpoint) or is_on_network_file_system(user_file):
         return CheckResult("ok", f"the run uses your secret, {user_file}")
     problem = (
-        "no secret_file is set. Unless the hosts share a home or a checkpoint directory, every host that reaches the "
-        "store can join the run, stop it, and read or replace its state"
+        "no secret_file is set. While the run has a vacant place, an agent on another host can take it without a "
+        "proof, and can then stop the run, and read or replace its state"
     )
     return CheckResult("warn", problem, make_secret_advice())
 

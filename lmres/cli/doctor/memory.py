@@ -62,6 +62,13 @@ def pinned_bytes(state_gib: float, shards: int) -> int:
     return round(factor * state_gib * 2**30 / shards)
 
 
+def vault_bytes(policy: Policy | None, state_gib: float | None, shards: int) -> int | None:
+    """Return the most memory that a host's vault takes, or None if the size of the training state is unknown."""
+    if state_gib is None:
+        return None
+    return round(_factors(policy or Policy(), shards)[-1] * state_gib * 2**30 / shards)
+
+
 def _factors(policy: Policy, shards: int) -> list[int]:
     """Return the cumulative memory needed for each entry of ``_MEMORY_USES``, as a multiple of one host's state."""
     replicas = policy.checkpoint.replicas

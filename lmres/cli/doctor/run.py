@@ -239,6 +239,18 @@ def _connect_error(node: NodeStatus) -> str:
     return ""
 
 
+def _with_launch_options(local: Policy, running: Policy) -> Policy:
+    """Apply to a policy file what the run's command may have overridden (see ``AgentOptions.effective_policy``)."""
+    if running.checkpoint.durable.directory is not None:  # --checkpoints
+        durable = replace(local.checkpoint.durable, directory=running.checkpoint.durable.directory)
+        local = replace(local, checkpoint=replace(local.checkpoint, durable=durable))
+    if running.only_reports:  # --report-only
+        local = replace(local, detection=replace(local.detection, action="report"))
+    if (local.recovery.on_no_standby, running.recovery.on_no_standby) == ("wait", "shrink"):  # an elastic range
+        local = replace(local, recovery=replace(local.recovery, on_no_standby="shrink"))
+    return local
+
+
 def check_same_policy(policy: Policy | None, file: str) -> CheckResult:
     """Check that the local policy file matches the policy of the live run."""
     try:
@@ -246,10 +258,14 @@ def check_same_policy(policy: Policy | None, file: str) -> CheckResult:
     except ConfigError:
         return CheckResult("skip", "the policy file has errors; see the policy check")
 
+    summary = f"{file} is the policy of the run"
+    if policy is not None and (launched := _with_launch_options(local_policy, policy)) != local_policy:
+        local_policy = launched
+        summary += ", if the command has the same --checkpoints, --report-only and --nnodes"
     advice = "copy the file from a host of the run; an agent with another policy is refused (exit code 64)"
     if policy is None or policy_digest(policy) != policy_digest(replace(local_policy, heartbeat=policy.heartbeat)):
         return CheckResult("fail", f"{file} is not the policy of the run", advice)
     if policy.heartbeat != local_policy.heartbeat:
         summary = f"{file} is the policy of the run, except for its heartbeat"
         return CheckResult("warn", summary, f"unless the agents get lm_resiliency_heartbeat_timeout_ms, {advice}")
-    return CheckResult("ok", f"{file} is the policy of the run")
+    return CheckResult("ok", summary)

@@ -5,17 +5,23 @@ import re
 import subprocess
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.doctor.host import format_gib
+from lmres.gemini.memory import Segment
 from lmres.policy.schema import Policy
 
 COMMAND_TIMEOUT_S = 10
+SAMPLE_BYTES = 128 << 20
 SHELLS = ("sh", "bash", "dash", "ash", "zsh")
 
 
-def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) -> CheckResult:
-    """Detect whether this process runs under Slurm or Kubernetes, and check the policy against that scheduler."""
+def check_scheduler(
+    policy: Policy | None, env: Mapping[str, str] = os.environ, *, vault_bytes: int | None = None
+) -> CheckResult:
+    """Detect whether this process runs under Slurm or Kubernetes, and check the job against that scheduler's limits."""
     if "SLURM_JOB_ID" in env:
         try:
             command = ("scontrol", "show", "config")
@@ -27,11 +33,43 @@ def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) 
         remaining_s = None
         if end_time.isdigit():
             remaining_s = max(0.0, int(end_time) - time.time())
-        return check_slurm(process.stdout, policy, remaining_s)
+        grace = check_slurm(process.stdout, policy, remaining_s)
+        return _with_vault_exit(grace, process.stdout, vault_bytes)
 
     if "KUBERNETES_SERVICE_HOST" in env or Path("/var/run/secrets/kubernetes.io").exists():
         return check_pod(Path("/proc/1/comm").read_text().strip(), policy)
     return CheckResult("skip", "this process was started neither by Slurm nor in Kubernetes")
+
+
+def _with_vault_exit(result: CheckResult, config: str, vault_bytes: int | None) -> CheckResult:
+    """Add to a result whether a killed vault exits before Slurm drains its node (``UnkillableStepTimeout``)."""
+    match = re.search(r"^UnkillableStepTimeout\s*=\s*(\d+)", config, re.MULTILINE)
+    if match is None:
+        return result
+    limit_s = int(match[1])
+    bytes_per_s = _measure_freeing()
+    found = (
+        f"{result.found}\nSlurm drains a node if a killed process needs {limit_s} s to exit (UnkillableStepTimeout); "
+        f"a killed vault frees about {format_gib(round(limit_s * bytes_per_s))} in that time"
+    )
+    if vault_bytes is None or vault_bytes <= limit_s * bytes_per_s:
+        return replace(result, found=found)
+    advice = (
+        f"a vault of {format_gib(vault_bytes)} needs {vault_bytes / bytes_per_s:.0f} s if Slurm has to kill it: have "
+        "UnkillableStepTimeout raised, or lower checkpoint.memory_limit_fraction"
+    )
+    return CheckResult("warn", found, "; ".join(filter(None, [result.advice, advice])))
+
+
+def _measure_freeing() -> float:
+    """Return how many bytes of snapshot memory one thread frees in a second."""
+    segment = Segment(SAMPLE_BYTES)
+    try:
+        segment.populate()
+    finally:
+        start_s = time.monotonic()
+        segment.close_now()
+    return SAMPLE_BYTES / (time.monotonic() - start_s)
 
 
 def check_slurm(config: str, policy: Policy | None, remaining_s: float | None = None) -> CheckResult:

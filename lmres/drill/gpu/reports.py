@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -66,6 +66,15 @@ class Pinned:
 
     pin_s: float
     failed_chunks: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checked:
+    """The result for one of ``assumptions.table.ASSUMPTIONS``. ``detail`` says why it is broken or unchecked."""
+
+    name: str
+    status: Literal["holds", "broken", "unchecked"]
+    detail: str = ""
 
 
 def parse_reports(lines: Iterable[str], kind: type[Report]) -> list[Report]:

@@ -9,25 +9,30 @@ import os
 import shutil
 import signal
 import sys
+import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 from lmres.drill.bench import WARM_TIMEOUT_S
 from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
-from lmres.drill.gpu.reports import FinalState, Machine, Pinned, RankReport, Timing, parse_reports
+from lmres.drill.gpu.reports import Checked, FinalState, Machine, Pinned, RankReport, Timing, parse_reports
 from lmres.gemini.memory import Segment
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import EventFields
+from lmres.policy.schema import parse_policy
 
 PROBE = Path(__file__).with_name("probe.py")
+ASSUMPTIONS_SCRIPT = Path(__file__).with_name("check_assumptions.py")
 PROGRAM = Path(__file__).with_name("program.py")
 STRATEGIES = {"ddp": "DDP", "fsdp2": "FSDP2", "graph": "FSDP2 in a CUDA graph"}
 """The name of each strategy, with its description for the user."""
-POLICY = "schema_version: 1\ndetection: {health: {checks: []}}\n"
-"""The default policy, except that a full disk or a busy host does not quarantine the only node."""
+DEFAULT_POLICY = "schema_version: 1\n"
+NO_HEALTH_CHECKS = "detection.health.checks: []\n"
+"""Added to each policy, so that a full disk or a busy host does not quarantine the only node."""
 ENVIRONMENT = {
     "NCCL_SOCKET_IFNAME": "lo",
     "GLOO_SOCKET_IFNAME": "lo",
@@ -78,6 +83,26 @@ def probe_machine(folder: Path, deadline_s: float) -> Machine:
         node = cluster.run("probe", [sys.executable, str(PROBE)])
         _wait(node, "the list of GPUs", lambda: node.process.poll() == 0, deadline_s)
         return parse_reports(node.log_lines(), Machine)[0]
+
+
+def check_assumptions(folder: Path, gpus: int, names: Sequence[str], stall_s: float) -> list[Checked]:
+    """Check assumptions about the hardware. Raises ClusterError.
+
+    Args:
+        folder: The folder for logs.
+        gpus: The number of visible GPUs.
+        names: The assumptions, in the order of their table.
+        stall_s: The time limit for each result.
+    """
+    with Cluster(folder / "assumptions", env=ENVIRONMENT) as cluster:
+        node = cluster.run("checks", [sys.executable, str(ASSUMPTIONS_SCRIPT), str(cluster.folder), str(gpus), *names])
+
+        def has_result(name: str) -> bool:
+            return any(result.name == name for result in parse_reports(node.log_lines(), Checked))
+
+        for name in names:
+            _wait(node, f"the check {name}", partial(has_result, name), time.monotonic() + stall_s)
+        return parse_reports(node.log_lines(), Checked)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,6 +169,7 @@ class GpuTrial:
         ranks: The number of workers, one per GPU.
         workload: The settings of the training script.
         deadline_s: The deadline of the trial, on the monotonic clock.
+        policy: The policy of the protected run, as YAML with dotted keys.
     """
 
     folder: Path
@@ -151,6 +177,7 @@ class GpuTrial:
     ranks: int
     workload: Workload
     deadline_s: float
+    policy: str = DEFAULT_POLICY
 
     def run_baseline(self) -> RunResult:
         """Train without a policy, and so without snapshots or detection."""
@@ -161,7 +188,7 @@ class GpuTrial:
 
     def run_with_kill(self, before_kill: Callable[[Node], None] | None = None) -> RunResult:
         """Train with protection, and kill the last rank. ``before_kill`` may inspect the node while it waits."""
-        with self._cluster("protected", policy=POLICY, max_restarts=1) as cluster:
+        with self._cluster("protected", policy=self.policy + NO_HEALTH_CHECKS, max_restarts=1) as cluster:
             node, timings = self._train_to_kill_step(cluster)
             self._wait_until_recoverable(cluster, node)
             if before_kill is not None:
@@ -171,8 +198,7 @@ class GpuTrial:
             return self._finish(node, timings, generation=2)
 
     def _cluster(self, name: str, *, policy: str | None, max_restarts: int) -> Cluster:
-        folder = self.folder / f"{self.strategy}-{name}"
-        folder.mkdir()
+        folder = Path(tempfile.mkdtemp(prefix=f"{self.strategy}-{name}-", dir=self.folder))
         script = shutil.copy(PROGRAM, folder / "train.py")  # variables in the files of lmres are not captured
         config = {**asdict(self.workload), "strategy": self.strategy, "gate": str(folder / "gate")}
         return Cluster(
@@ -195,12 +221,13 @@ class GpuTrial:
         If either is still missing, the trial continues, and the result of the recovery shows the problem.
         """
         give_up_s = time.monotonic() + WARM_TIMEOUT_S
+        is_cold = not parse_policy(self.policy, source="the trial").workers.warm
         with Observer(RunAddress(cluster.endpoint, cluster.run_id)) as observer:
 
             def is_ready() -> bool:
                 leases = [entry.lease for entry in observer.read_leases().values()]
                 has_snapshot = any(lease and lease.keeping and lease.keeping.safe_step for lease in leases)
-                return (has_snapshot and cluster.is_warm(1)) or time.monotonic() > give_up_s
+                return (has_snapshot and (is_cold or cluster.is_warm(1))) or time.monotonic() > give_up_s
 
             _wait(node, "a complete snapshot", is_ready, self.deadline_s)
 

@@ -16,6 +16,7 @@ import socket
 import struct
 import subprocess
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,7 @@ from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack, read_message
 from lmres.system import oom_score
 from lmres.system.daemon import start_detached
+from lmres.system.process_memory import host_shared_bytes
 from lmres.system.storage_url import is_url
 from lmres.system.time_limit import TimeLimit
 
@@ -45,6 +47,9 @@ REQUEST_TIMEOUT_S = 10.0
 STATUS_TIMEOUT_S = 4.0
 FREEZE_TIMEOUT_S = 30.0
 SHUTDOWN_TIMEOUT_S = 5.0
+MIN_FREED_BYTES_PER_S = 32 << 20
+"""An exiting vault counts as stuck below this rate. One thread frees about a hundred times as much."""
+_EXIT_POLL_S = 0.005
 
 EventHandler = Callable[[vault_events.VaultEvent], None]
 
@@ -156,6 +161,10 @@ class Vault:
         """
         self._call(command)
 
+    def write_checkpoint(self, step: int) -> None:
+        """Have the group write a checkpoint of its first safe step from ``step`` on, if this vault coordinates it."""
+        self._call(messages.WriteCheckpoint(step))
+
     def set_aside(self, command: messages.SetAside | messages.Rescue) -> None:
         """Start writing a checkpoint of a state that the run is about to discard.
 
@@ -193,7 +202,7 @@ class Vault:
         self._thread.join(REQUEST_TIMEOUT_S)
 
     def shutdown(self, timeout_s: float = SHUTDOWN_TIMEOUT_S) -> None:
-        """Ask the vault process to exit and wait for it. Kill the process if it does not exit in time."""
+        """Ask the vault process to exit and wait for it. Kill the process if it makes no progress in time."""
         self._is_closing = True
         try:
             self._call(messages.EndVault(), timeout_s)
@@ -201,14 +210,34 @@ class Vault:
             self.kill(str(error))
         self._thread.join(timeout_s)
 
-        if self._process is not None:
-            try:
-                self._process.wait(timeout_s)
-            except subprocess.TimeoutExpired:
-                self._process.kill()
-                with contextlib.suppress(subprocess.TimeoutExpired):  # the vault may be stuck on an unresponsive disk
-                    self._process.wait(timeout_s)
+        if not self._wait_for_exit(timeout_s) and self._process is not None:
+            self._process.kill()
+            self._wait_for_exit(timeout_s)  # the vault may be stuck on an unresponsive disk
         self.disconnect()
+
+    def _wait_for_exit(self, stall_s: float) -> bool:
+        """Wait for as long as the host's shared memory shrinks. Return whether the vault process has exited.
+
+        Freeing a terabyte can take minutes. Slurm drains a node on which a process outlasts its job step by one.
+        """
+        shared_bytes = host_shared_bytes()
+        deadline_s = time.monotonic() + stall_s
+        while not self._has_exited():
+            if time.monotonic() > deadline_s:
+                previous_bytes, shared_bytes = shared_bytes, host_shared_bytes()
+                if previous_bytes - shared_bytes < MIN_FREED_BYTES_PER_S * stall_s:
+                    return False
+                deadline_s = time.monotonic() + stall_s
+            time.sleep(_EXIT_POLL_S)
+        return True
+
+    def _has_exited(self) -> bool:
+        if self._process is not None:
+            return self._process.poll() is not None
+        try:
+            return psutil.Process(self.pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.Error:
+            return True
 
     def disconnect(self) -> None:
         """Close the connection but leave the vault running, so that an agent can adopt it within its linger time."""

@@ -131,6 +131,8 @@ class WorkerVault:
         """The time allowed for a snapshot to become safe after its capture, or to be restored. Never decreases."""
         self.safe = messages.SnapshotSafe()
         """The newest safe step that this worker has captured."""
+        self.safe_at_s = 0.0
+        """When ``safe`` arrived, on the monotonic clock."""
 
         self._path = path
         self._hello = messages.WorkerHello(rank=rank, generation=generation, run_id=run_id)
@@ -563,6 +565,7 @@ class WorkerVault:
                 self._buffers.on_grant(message)
                 return  # skip the notification, to avoid contending with the training thread for the lock
             case messages.SnapshotSafe():
+                self.safe_at_s = time.monotonic()
                 self.safe = message
                 return
             case messages.ReplicationTimeout():

@@ -7,6 +7,8 @@ Checkpoints preserve the training state if every host that holds a snapshot is l
     DIRECTORY/RUN/skipped-120-135                                      empty; every job skips these steps' updates
     DIRECTORY/RUN/.saved-by-program                                    the step of the last user checkpoint, for workers
     DIRECTORY/RUN/.outputs                                             where the program writes; see ``link.outputs``
+    DIRECTORY/RUN/.job                                                 locked by the job that trains the run
+    DIRECTORY/RUN/.history/                                            each job's incidents; see ``observer.archive``
 
 DIRECTORY is a local path or a URL (see ``storage``), with the same files in both cases. These rules hold:
 
@@ -78,6 +80,9 @@ from lmres.gemini.protocol.inventory import (
     parse_topology,
 )
 from lmres.gemini.protocol.retention import Retention
+
+JOB_LOCK_NAME = ".job"
+HISTORY_NAME = ".history"
 
 MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
@@ -157,6 +162,10 @@ def run_folder(directory: str | StoragePath, run_id: str) -> StoragePath:
 
 def step_folder(run: StoragePath, key: SnapshotKey) -> StoragePath:
     return run / f"step-{key.step:012d}-g{key.origin:06d}"
+
+
+def skipped_name(first: int, last: int) -> str:
+    return f"skipped-{first}-{last}"
 
 
 def manifest_name(rank: int) -> str:

@@ -10,6 +10,7 @@ import fcntl
 import io
 import os
 import secrets
+import stat
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -97,14 +98,28 @@ def try_rename(path: Path, target: Path) -> bool:
     return True
 
 
-def _mode_for(path: Path, mode: int) -> int:
-    """Restrict a mode to the owner below ``SET_ASIDE_DIR_NAME``. Elsewhere the umask applies, for teams."""
-    return mode & 0o700 if SET_ASIDE_DIR_NAME in path.parts else mode
+def mode_for(path: Path, mode: int) -> int:
+    """Restrict the mode of a new file or folder to its owner, unless the user has set its directory up for a group."""
+    is_for_group = SET_ASIDE_DIR_NAME not in path.parts and _is_set_up_for_group(path.parent)
+    return mode & (0o770 if is_for_group else 0o700)
+
+
+def _is_set_up_for_group(folder: Path) -> bool:
+    """Return whether a folder passes a group on to new files, or gives this process's group more than everyone."""
+    status = folder.stat()
+    group_bits = (status.st_mode & stat.S_IRWXG) >> 3
+    has_group_privilege = status.st_gid == os.getegid() and group_bits & ~status.st_mode
+    if has_group_privilege or (group_bits and status.st_mode & stat.S_ISGID):
+        return True
+    try:
+        return bool(os.getxattr(folder, "system.posix_acl_default"))
+    except OSError:  # it has none, or the file system has no ACLs
+        return False
 
 
 def open_new_file(path: Path) -> io.FileIO:
     """Create a file for unbuffered writing. Raises FileExistsError if it exists."""
-    return io.FileIO(path, "xb", opener=lambda name, flags: os.open(name, flags, _mode_for(path, 0o666)))
+    return io.FileIO(path, "xb", opener=lambda name, flags: os.open(name, flags, mode_for(path, 0o666)))
 
 
 def create_file(path: Path, data: bytes = b"") -> None:
@@ -119,7 +134,7 @@ def make_folder(folder: Path) -> list[Path]:
     """Durably create a folder and its missing parents. Return the created folders, innermost first."""
     missing = [path for path in (folder, *folder.parents) if not path.exists()]
     for path in reversed(missing):
-        path.mkdir(_mode_for(path, 0o777), exist_ok=True)
+        path.mkdir(mode_for(path, 0o777), exist_ok=True)
         sync_folder(path.parent)
     return missing
 

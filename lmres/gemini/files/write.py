@@ -121,7 +121,7 @@ def mark_skipped(directory: str | StoragePath, run_id: str, step_ranges: StepRan
         DurableError: If a file cannot be created.
     """
     for first, last in step_ranges:
-        _create_marker(layout.run_folder(directory, run_id), f"skipped-{first}-{last}")
+        _create_marker(layout.run_folder(directory, run_id), layout.skipped_name(first, last))
 
 
 def _create_marker(folder: StoragePath, name: str) -> None:

@@ -80,6 +80,7 @@ class CheckpointScheduler:
         newest_checkpoint: The newest key that all vaults have written.
         is_failing: Whether a later write has failed.
         is_write_due: Whether a checkpoint is wanted as soon as possible. ``schedule_write`` resets it.
+        requested_step: The operator wants a checkpoint of this step or a later one. 0 without a request.
         certified: The newest ``WriteStatus.certified`` of any vault.
         retained: The complete checkpoints that are not scheduled for deletion.
         due_key: The key that is due according to the step-based interval.
@@ -91,6 +92,7 @@ class CheckpointScheduler:
     newest_checkpoint: SnapshotKey | None = None
     is_failing: bool = False
     is_write_due: bool = False
+    requested_step: int = 0
     certified: SnapshotKey | None = None
     retained: frozenset[SnapshotKey] = frozenset()
     due_key: SnapshotKey | None = None
@@ -157,6 +159,9 @@ class CheckpointScheduler:
         if safe is None:
             return
 
+        if 0 < self.requested_step <= safe.step:
+            self.requested_step = 0
+            self.is_write_due |= safe not in complete_keys and (safe not in self.persist or safe in self._failures)
         if self._busy_nodes.isdisjoint(members):
             for key in sorted(key for key in self._failures if key < safe):
                 del self._failures[key]

@@ -2,12 +2,13 @@
 
 If a snapshot costs C seconds and the mean time between failures (MTBF) is M seconds, the optimal interval is sqrt(2 C
 M) (Young, CACM 1974). C is the time for which a capture blocks, plus the slowdown that the steps show afterwards (see
-``slowdown``). M is estimated from the run's failures. Four limits then apply, in increasing order of priority:
+``slowdown``). M is estimated from the run's failures. Five limits then apply, in increasing order of priority:
 
-1. A snapshot is taken for each checkpoint, and at least every ``MAX_INTERVAL_S`` so that replicas are compared.
+1. A snapshot is taken at least every ``MAX_INTERVAL_S``, so that replicas are compared.
 2. Snapshots and replay stay within the overhead budget. Monitoring is paid at any interval, so it does not count.
-3. A capture waits until the previous snapshot is safe, because it would find no buffer before.
-4. The interval does not exceed the policy's ``max_interval_s``.
+3. A snapshot is taken for each checkpoint.
+4. A capture waits until the previous snapshot is safe, because it would find no buffer before.
+5. The interval does not exceed the policy's ``max_interval_s``.
 
 The first snapshots are a *trial*: their interval leaves some steps without a snapshot in flight. If
 snapshots later follow each other without a gap, such an interval returns every ``REFRESH_S``.
@@ -417,7 +418,7 @@ class IntervalTuner:
             return max(trial_steps, min(steps, self.rules.first_interval)), "unmeasured"
         if steps < previous_steps and self.choice.reason != "unmeasured":
             tolerated_steps, _ = self._optimal_interval(price, step_s / HYSTERESIS)
-            if previous_steps <= tolerated_steps:
+            if previous_steps <= tolerated_steps and previous_steps <= max(steps, self._checkpoint_steps(step_s)):
                 steps = previous_steps
         elif reason == "failures" and steps / HYSTERESIS <= previous_steps < steps:
             steps = max(previous_steps, self._shortest_interval(price, step_s)[0])
@@ -447,25 +448,33 @@ class IntervalTuner:
             max_interval_s /= 2
 
         young_s = young_interval_s(price.cost_s, rules.expected_mtbf_s(self._uptime_s))
-        files_steps = min(
-            (rules.checkpoint_interval_s or math.inf) / step_s, rules.checkpoint_interval_steps or math.inf
-        )
         upper_bounds: dict[IntervalReason, float] = {
             "failures": self._grid.nearest(young_s / step_s),
             "corruption": self._grid.down(max_interval_s / step_s),
-            "files": self._grid.down(files_steps) if files_steps < math.inf else math.inf,
+            "files": self._checkpoint_steps(step_s),
         }
         reason = min(upper_bounds, key=upper_bounds.__getitem__)
         longest = (int(upper_bounds[reason]), reason)
         return max(longest, self._shortest_interval(price, step_s), key=lambda bound: bound[0])
+
+    def _checkpoint_steps(self, step_s: float) -> float:
+        """Return the longest interval that gives each checkpoint a new snapshot, or infinity without checkpoints."""
+        rules = self.rules
+        steps = min((rules.checkpoint_interval_s or math.inf) / step_s, rules.checkpoint_interval_steps or math.inf)
+        return self._grid.down(steps) if steps < math.inf else math.inf
 
     def _shortest_interval(self, price: _Price, step_s: float) -> tuple[int, IntervalReason]:
         share = self.rules.overhead_budget * (1 - RESERVED_SHARE if self.rules.replay_steps else 1)
         lower_bounds: dict[IntervalReason, int] = {
             "transfer": self._grid.up(TRANSFER_MARGIN * price.transfer_s / step_s),
             "device": self._grid.up(statistics.median(sample.copy_steps for sample in self._samples)),
-            "budget": self._grid.up(price.cost_s / (share * step_s)),
         }
+        budget_steps = self._grid.up(price.cost_s / (share * step_s))
+        checkpoint_steps = self._checkpoint_steps(step_s)
+        if budget_steps <= checkpoint_steps:
+            lower_bounds["budget"] = budget_steps
+        else:
+            lower_bounds["files"] = int(checkpoint_steps)
         reason = max(lower_bounds, key=lower_bounds.__getitem__)
         return lower_bounds[reason], reason
 

@@ -9,12 +9,17 @@ The lag peaks just before a step becomes safe, because a failure then still roll
 results are maxima over the last ``WINDOW_S`` seconds. The caller passes timestamps from the vault's clock.
 """
 
+from __future__ import annotations
+
 import math
 from collections import deque
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import SnapshotKey
+
+if TYPE_CHECKING:
+    from lmres.gemini.protocol.coordinator import GroupVerdict
 
 WINDOW_S = 60.0
 _MAX_PENDING = 64

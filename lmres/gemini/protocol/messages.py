@@ -539,6 +539,7 @@ class SetAside(VaultMessage):
         is_abandoned: Whether the run rolls this key back, so that the next job must not prefer it either.
         shared_by: The ``inventory.writer_hints`` for the ranks in ``sharing``.
         is_rescue: Whether the write is part of a ``Rescue``.
+        is_finished: Whether the key is the final state of a training that has reached its end.
     """
 
     key: SnapshotKey
@@ -550,6 +551,7 @@ class SetAside(VaultMessage):
     is_abandoned: bool = False
     shared_by: tuple[Count, ...] = ()
     is_rescue: bool = False
+    is_finished: bool = False
 
 
 class Rescue(VaultMessage):
@@ -558,11 +560,19 @@ class Rescue(VaultMessage):
     Attributes:
         doubts: The suspect steps. Checkpoints in these ranges are marked as abandoned.
         fallback_directories: The directories to try, in order, if writing to ``directory`` fails.
+        finished_step: The last step, if the training has reached its end.
     """
 
     directory: str
     doubts: tuple[SuspectStepRange, ...] = ()
     fallback_directories: tuple[str, ...] = ()
+    finished_step: int | None = None
+
+
+class WriteCheckpoint(VaultMessage):
+    """Makes the coordinator schedule a checkpoint of its first safe step from ``step`` on. Other vaults ignore it."""
+
+    step: Count
 
 
 class SetMemoryLimit(VaultMessage, tag="Limit"):
@@ -589,6 +599,7 @@ VaultCommand: TypeAlias = (
     | FreezeSnapshots
     | GetSnapshots
     | SaveSnapshots
+    | WriteCheckpoint
     | SetAside
     | Rescue
     | SetMemoryLimit

@@ -5,7 +5,7 @@
        ├──────── loaded steps ───────┼──────────── idle steps ─────┤
 
 Each snapshot gives one *comparison*: the time of its loaded steps, minus that of as many idle steps. The loaded steps
-include the one after the snapshot is safe, because a device or another rank passes a delay on one step late. Both
+include the one after the snapshot is safe, because another rank passes a delay on one step late. Both
 groups are close in time, so a drift of the step time cancels out. An evaluation or a save in either group makes an
 outlier, which is clipped.
 """

@@ -592,7 +592,7 @@ class VaultCore:
         self.announcer.leave_group()
 
     def close(self) -> None:
-        """Cancel background work and close connections after the loop has stopped. Memory is freed at process exit."""
+        """Cancel background work and close connections after the loop has stopped."""
         self.persister.stop()
         self.saver.close()
         self.receiver.close()

@@ -131,6 +131,7 @@ def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> No
     part_server.close()
     services.write_executor.join(_WRITER_JOIN_TIMEOUT_S)
     log("the vault process is exiting")
+    services.memory.free_all(threads=cores)
 
 
 def _listen_on_abstract_address(loop: EventLoop, server: VaultServer, path: Path) -> None:

@@ -189,8 +189,10 @@ class Persister:
         else:
             writing_s = 0.0
         newest = max(self.catalog.persisted & {self.catalog.newest_complete, *self.catalog.set_aside}, default=None)
+        complete = self.catalog.newest_complete
         return {
             "newest": None if newest is None else list(newest),
+            "complete": list(complete) if complete is not None and complete in self.catalog.persisted else None,
             "writing": sorted(source.snapshot.copy.rank for source in self._sources),
             "problem": self.problem,
             "write_s": round(max(self._last_write_duration_s, writing_s), 2) or None,

@@ -174,6 +174,7 @@ class Saver:
                     within_s=timeout_s,
                     is_abandoned=is_abandoned,
                     is_rescue=True,
+                    is_finished=key.step == command.finished_step,
                 )
                 commands.append(set_aside)
         self._rescue_next(commands)
@@ -319,6 +320,8 @@ class _WriteTask:
             marks_before.append(layout.RESCUED)
         if command.for_good and (self._snapshots or has_files):
             marks_after.append(layout.SET_ASIDE)
+        if command.is_finished:
+            marks_after.append(layout.FINISHED)
         return WriteMode(
             skips_written=command.is_rescue, markers_before=tuple(marks_before), markers_after=tuple(marks_after)
         )

@@ -326,6 +326,8 @@ class VaultServer:
                 core.prepare_restore(command.prepare)
             case messages.SaveSnapshots():
                 core.saver.save(command)
+            case messages.WriteCheckpoint():
+                core.coordinator.request_checkpoint(command.step)
             case messages.SetAside():
                 core.saver.set_aside(command)
             case messages.Rescue():

@@ -10,6 +10,8 @@ import stat
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+SHARED_MEMORY_FOLDER = "/dev/shm"
+
 
 def open_for_writing(pid: str = "[0-9]*") -> dict[str, list[int]]:
     """Return the descriptors of the files that are open for writing, by path.
@@ -23,6 +25,11 @@ def open_for_writing(pid: str = "[0-9]*") -> dict[str, list[int]]:
             if os.lstat(link).st_mode & stat.S_IWUSR:
                 descriptors.setdefault(os.readlink(link), []).append(int(link.rpartition("/")[2]))
     return descriptors
+
+
+def is_shared_memory(path: str) -> bool:
+    """Return whether an open file lies where ``shm_open`` puts its segments, which are no output of a program."""
+    return os.path.dirname(path) == SHARED_MEMORY_FOLDER
 
 
 def is_text(path: str | os.PathLike[str]) -> bool:

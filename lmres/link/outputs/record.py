@@ -27,6 +27,8 @@ MAX_SETUP_FILES = 256
 MAX_EXAMINED_WORDS = 2048
 MAX_LISTED_NAMES = 16_384
 MAX_TEXT_CHARS = 1024
+SEARCHED = "searched"
+"""The writer's name in the ``job_file`` of the record with which the agent has finished its search for outputs."""
 _WORD = re.compile(r"""[^\s'"=;:,&|<>()\0]+""")
 _SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/usr/", "/etc/")
 
@@ -70,6 +72,11 @@ class OutputRecord:
         """Return whether a file is in a place that no other job is expected to use."""
         folder = self.named_folder(path)
         return folder == os.path.dirname(path) or (bool(folder) and folder not in self._shared)
+
+    def covers(self, other: OutputRecord) -> bool:
+        """Return whether a search with this record, at the same launch, finds all that one with ``other`` does."""
+        is_as_early = self.began_s <= other.began_s and self.loop_began_s <= other.loop_began_s
+        return self.launched_s == other.launched_s and is_as_early and other.named <= self.named
 
     def merge(self, other: OutputRecord) -> OutputRecord:
         """Combine the knowledge of two records. Where there is too much, that of ``other`` is preferred."""

@@ -36,11 +36,15 @@ class _Folder(NamedTuple):
 
 
 def written_since(
-    record: OutputRecord, since_s: float, *, includes_moved: bool = False
+    record: OutputRecord, since_s: float, *, includes_moved: bool = False, enters_shared: bool = True
 ) -> Iterator[tuple[str, os.stat_result]]:
     """Yield this user's files, links and folders that were modified since a Unix time, a folder before its contents.
 
-    With ``includes_moved``, also yield the folders that were moved since then, and their contents.
+    Args:
+        record: Names the paths to search, and those to leave out.
+        since_s: The Unix time.
+        includes_moved: Whether to also yield the folders that were moved since then, and their contents.
+        enters_shared: Whether to search the subfolders whose files are not the program's own.
     """
     excluded = record.excluded
     uid = os.geteuid()
@@ -87,7 +91,7 @@ def written_since(
             is_moved = folder.is_moved or was_moved(status)
             if is_written(status, is_moved=is_moved):
                 yield path, status
-            if stat.S_ISDIR(status.st_mode):
+            if stat.S_ISDIR(status.st_mode) and (enters_shared or record.is_own(f"{path}/_")):
                 later = changed if status.st_mtime >= since_s else unchanged
                 later.append(_Folder(path, status.st_mtime, folder.is_below_named, is_moved))
 

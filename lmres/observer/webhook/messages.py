@@ -15,6 +15,7 @@ from lmres.system.formatting import format_step_ranges, pluralize
 
 EVENTS = frozenset(
     {"fault_detected", "plan_committed", "protection_armed", "protection_off", "waiting_for_update", "run_finished"}
+    | {"training_without_store", "store_rejoined"}
 )
 FAULT_DELAY_S = 30.0
 """How long to wait for a plan before posting a fault by itself."""
@@ -71,6 +72,7 @@ class MessageRules:
     _enabled_parts: set[str] = field(default_factory=set)
     _skipped: set[tuple[int, int]] = field(default_factory=set)
     _has_standby: bool = False
+    _has_store: bool = True
     _is_over: bool = False
     _clock_offset_s: float = 0.0
 
@@ -115,12 +117,18 @@ class MessageRules:
                 self._suppress_all_faults(token, event["generation"])
                 title = f"the program keeps failing, the run waits {event['timeout_s']:g} s for lmres update"
                 self._ready.append(Message((token, "update", event["generation"]), title, event["reason"], event))
+            case "training_without_store":
+                self._has_store = False
+                detail = "no recovery is possible until the job's command is started again on the store's host"
+                self._ready.append(Message((), "the store is lost, training continues", detail, event))
+            case "store_rejoined":
+                self._has_store = True
             case "run_finished":
                 if event.get("stopped"):
                     title = "the run was stopped"
                 else:
                     title = f"the run {event['outcome']}"
-                self._add_final_message((token, "end"), title, event["reason"], event)
+                self._add_final_message((token, "end") if self._has_store else (), title, event["reason"], event)
 
     def add_wait(self, reason: str, generation: int, token: str, now_s: float, *, needs_standby: bool) -> None:
         """Schedule or cancel the message that training is blocked until a node joins.

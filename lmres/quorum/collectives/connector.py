@@ -293,6 +293,16 @@ class EpochConnector:
                 self.membership.renew(after)
             on_poll()
 
+    def wait_for_newer(self) -> None:
+        """Wait until a newer epoch than the entered one is connected, or until this process is evicted."""
+        condition = self.threads.condition
+        while True:
+            with condition:
+                if condition.wait_for(lambda: self.newest is not self.entered or self.is_evicted, RENEW_AFTER_S):
+                    return
+            if gloo.on_wait is not None:
+                gloo.on_wait()
+
     def skip_newest(self) -> bool:
         """Enter the newest epoch without participating. Return False instead if the program is about to enter it."""
         with self.threads.condition:

@@ -5,6 +5,7 @@ both means over the live data, and a loss that is divided by a summed count keep
 reduction covers only the live replicas.
 """
 
+from enum import IntEnum
 from typing import Protocol
 
 import torch
@@ -24,6 +25,19 @@ _OTHER_REDUCTIONS = (
 )
 
 
+class Need(IntEnum):
+    """One rank's vote on the replicas that a collective needs. The highest vote decides.
+
+    A rank that has just started is not sure, because it has yet to see what belongs to every step. A single rank's
+    certainty suffices for ``ALL``, because some programs evaluate only on rank 0.
+    """
+
+    PROBABLY_LIVE = 0
+    PROBABLY_ALL = 1
+    LIVE = 2
+    ALL = 3
+
+
 class EstimatePolicy(Protocol):
     """Decides which of the program's collectives may be estimated, and reports the estimates.
 
@@ -33,8 +47,12 @@ class EstimatePolicy(Protocol):
 
     may_wait: bool
 
-    def record_call(self) -> bool:
-        """Record the collective that is starting, and return whether it is part of a training step on this rank."""
+    def record_call(self, gathered: torch.Tensor | None) -> Need:
+        """Record the collective that is starting, and return this rank's vote.
+
+        Args:
+            gathered: This rank's part if the collective is a gather, and otherwise None.
+        """
 
     def describe_call(self) -> str:
         """Return the source line of the current collective."""

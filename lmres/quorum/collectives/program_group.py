@@ -41,7 +41,7 @@ from lmres.adapters.runtime.any_source import is_any_source_allowed
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, reject_graph_capture, writable
-from lmres.quorum.collectives.estimates import GATHER, SUM, EstimatePolicy, extrapolate_sum, reduction_kind
+from lmres.quorum.collectives.estimates import GATHER, SUM, EstimatePolicy, Need, extrapolate_sum, reduction_kind
 from lmres.quorum.collectives.gloo import GlooGroup, allreduce_options
 from lmres.quorum.collectives.monitored_barrier import BarrierMonitor, BarrierTimeout
 from lmres.quorum.collectives.nccl import NcclAvailability, NcclGroup
@@ -150,6 +150,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Whether each replica keeps its own values in a broadcast."""
     serves_program = True
     """Whether the results are the program's own figures, to which the ``EstimatePolicy`` applies."""
+    on_exchange: ClassVar[Callable[[], None] | None] = None
+    """Called before the program broadcasts or gathers between replicas."""
     _estimate_policy: ClassVar[EstimatePolicy | None] = None
     _wants_nccl: ClassVar[bool] = False
     _setup_results: ClassVar[SetupResultCache | None] = None
@@ -323,7 +325,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             for output, member in zip(by_slot, self._members_by_slot(), strict=True):
                 output.copy_(by_member[member])
 
-        self._run_estimable_unit(GATHER, attempt, [by_slot])
+        self._before_exchange()
+        self._run_estimable_unit(GATHER, attempt, [by_slot], local_input)
 
         if self._local_group is None:
             by_lane = [by_slot]
@@ -353,6 +356,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         root_slot, root_lane = divmod(opts.rootRank, self._ranks_per_replica)
         options = dist.BroadcastOptions()
         options.rootTensor = opts.rootTensor
+        self._before_exchange()
 
         def attempt(group: GlooGroup) -> None:
             any_source_works = self.has_equal_values or is_any_source_allowed()
@@ -422,6 +426,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self._any_in_replica(False):  # the timeout has expired in another lane
             raise monitor.timeout_error()
 
+    def _before_exchange(self) -> None:
+        if self.serves_program and ProgramGroup.on_exchange is not None:
+            ProgramGroup.on_exchange()
+
     def _any_in_replica(self, flag: bool) -> bool:
         """Return whether ``flag`` is set on any of the group's ranks in this replica. All of them must call this."""
         count = torch.tensor([int(flag)], device="cpu")
@@ -446,27 +454,29 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             return None
         return next(filter(self.replicas.is_missing, range(self._num_slots)), None)
 
-    def _run_estimable_unit(self, kind: str, attempt: Callable[[GlooGroup], None], outputs: Tensors) -> None:
+    def _run_estimable_unit(
+        self, kind: str, attempt: Callable[[GlooGroup], None], outputs: Tensors, gathered: torch.Tensor | None = None
+    ) -> None:
         """Run a unit like ``_run_unit``, and apply the ``EstimatePolicy`` if its result lacks a replica.
 
         Args:
             kind: The name of the result, such as ``SUM``.
             attempt: Runs the collective in the given backend group.
             outputs: The tensors that the collective writes.
+            gathered: This rank's part, if the collective is a gather.
         """
         policy = self._estimate_policy
         if policy is None or not self.serves_program or is_in_backward():
             self._run_unit(attempt, outputs)
             return
-        is_part_of_step = policy.may_wait and policy.record_call()
+        need = policy.record_call(gathered) if policy.may_wait else Need.LIVE
 
         def attempt_unless_waiting(group: GlooGroup) -> None:
             missing_slot = self._missing_slot(group) if policy.may_wait else None
             if missing_slot is not None:
-                # The members must decide alike, but one that has just joined does not know the previous step.
-                is_part_on_any = torch.tensor([int(is_part_of_step)], device="cpu")
-                group.run("allreduce", [is_part_on_any], allreduce_options(dist.ReduceOp.MAX))
-                if not is_part_on_any:
+                vote = torch.tensor([int(need)], device="cpu")
+                group.run("allreduce", [vote], allreduce_options(dist.ReduceOp.MAX))
+                if int(vote) in (Need.ALL, Need.PROBABLY_ALL):
                     self._restart_all(
                         group,
                         f"{policy.describe_call()}: this {kind} needs all replicas (quorum.on_missing is wait), but"

@@ -60,6 +60,7 @@ from lmres.quorum.epoch import (
     joiner_is_ahead,
     joining_members,
     leaving_members,
+    must_restart_all,
     plan_reconciliation,
 )
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -339,6 +340,7 @@ class QuorumSession:
                 tracker.advance_to(source.finished_units[tracker.group_id])
             self.contributors.expect(self.slots)
             self._set_state(Training())
+            self._on_reconciled(self.epoch, source.step, self.slots)  # until now, the program could restart instead
 
     def skip_step(self) -> None:
         """Let the quorum finish the current step without this process, which stays out until ``rejoin``.
@@ -504,14 +506,27 @@ class QuorumSession:
 
     def wait_for_min_replicas(self, step: int) -> None:
         """Block at a step boundary while fewer than ``QuorumConfig.min_replicas`` replicas participate."""
+        self._wait_for_replicas(step, self.config.min_replicas)
+
+    def wait_for_all_replicas(self, step: int) -> None:
+        """Block at a step boundary until no replica is missing. All participants must call this."""
+        self._wait_for_replicas(step, self.config.num_slots, stays_in_epoch=True)
+
+    def _wait_for_replicas(self, step: int, count: int, *, stays_in_epoch: bool = False) -> None:
+        """Heal the replicas that join until ``count`` participate.
+
+        Args:
+            step: The step of this boundary.
+            count: The number of replicas to wait for.
+            stays_in_epoch: Whether to leave the epoch only for a newer one. A member outside any epoch requests new
+                ones, which the agents count as failures to connect while there are ``min_replicas``.
+        """
         with self.gate:
-            while self.config.min_replicas > 1 and step % self.config.sync_every == 0:
+            while count > 1 and step % self.config.sync_every == 0:
                 connector = self.connector
                 is_skipping = isinstance(self.state, Skipping)
                 has_too_few = (
-                    connector.active.is_participating
-                    and len(self.slots) < self.config.min_replicas
-                    and not connector.is_training_finished
+                    connector.active.is_participating and len(self.slots) < count and not connector.is_training_finished
                 )
                 has_lost_replica = has_too_few and not self._saw_skipping_member
 
@@ -524,7 +539,10 @@ class QuorumSession:
                 if any_skipping or not any_too_few or is_awaited:
                     break
 
-                log.info("waiting for other replicas; training needs %d to continue", self.config.min_replicas)
+                if stays_in_epoch:
+                    gloo.call_as_peer_wait(connector.wait_for_newer)
+                else:
+                    log.info("waiting for other replicas; training needs %d to continue", count)
                 self.can_donate = True
                 self._program.before_donation(step)
                 self._reconfigure_unless_skipping()
@@ -778,6 +796,7 @@ class QuorumSession:
             step=self.step,
             timeline_id=self.timeline_id,
             is_between_syncs=self._is_between_syncs,
+            bars_healing=bool(self._program.heal_obstacle()),
             compare_interval=self.compare_interval,
             donor_timeout_ms=round(self.state_transfer.requested_timeout_s * 1000),
             finished_units=tuple(tracker.num_finished for tracker in self.trackers),
@@ -805,6 +824,9 @@ class QuorumSession:
             if local_progress.is_in_loop:
                 raise StateLost("the other replicas restarted the program, so this replica must restart too")
             raise GroupBroken("another replica must restart its program first")
+        if must_restart_all(progress):
+            connected.control.run("barrier")  # exit together, so that no restarted replica is healed by a late one
+            self.restart_all(self._program.heal_obstacle() or "a joining replica cannot get its own samples")
         if joiner_is_ahead(progress):
             if local_progress.held_state is HeldState.TRAINED:
                 raise Outdated(f"another replica joined with a newer state (step {newest_step})")
@@ -836,7 +858,6 @@ class QuorumSession:
             must_load_first = isinstance(previous_state, JoiningQuorum) and previous_state.is_in_loop
             if not must_load_first:
                 self.start_participating()
-            step = source.step
         else:
             rejoined_slots = [slot for slot in entered.slots if slot not in self.slots]
             self.connector.activate_entered()
@@ -849,8 +870,8 @@ class QuorumSession:
             if self.config.uses_local_steps:  # a lost replica takes its steps since the last averaging with it
                 last_boundary = max(self.step, step - 1)
                 step = last_boundary - last_boundary % self.config.sync_every
+            self._on_reconciled(entered.epoch.number, step, entered.slots)
 
-        self._on_reconciled(entered.epoch.number, step, entered.slots)
         self._report_participation()
         self.connector.record_participation(self.step)
 

@@ -59,6 +59,10 @@ class ReplicatedProgram:
     def before_donation(self, step: int) -> None:
         """Prepare to heal a joining replica at the boundary after ``step``."""
 
+    def heal_obstacle(self) -> str:
+        """Return why no replica can join the live state, so that all must restart. Empty if nothing prevents it."""
+        return ""
+
     def before_restart_all(self) -> None:
         """Prepare for the exit of this process, after which all replicas restart together."""
 

@@ -26,7 +26,7 @@ from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.collectives.transport import allocate_prefaulted
 from lmres.quorum.collectives.units import UnitTracker
 from lmres.quorum.epoch import NO_TIMELINE, HeldState, StateLost
-from lmres.quorum.healing.sender import TrainingRecords
+from lmres.quorum.healing.records import TrainingRecords
 
 log = logging.getLogger("lmres")
 
@@ -98,21 +98,29 @@ class HealReceiver:
         return self._records.read_call_path()
 
     def restart_worker(self, call_path: object) -> NoReturn:
-        log.warning("the other replicas moved on to another training loop; restarting this worker to join them there")
+        log.warning("the other replicas moved on to another loop or epoch; restarting this worker to join them there")
         self._records.write_call_path(call_path)
         os._exit(RESTART_EXIT_CODE)
 
     def fetch_first_state(self) -> DonorState | None:
-        if not self._records.has_started():  # the other replicas are waiting to form an initial quorum
-            raise StateLost("the training state was lost while this replica was starting; all replicas must restart")
+        self._require_started()
         received = self._join(JoiningQuorum(is_in_loop=True, variables_only=True))
-        if received is None:
-            # A replica that waits for an initial quorum must now join the running one instead.
-            self._records.set_started(True)
+        if received is None or not received.is_live:  # the others may have restarted during the join
+            self._require_started()
         return received
+
+    def _require_started(self) -> None:
+        """Raise StateLost if the other replicas are forming an initial quorum, with snapshots that may be newer."""
+        if not self._records.has_started():
+            raise StateLost("the training state was lost while this replica was starting; all replicas must restart")
 
     def end_setup(self) -> None:
         self._setup_results.disable()
+
+    def fetch_complete_state(self, *, is_needed: bool) -> DonorState | None:
+        (is_needed_by_any,) = self._replicas.ranks.allreduce_max(is_needed, allow_reconfigure=False)
+        self._is_caught_up = bool(is_needed_by_any)
+        return self.fetch_next_state(None) if self._is_caught_up else None
 
     def fetch_next_state(self, restore_s: float | None) -> DonorState:
         last_state = self._last_state

@@ -3,7 +3,6 @@
 ``receiver.py`` is the joining replica's side.
 """
 
-import json
 import logging
 from collections.abc import Callable, Sequence
 
@@ -17,59 +16,13 @@ from lmres.quorum.collectives.gradients import GradientGroup, ddp_modules, sync_
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
 from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.state_transfer import ReplicatedProgram
-from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.transport import ConcatenatedTensors
-from lmres.quorum.versions import ReplicaVersion
-from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.records import RunKeys, TrainingStarted
-from lmres.store.api import Store
+from lmres.quorum.healing.records import TrainingRecords
 
 log = logging.getLogger("lmres")
 
 BUCKET_REBUILD_STEPS = 2
 """DDP rebuilds its buckets in the forward pass after the first step, or after the second with ``static_graph``."""
-
-
-class TrainingRecords:
-    """Store records that tell a starting worker whether the quorum has started, and in which loop it trains.
-
-    All methods raise RuntimeError if the store fails.
-
-    Args:
-        store: The run's store.
-        keys: The layout of the run's keys.
-        rank: The rank of this process within its replica. Each lane has its own call path.
-    """
-
-    def __init__(self, store: Store, keys: RunKeys, rank: int) -> None:
-        self._started_store = RunStore(store.clone(), "")
-        self._started_key = keys.key(TrainingStarted)
-        self._call_path_store = RunStore(store.clone(), f"{ReplicaVersion.from_env().program_prefix(keys)}route/")
-        self._rank = str(rank)
-
-    def _read(self) -> TrainingStarted:
-        record = self._started_store.find(self._started_key)
-        if record is None:
-            return TrainingStarted(has_begun=False)
-        return decode(TrainingStarted, record.decode())
-
-    def has_started(self) -> bool:
-        return self._read().has_begun
-
-    def starting_groups(self) -> tuple[int, ...]:
-        """Return the replica groups that form the initial quorum, or nothing if it needs all of them."""
-        return self._read().groups
-
-    def set_started(self, has_started: bool) -> None:
-        if has_started != self.has_started():  # each write wakes agents
-            self._started_store.set(self._started_key, encode(TrainingStarted(has_begun=has_started)))
-
-    def read_call_path(self) -> object:
-        """Return the training loop's call path as decoded JSON, or None if no replica has completed a step."""
-        return json.loads(self._call_path_store.find(self._rank) or "null")
-
-    def write_call_path(self, call_path: object) -> None:
-        self._call_path_store.set(self._rank, json.dumps(call_path))
 
 
 class HealSender(ReplicatedProgram):
@@ -84,6 +37,7 @@ class HealSender(ReplicatedProgram):
         setup_results: The cache of setup collectives, which is disabled once training begins.
         boundary_hooks: Called with the step at each step boundary, before any reconfiguration.
         donation_hooks: Called with the step before the state may be sent to a joining replica.
+        wait_if_due: Called at each boundary at which replicas can be healed, and may wait for them there.
     """
 
     def __init__(
@@ -95,7 +49,9 @@ class HealSender(ReplicatedProgram):
         *,
         boundary_hooks: Sequence[Callable[[int], None]] = (),
         donation_hooks: Sequence[Callable[[int], None]] = (),
+        wait_if_due: Callable[[int, StepBoundary], None] | None = None,
     ) -> None:
+        self._wait_if_due = wait_if_due
         self._engine = engine
         self._replicas = replicas
         self._records = records
@@ -141,6 +97,8 @@ class HealSender(ReplicatedProgram):
         may_order_later = self._replicas.config.min_replicas > 1
         if is_past_bucket_rebuild or buckets.can_transfer_bucket_orders(ddp_modules(), allow_pending=may_order_later):
             self._replicas.on_step_boundary(step)
+            if self._wait_if_due is not None:
+                self._wait_if_due(step, boundary)
 
     def _publish_call_path(self, call_path: object) -> None:
         def write() -> None:
@@ -172,6 +130,10 @@ class HealSender(ReplicatedProgram):
     def before_donation(self, step: int) -> None:
         for hook in self._donation_hooks:
             hook(step)
+
+    def heal_obstacle(self) -> str:
+        samples = self._engine.lost_samples
+        return samples and f"{samples} differs between ranks, and has changed while a replica was missing"
 
     def before_restart_all(self) -> None:
         self._records.set_started(False)

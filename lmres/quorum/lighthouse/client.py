@@ -15,11 +15,14 @@ from lmres.errors import ConfigError, StoreDenied, StoreError, StoreUnavailable
 from lmres.policy.messages import format_value
 from lmres.quorum.lighthouse import quorums
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, LighthouseSettings, Quorum, QuorumMember, QuorumResponse
-from lmres.rendezvous.agent.secret import find_secret
 from lmres.rendezvous.options import parse_store, split_conf
-from lmres.store.address import join_host_port
+from lmres.store.address import StoreAddress, join_host_port
 from lmres.store.api import Get, Put, Range, Store, Txn
+from lmres.store.run_secret import SecretChoice
 from lmres.store.tcp.client import TcpStore
+from lmres.store.tcp.joining import NotAdmitted, RefusalTimer, prove_or_ask
+from lmres.system.auth import read_secret
+from lmres.system.user_secret import keep_run_secret
 
 CONF_ENV = "LMRES_QUORUM_CONF"
 """The variable that holds the store options and ``ports``, in the format of ``--rdzv-conf``.
@@ -113,10 +116,11 @@ class LighthouseClient:
         address = parse_store(join_host_port(*endpoint), "lighthouse", conf)
         self._store = TcpStore(endpoint, client_id=uuid.uuid4().hex, role="observer")
         deadline_s = time.monotonic() + connect_timeout.total_seconds()
+        refusals = RefusalTimer(deadline_s)
         with contextlib.closing(self._store):  # its clones remember which server process responded
             while True:
                 try:
-                    self._store.secret = find_secret(address, _remaining_ms(deadline_s)).secret
+                    self._obtain_secret(address, refusals, _remaining_ms(deadline_s))
                     self._store.connect_probe(timeout_ms=_remaining_ms(deadline_s))
                     self._settings = read_lighthouse_settings(self._store, addr)
                     return
@@ -128,6 +132,18 @@ class LighthouseClient:
                             f"no lighthouse responded at {addr} within connect_timeout: {error}"
                         ) from error
                     time.sleep(_RETRY_INTERVAL_S)
+
+    def _obtain_secret(self, address: StoreAddress, refusals: RefusalTimer, timeout_ms: int) -> None:
+        """Give the client the lighthouse's secret. The caller is a replica, so it may ask for it, as an agent does."""
+        if not address.finds_secret:
+            self._store.secret = read_secret(address.secret_file)
+            return
+        try:
+            file = prove_or_ask(self._store, SecretChoice().candidates(), timeout_ms=timeout_ms)
+        except NotAdmitted as error:
+            raise refusals.error_for(error) from error
+        if file is None and self._store.secret is not None:  # for the other processes of this user on this host
+            keep_run_secret(self._store.secret)
 
     def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
         """Report that a replica is alive, so that the next quorum waits up to ``join_timeout_ms`` for it.

@@ -44,10 +44,11 @@ class LighthouseServer:
         heartbeat_timeout_ms: How long a replica may send no heartbeat before the quorum continues without it. Defaults
             to 5000.
         secret_file: A file with a shared secret that clients must know, or ``"none"``. By default, a server on a
-            loopback address uses the user's own secret, which the user's clients find, and any other server has none.
+            loopback address uses the user's own secret, which the user's clients find. Any other server creates a
+            secret, which it also gives to a replica on a host that has none yet.
 
     Attributes:
-        is_exposed: Whether other hosts can reach the server without a secret.
+        is_exposed: Whether a replica on another host can join without knowing a secret.
 
     Raises:
         ConfigError: If a setting is out of range, or the server cannot listen on the address.
@@ -69,17 +70,19 @@ class LighthouseServer:
             quorum_tick_ms=_validate_setting("quorum_tick_ms", quorum_tick_ms, 100, minimum=1),
             heartbeat_timeout_ms=_validate_setting("heartbeat_timeout_ms", heartbeat_timeout_ms, 5000, minimum=1),
         )
-        if secret_file is None and is_loopback_host(parse_host_port(bind, "bind")[0]):
-            secret_file = user_secret_file()
-        elif secret_file == NO_SECRET:
-            secret_file = None
-        self._server = StoreServer(ServerOptions(secret_file=secret_file), log=log.debug)
+        if secret_file is not None:
+            options = ServerOptions(secret_file=None if secret_file == NO_SECRET else secret_file)
+        elif is_loopback_host(parse_host_port(bind, "bind")[0]):
+            options = ServerOptions(secret_file=user_secret_file())
+        else:
+            options = ServerOptions(user_secret_files=[user_secret_file()])
+        self._server = StoreServer(options, log=log.debug)
         self._server.engine.apply(Txn(success=(Put(key=quorums.SETTINGS_KEY, value=_to_json(self.settings)),)))
         self._server.lifetime.on_connect(_CLIENT_ID)
 
         listener = _listen(bind)
         host, self._port = listener.getsockname()[:2]
-        self.is_exposed = secret_file is None and not is_loopback(host)
+        self.is_exposed = options.secret_file is None and not is_loopback(host)
         if ipaddress.ip_address(host).is_unspecified:
             self._host = socket.gethostname()
             local_endpoint = ("127.0.0.1", self._port)

@@ -11,7 +11,6 @@ import msgspec
 import torch
 
 from lmres.autoresume.replica.engine import ReplicaEngine
-from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import local_shard
 from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.torch_store import RunStore
@@ -32,7 +31,7 @@ class EqualityCheck:
         self._is_checked = False
 
     def on_step_boundary(self, step: int) -> None:
-        """Run the check once, after the first optimizer step. Raises ConfigError if the replicas differ."""
+        """Run the check once, after the first optimizer step. Ends the run if the replicas differ."""
         if self._is_checked or not self._engine.has_stepped:
             return
         self._is_checked = True
@@ -49,7 +48,7 @@ class EqualityCheck:
             return
 
         if not all(_are_close(local_samples, samples) for samples in all_samples):
-            raise ConfigError(
+            self._engine.refuse(
                 "the replicas hold different parts of the training state, so none could continue without the others."
                 " ZeRO and FSDP over all ranks do that. Use mode: restart, or shard the state only within a replica"
             )
@@ -71,6 +70,8 @@ class EqualityCheck:
             middle_index = tuple(size // 2 for size in tensor.shape)
             sizes.append(float(tensor.numel()))
             middle_elements.append(tensor[middle_index].float())
+        if self._replicas.config.uses_local_steps:  # the values differ by design
+            return sizes
         return sizes + [element.item() for element in middle_elements]
 
 

@@ -4,7 +4,7 @@ Each replica trains independently: DDP's all-reduce behaves as if all replicas h
 ``sync_every`` steps, the replicas synchronize their parameters at the step boundary. LocalSGD takes the mean. DiLoCo
 applies an outer optimizer, with its authors' settings, to the mean change since the last synchronization; only a
 model's first synchronization takes the plain mean. The replicas differ in between, so new replicas join only at these
-boundaries.
+boundaries. When the training loop ends between two of them, the replicas take the plain mean of their parameters.
 
 Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105.
 """
@@ -45,6 +45,7 @@ class ModelAverager:
         self._outer_state = WeakTensorKeyDictionary()
         """Each parameter's last synchronized value and outer momentum, kept on the host to save GPU memory."""
         self._averaged_ages: tuple[int, ...] = ()
+        self._averaged_step = 0
 
     def state_dict(self) -> dict[str, list[torch.Tensor]]:
         parameters = _unique_tensors("parameters", self._models_by_age())
@@ -65,9 +66,25 @@ class ModelAverager:
 
     def on_step_boundary(self, step: int) -> None:
         """Synchronize parameters and floating-point buffers if ``step`` is a positive multiple of ``sync_every``."""
-        if step == 0 or step % self._replicas.config.sync_every != 0:
-            return
+        if step and step % self._replicas.config.sync_every == 0:
+            self._synchronize(step)
 
+    def on_loop_exit(self) -> None:
+        """Average the models at the end of training, so that the program continues with the same ones on all ranks."""
+        if self._engine.steps != self._averaged_step:
+            self._synchronize(self._engine.steps)
+
+    def on_exchange(self) -> None:
+        """Refuse an optimizer that exchanges its updates between replicas, whose gradients are not the same here."""
+        if self._engine.is_updating:
+            self._engine.refuse(
+                "the optimizer divides its work among the replicas, as ZeRO does, but with quorum.algorithm: local_sgd"
+                " or diloco each replica must update its own model. Use an optimizer that is not sharded across"
+                " replicas, or mode: restart"
+            )
+
+    def _synchronize(self, step: int) -> None:
+        self._averaged_step = step
         models = self._find_changed_models()
         self._averaged_ages = tuple(models)
         parameters = list(_unique_tensors("parameters", models).values())
@@ -77,7 +94,7 @@ class ModelAverager:
 
         if self._replicas.ranks.size > 1:  # a dying replica may be included in one lane's mean but not in another's
             self._sync_within_replica(models)
-        if self._is_diloco:
+        if self._is_diloco and step % self._replicas.config.sync_every == 0:
             self._outer_step(parameters)
 
     def _sync_within_replica(self, models: Mapping[int, torch.nn.Module]) -> None:

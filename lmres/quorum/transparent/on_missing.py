@@ -1,17 +1,27 @@
 """Apply ``quorum.on_missing`` to the reductions and gathers of an unchanged program, and report each estimate.
 
-A collective is *part of a training step* if the same chain of source lines also made it in the previous step, and if
-it does not follow an evaluation of the model. Its position would not tell: a program may sum its tokens before the
-forward pass and its loss after the update, and may evaluate between two micro-batches. With ``wait``, every other
-collective needs all replicas. A collective in a backward pass reduces gradients, and never gets here.
+With ``wait``, two kinds of collectives need all replicas:
+
+- One that follows an evaluation of a model, unless the same chain of source lines also makes it without an evaluation.
+- A gather of samples or features, because a substitute's part would count twice.
+
+Any other collective serves or logs the training, and continues over the live replicas. One in a backward pass reduces
+gradients, and never gets here.
+
+A replica can be healed only between two steps. If such a collective finds one missing, all replicas therefore restart
+from a snapshot. ``evaluation_wait`` avoids that where it can foresee the collective.
 """
 
-from collections.abc import Hashable
+import torch
 
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.autoresume.replica.source_lines import current_call, describe_current_call
-from lmres.link.messages import CollectiveEstimated
+from lmres.link.messages import CollectiveEstimated, NeedsAllReplicas
+from lmres.quorum.collectives.estimates import Need
+from lmres.quorum.transparent.evaluation_wait import EvaluationWait
+
+MAX_TRAINING_CALLS = 4096
 
 
 class MissingReplicaPolicy:
@@ -21,28 +31,61 @@ class MissingReplicaPolicy:
         engine: Tracks the program.
         session: The worker's connection to its agent.
         replicas: The number of replicas in a complete quorum.
-        may_wait: Whether ``quorum.on_missing`` is ``wait``.
+        wait: Learns when collectives need all replicas. None if ``quorum.on_missing`` is ``estimate``.
     """
 
-    def __init__(self, engine: ReplicaEngine, session: WorkerSession, *, replicas: int, may_wait: bool) -> None:
-        self.may_wait = may_wait
+    def __init__(
+        self, engine: ReplicaEngine, session: WorkerSession, *, replicas: int, wait: EvaluationWait | None
+    ) -> None:
+        self.may_wait = wait is not None
         self._engine = engine
         self._session = session
         self._replicas = replicas
+        self._wait = wait
+        self._training_calls: set[int] = set()
+        """The hashes of the call chains that have made a collective after nothing but training forwards."""
         self._step = 0
-        self._calls: set[Hashable] = set()
-        self._previous_calls: set[Hashable] = set()
+        self._calls: set[int] = set()
+        self._previous_calls: set[int] = set()
+        self._has_announced = False
         self._reported: set[tuple[str, str]] = set()
 
-    def record_call(self) -> bool:
+    def record_call(self, gathered: torch.Tensor | None) -> Need:
+        engine = self._engine
+        is_routine = self._record_chain()
+        if gathered is not None and self._holds_samples(gathered):
+            need = Need.ALL
+        elif is_routine or not engine.is_evaluating:
+            need = Need.LIVE
+        else:
+            need = Need.ALL if engine.knows_training_step else Need.PROBABLY_ALL
+
+        if need is Need.ALL and self._wait is not None and engine.steps:
+            self._wait.record_need()
+            if not self._has_announced:
+                self._has_announced = self._session.send(NeedsAllReplicas(self.describe_call()))
+        if need is Need.LIVE and not engine.knows_training_step:
+            return Need.PROBABLY_LIVE
+        return need
+
+    def _record_chain(self) -> bool:
+        """Record the chain of source lines that makes this collective. Return whether it belongs to the training."""
         step = self._engine.steps
         if step != self._step:
             self._previous_calls = self._calls if step == self._step + 1 else set()
             self._calls = set()
             self._step = step
-        call = current_call()
-        self._calls.add(call)
-        return call in self._previous_calls and not self._engine.is_evaluating
+        call = hash(current_call())
+        if not self._engine.is_evaluating:
+            self._calls.add(call)
+        if not self._engine.has_other_forward and len(self._training_calls) < MAX_TRAINING_CALLS:
+            self._training_calls.add(call)
+        return call in self._previous_calls or call in self._training_calls
+
+    def _holds_samples(self, gathered: torch.Tensor) -> bool:
+        """Return whether a rank's part of a gather has a row for each sample, or can influence the gradients."""
+        long_dimensions = sum(size > 1 for size in gathered.shape)
+        return long_dimensions > 1 or (long_dimensions == 1 and self._engine.is_computing_gradients)
 
     def describe_call(self) -> str:
         return describe_current_call(self._session.start_folder)

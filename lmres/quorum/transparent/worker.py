@@ -14,6 +14,7 @@ from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.autoresume.replica.engine import ReplicaEngine
+from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import RESTART_EXIT_CODE
@@ -27,12 +28,15 @@ from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.detector import LaneCorruptionDetector
 from lmres.quorum.endpoint import RankPlacement, ReplicaSettings, create_quorum_session, leave_quorum
 from lmres.quorum.healing.receiver import HealReceiver
-from lmres.quorum.healing.sender import HealSender, TrainingRecords
+from lmres.quorum.healing.records import TrainingRecords
+from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
+from lmres.quorum.transparent.evaluation_wait import EvaluationWait
 from lmres.quorum.transparent.history import HistoryWriter
 from lmres.quorum.transparent.local_steps import OUTER_STATE_KEY, ModelAverager
 from lmres.quorum.transparent.on_missing import MissingReplicaPolicy
+from lmres.quorum.transparent.peers import LanePeers
 from lmres.quorum.versions import ReplicaVersion, VersionSwitch
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.scout.evidence import DESYNC_TYPE
@@ -95,25 +99,43 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
         boundary_hooks.append(functools.partial(_end_trial_if_due, engine, VersionSwitch(replicas, store, keys)))
     if is_joining and version.from_step and not replicas.membership.has_no_live_peers():
         engine.ignore_snapshot_until(version.from_step)
+    wait = None
     if replicas.config.num_slots > 1:
-        variable_store = RunStore(store.clone(), version.program_prefix(keys))
-        engine.track_local_variables(variable_store, replicas.threads.start, rank, ranks_per_replica)
+        prefix = version.program_prefix(keys)
+        variables = VariableStore(RunStore(store.clone(), prefix), replicas.threads.start, rank, world_size)
+        boundary_hooks.append(_track_variables(engine, replicas, variables))
+        if policy.quorum.on_missing == "wait":
+            wait = EvaluationWait(engine, replicas, records, program_store)
 
     setup_results = SetupResultCache(program_store, rank, ranks_per_replica, is_joining=is_joining)
-    HealSender(engine, replicas, records, setup_results, boundary_hooks=boundary_hooks, donation_hooks=donation_hooks)
+    HealSender(
+        engine,
+        replicas,
+        records,
+        setup_results,
+        boundary_hooks=boundary_hooks,
+        donation_hooks=donation_hooks,
+        wait_if_due=None if wait is None else wait.wait_if_due,
+    )
     receiver = HealReceiver(engine, replicas, records, setup_results)
     if is_joining:
         receiver.join_running_quorum()
     else:
         receiver.join_initial_quorum()
 
-    may_wait = policy.quorum.on_missing == "wait"
-    estimate_policy = MissingReplicaPolicy(engine, session, replicas=replicas.config.num_slots, may_wait=may_wait)
+    estimate_policy = MissingReplicaPolicy(engine, session, replicas=replicas.config.num_slots, wait=wait)
     ProgramGroup.set_defaults(replicas, setup_results, desync.before_unit, estimate_policy)
     interpose.install(engine, program_store, rank, world_size)
     if rank == 0 and not is_joining:
         torch.cuda._lazy_call(lambda: write_log_line(f"lmres: {NO_GRAPHS}", level="info"))
     atexit.register(leave_quorum, replicas)
+
+
+def _track_variables(engine: ReplicaEngine, replicas: QuorumSession, store: VariableStore) -> _StepHook:
+    """Let the engine compare its variables with those of the other replicas. Return the hook that this needs."""
+    peers = LanePeers(replicas, on_change=engine.reset_loss_level)
+    engine.track_local_variables(store, peers)
+    return peers.on_step_boundary
 
 
 def _create_hooks(
@@ -146,10 +168,12 @@ def _create_hooks(
         is_diloco = policy.quorum.algorithm == "diloco"
         averager = ModelAverager(engine, replicas, is_diloco=is_diloco)
         boundary_hooks.append(averager.on_step_boundary)
+        engine.set_loop_exit_callback(averager.on_loop_exit)
+        ProgramGroup.on_exchange = averager.on_exchange
         averaged_models = averager.averaged_models
         if is_diloco:
             engine.add_state(OUTER_STATE_KEY, averager)
-    elif not is_joining:
+    if not is_joining:
         boundary_hooks.append(EqualityCheck(engine, replicas, program_store).on_step_boundary)
 
     if policy.detection.enabled and replicas.config.num_slots > 1:

@@ -1,4 +1,4 @@
-"""Tell the store whether the run needs another host, and tell the user if the run does not keep other hosts out."""
+"""Tell the store whether the run needs another host, and tell the user if the run is not private."""
 
 import logging
 
@@ -23,7 +23,7 @@ class AccessMonitor:
     def __init__(self, connection: StoreConnection, *, is_automatic: bool) -> None:
         self._connection = connection
         self._needs_warning = is_automatic
-        self._needs_copy = connection.is_private()
+        self._needs_copy = True
 
     def on_cycle(self, agent: Agent, now_ms: int) -> None:
         connection = self._connection
@@ -44,15 +44,16 @@ class AccessMonitor:
             log.warning("%s. To secure the next run, %s", self._describe_exposure(), make_secret_advice())
 
     def _describe_exposure(self) -> str:
-        opened_for = self._connection.access.opened_for
-        if opened_for is None:
+        if self._connection.secret is None:
             return (
                 "this run has no secret, because its hosts are not known to share a home or a checkpoint directory. "
                 f"So {NO_SECRET_WARNING}"
             )
+        first_guest = self._connection.access.first_guest
+        reason = "its hosts are not known to share a home or a checkpoint directory"
+        if first_guest is not None:
+            reason = f"it has admitted {first_guest}, which shares no home or checkpoint directory with the first host"
         return (
-            f"this run has no secret from other hosts, because it has admitted {opened_for}, which shares neither a "
-            "home nor a checkpoint directory with the first host. So every host that reaches the store can join the "
-            "run, stop it, and read or replace its state, and no code or compiler cache is sent between hosts. Other "
-            "users of the run's own hosts still have no access"
+            f"this run is not private, because {reason}. So no code or compiler cache is sent between hosts, and "
+            "another host's agent can take a vacant place without a proof. Other users' commands are refused"
         )

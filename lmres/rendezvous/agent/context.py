@@ -17,6 +17,7 @@ from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.scout.failures import RecordedFailureClass
 from lmres.store.address import StoreAddress
+from lmres.store.api import Store
 from lmres.system.auth import Secret
 from lmres.system.listen import ANY_PORT, PortRange
 
@@ -69,6 +70,21 @@ class Notifier(Protocol):
         """Flush this agent's pending notifications, with a timeout, and shut down."""
 
 
+class HistorySink(Protocol):
+    """Records the job's status and incidents beside its checkpoints. Thread-safe, and never raises."""
+
+    def add_event(self, event: Mapping[str, object]) -> None: ...
+
+    def set_writer(self, is_writer: bool) -> None:
+        """Say whether this agent is the one that keeps the record."""
+
+    def finish(self, timeout_s: float) -> None:
+        """Begin the last write. Call this before leaving the run, because the last agent deletes the run's records."""
+
+    def close(self, timeout_s: float) -> None:
+        """Wait for the last write, and shut down."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Extensions:
     """Hooks into higher-level packages, which the agent cannot import. ``lmres.assembly`` provides them.
@@ -78,14 +94,18 @@ class Extensions:
             the environment enables metrics.
         replica_env: In quorum mode, returns the environment variables that make the local workers part of a replica
             group, given the store, the host's address, the group's sub-plan and the host's further addresses.
+        start_history: Starts the record of the job, given the checkpoint directory and a connection for it to keep.
         notifier: The webhook notifier, if any.
         launch: Describes the agent's command and the scheduler's job.
+        job_hosts: The hosts that the scheduler lists for the job, if any.
     """
 
     start_metrics: Callable[[str, str], MetricsSink | None] = lambda node_id, address: None
     replica_env: Callable[[StoreAddress, str, Plan, tuple[str, ...]], Mapping[str, str]] = lambda *_: {}
+    start_history: Callable[[str, Store], HistorySink] | None = None
     notifier: Notifier | None = None
     launch: Launch = field(default_factory=Launch)
+    job_hosts: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

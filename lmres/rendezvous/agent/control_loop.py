@@ -5,6 +5,7 @@
   would also see the change at its next heartbeat.
 - The *pulse* thread sends heartbeats to the guardian, to show that this process is not frozen.
 - The *peer monitor* keeps connections to other agents, and reports broken connections.
+- The *storeless* thread asks the other hosts of the group, while the store is silent, whether it is still complete.
 - The *worker monitor* receives the workers' messages and exit statuses.
 
 If any of these threads except the peer monitor fails, the workers are stopped and torch's main thread shuts the agent
@@ -46,9 +47,10 @@ from lmres.rendezvous.agent.reporting.reporter import AgentReporter
 from lmres.rendezvous.agent.set_aside import Launch
 from lmres.rendezvous.agent.site.check import SiteCheck
 from lmres.rendezvous.agent.slowdown_memory import SlowdownMemory
+from lmres.rendezvous.agent.storeless_link import StorelessLink
 from lmres.rendezvous.agent.trial_monitor import TrialMonitor
 from lmres.rendezvous.agent.update_stager import UpdateStager
-from lmres.rendezvous.agent.vault_controller import VaultController, worker_settings
+from lmres.rendezvous.agent.vault_controller import STORE_OUTAGE, VaultController, worker_settings
 from lmres.rendezvous.agent.vault_supervisor import durable_directory
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions
@@ -68,13 +70,18 @@ from lmres.rendezvous.protocol.planner.preemption import (
     has_stopped_itself,
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, next_suspect_ranges
-from lmres.rendezvous.protocol.records import Evidence, Lease, LossCurve, ProgressPoint, SignalDelivery
+from lmres.rendezvous.protocol.records import Evidence, Lease, LossCurve, ProgressPoint, SaveOrder, SignalDelivery
+from lmres.rendezvous.protocol.stalls import StallClock
+from lmres.rendezvous.protocol.store_cache import NUM_DECIDERS
+from lmres.rendezvous.protocol.storeless import VALID_SHARE, GroupState, StorelessGroup
 from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_vault_plan
 from lmres.rendezvous.torch_agent import WorkerSpec
 from lmres.rendezvous.workers.error_handlers import NoRestore
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.scout.hangs.report import HangReport
 from lmres.store.backends.table import type_of
+from lmres.system.addresses import is_loopback_host
 
 log = logging.getLogger("lmres")
 
@@ -186,6 +193,10 @@ class ControlLoop:
         self._detectors = Detectors(context, self.workers)
         self._trial = TrialMonitor(context, self.workers)
         self._stager = UpdateStager(context, self._code, self._trial, self.fail)
+        self._storeless = StorelessLink(context, self._worker_state)
+        self._peers.add_responder(self._storeless.answer)
+        connection.access.is_store_host_alive = self._storeless.is_store_host_alive
+        self._is_storeless = False  # Whether the user has been told that the group trains without the store.
         self._slowdowns = SlowdownMemory()
         self._master_port = MasterPort(options.ports)
 
@@ -199,8 +210,7 @@ class ControlLoop:
         self._control_thread = threading.Thread()
         self._lease_timeout_ms: int | None = None
         self._workers_plan: Plan | None = None
-        self._last_step: int | None = None
-        self._last_step_s = time.monotonic()
+        self._stalls = StallClock(now_ms())
         self._guardian_closed = threading.Event()
         self._action_needed = threading.Event()
 
@@ -223,6 +233,7 @@ class ControlLoop:
         self._detectors.start()
         self._control_thread = start_thread("lmres-control", lambda: self._run(on_cycle), self.fail)
         start_thread("lmres-watch", self._store_watch.run, self.fail)
+        start_thread("lmres-storeless", self._storeless.run, self.fail)
 
     def _on_out_of_memory(self) -> None:
         if self._vault is not None:
@@ -351,6 +362,7 @@ class ControlLoop:
             self._readiness.close,
             self._code.close,
             self._detectors.close,
+            self._storeless.close,
             self._peers.close,
             lambda: self._close_vault(is_finished=is_finished),
             self.context.guardian.close,
@@ -441,6 +453,7 @@ class ControlLoop:
             timeout_s=heartbeat.timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
             on_fence=self._fence_workers,
+            only_group_s=self._only_group_s,
         )
         driver = CycleDriver(
             agent=self.context.agent,
@@ -451,6 +464,9 @@ class ControlLoop:
             read_timeout_s=self._options.read_timeout_s,
             heartbeat_interval_s=heartbeat.interval_for(self._options.min_nodes),
             heartbeat_timeout_s=heartbeat.timeout_s,
+            complete_s=lambda: self._storeless.complete_s,
+            expects_new_store=self._expects_new_store,
+            on_outage=self._on_outage,
             on_preempted_outage=lambda: self._rescue_snapshots(may_use_fallbacks=self._wants_files),
             on_long_outage=self._on_long_outage,
             first_request_ms=type_of(self._options.store).first_request_ms,
@@ -459,7 +475,9 @@ class ControlLoop:
         )
 
         while self._lifecycle.error is None:
+            self._storeless.asking_since_ms = now_ms()
             outcome, inputs = driver.run_cycle()
+            self._storeless.asking_since_ms = None
             self._apply_outcome(outcome)
             on_cycle(outcome, inputs)
             if inputs.leave is not None:
@@ -473,9 +491,7 @@ class ControlLoop:
         detectors = self._detectors
         outcome = self.outcome
         step = workers.step
-        if step != self._last_step:
-            self._last_step = step
-            self._last_step_s = time.monotonic()
+        self._stalls.observe(workers.generation, step, now_ms())
         clock_s = round(time.time(), 3)
         if outcome is not None and outcome.slot == 0 and not outcome.group:
             self._progress_history = with_progress_point(self._progress_history, clock_s, step)
@@ -514,6 +530,7 @@ class ControlLoop:
                 timeout_ms=self._lease_timeout_ms,
                 hang_timeouts=detectors.hang_timeouts,
                 is_exiting=workers.is_exiting or None,
+                stalled_s=self._stalls.stalled_s(now_ms()) if workers.alive and not workers.stopping else None,
             ),
             reports=(
                 *workers.reports,
@@ -555,22 +572,24 @@ class ControlLoop:
         """Pass the outcome of a control cycle to all components, then execute its commands."""
         agent = self.context.agent
         workers = self.workers
-        notice = self._lifecycle.preemption_notice
-        if notice is not None and self._reporter.is_first_time(notice):
-            write_deadline_ms = notice.at_ms + WRITE_SHARE * notice.within_ms
-            workers.limit_stop_time((write_deadline_ms - now_ms()) / 1000)
-            log.warning(
-                "%s: this agent exits within %d s, after saving the training state if the policy asks for it; send "
-                "another signal to exit immediately",
-                notice.reason,
-                notice.within_ms // 1000,
-            )
+        notice = self._take_notice()
+        if outcome.end is not None and outcome.end.starts_over:
+            workers.stop(skip_grace=True)
+            self._publish_outcome(outcome)
+            return
 
-        if self._vault is not None:
+        self._is_storeless = False
+        if agent.restorer.joined_id and self._reporter.is_first_time(agent.restorer.joined_id):
+            self._code.on_store_replaced(must_publish=agent.cache.decider_index() in range(NUM_DECIDERS))
+            self._readiness.on_store_replaced()
+        is_settling = agent.restorer.is_settling  # Nodes that have yet to rejoin would look lost.
+        if self._vault is not None and not is_settling:
             self._update_vault(self._vault, outcome)
+        self._write_final_files()
         if outcome.plan is not None:
             self._code.follow(outcome.plan, outcome.slot, agent.view.open_trial())
-        self._detectors.on_cycle(outcome)
+        if not is_settling:
+            self._detectors.on_cycle(outcome)
         if workers.is_exiting and self._workers_plan is not None:
             workers.are_peers_exiting = are_peers_exiting(agent.cache, self._workers_plan)
         self._site.on_cycle(agent)
@@ -603,6 +622,11 @@ class ControlLoop:
                 )
 
         self._store_watch.on_cycle(agent)
+        self._publish_outcome(outcome)
+
+    def _publish_outcome(self, outcome: CycleOutcome) -> None:
+        """Hand an outcome to torch's main thread."""
+        workers = self.workers
         with self._outcome_changed:
             self.outcome = outcome
             self._outcome_changed.notify_all()
@@ -612,6 +636,20 @@ class ControlLoop:
             self._action_needed.set()
         else:
             self._action_needed.clear()
+
+    def _take_notice(self) -> Notice | None:
+        """Return the preemption notice, if any. The first time, announce it and limit the time to stop the workers."""
+        notice = self._lifecycle.preemption_notice
+        if notice is not None and self._reporter.is_first_time(notice):
+            write_deadline_ms = notice.at_ms + WRITE_SHARE * notice.within_ms
+            self.workers.limit_stop_time((write_deadline_ms - now_ms()) / 1000)
+            log.warning(
+                "%s: this agent exits within %d s, after saving the training state if the policy asks for it; send "
+                "another signal to exit immediately",
+                notice.reason,
+                notice.within_ms // 1000,
+            )
+        return notice
 
     def _leave_time_to_handlers(self, notice: Notice, *, has_snapshot: bool) -> None:
         """If the next job may need the program's own checkpoint, give its handlers the time that torchrun would."""
@@ -663,10 +701,85 @@ class ControlLoop:
             self._vault_plan = view.memoize(("vault", outcome.slot), build_plan)
             vault.update_plan(self._vault_plan)
             self._slowdowns.on_cycle(agent, outcome.plan, vault.summary)
+            order = agent.view.get(SaveOrder)
+            is_due = order is not None and order.generation == agent.view.generation and outcome.slot == 0
+            if order is not None and is_due and self._reporter.is_first_time(order):
+                vault.write_checkpoint(order.step)
             files = agent.view.finished.files if agent.view.finished is not None else None
             for plan in () if files is None else (files, *files.parts):
                 if plan.set_aside is not None and plan.group == outcome.plan.group:
                     vault.set_aside_at_end(build_vault_plan(plan, outcome.slot, view))
+
+    # -- without the store --------------------------------------------------------------------------------------------
+
+    def _worker_state(self, group: StorelessGroup) -> GroupState:
+        """Describe the local workers for the other hosts of the group. Runs in the storeless thread."""
+        agent = self.context.agent
+        workers = self.workers
+        outcome = self.outcome
+        if outcome is not None and outcome.slot is None:
+            return GroupState(has_failed=group.has_slot)
+
+        generation = workers.generation
+        is_current = group.plan.generation >= agent.view.generation and generation >= agent.generation
+        has_succeeded = workers.succeeded_generation == generation
+        reports = (*workers.reports, *self._detectors.reports)
+        reports = tuple(report for report in reports if getattr(report, "generation", None) == generation)
+        has_evidence = any(isinstance(report, Evidence) and report.reaction == "recover" for report in reports)
+        has_alarm = any(isinstance(each, HangReport) and each.alarm and not each.is_report_only for each in reports)
+        return GroupState(
+            has_failed=not is_current or has_evidence or workers.has_failure or workers.stopping,
+            is_stalled=has_alarm or has_succeeded,
+            has_succeeded=has_succeeded and is_current and not has_evidence,
+            has_stopped_itself=has_succeeded and workers.has_stopped_early,
+        )
+
+    def _only_group_s(self) -> float:
+        group = self.context.agent.storeless
+        return self._storeless.complete_s if group is not None and group.is_only_group else -math.inf
+
+    def _expects_new_store(self) -> bool:
+        """Return whether the run has something to wait for, and the store's host may come back without this one."""
+        agent = self.context.agent
+        return agent.storeless is not None and not agent.view.is_over and not is_loopback_host(self._options.host)
+
+    def _on_outage(self) -> None:
+        """Keep the state protected while the group trains without the store, and save it after a failure."""
+        notice = self._take_notice()
+        self._detectors.process_corruption_events()
+        group = self.context.agent.storeless
+        if group is None or self._storeless.silent_ms < VALID_SHARE * group.timeout_ms:
+            return
+        if group.has_failed:
+            if self._is_storeless:
+                self._is_storeless = False
+                log.error("the workers have failed, and there is no recovery until a store answers at the endpoint")
+            if self.outcome is not None and self.outcome.plan is not None and self._has_snapshot(self.outcome.plan):
+                self._rescue_snapshots(may_use_fallbacks=True)
+        elif group.is_complete(now_ms()) and notice is None:
+            if self._vault is not None and self._vault_plan is not None:  # No plan will need a frozen vault.
+                self._vault.update_plan(self._vault_plan)
+                self._vault.unfreeze()
+            if not self._is_storeless:
+                self._is_storeless = True
+                self.context.events.emit("training_without_store", group.plan.generation)
+                log.warning(
+                    "the store at %s is lost, but all hosts of the group hear each other, so training continues with "
+                    "snapshots and checkpoints. No recovery is possible for now: a failure or a signal saves the "
+                    "state. To protect the run again, start the job's command on the store's host",
+                    self._options.endpoint,
+                )
+
+    def _write_final_files(self) -> None:
+        """Write the last state of a run that has succeeded without the store, which could not name the writers."""
+        group = self.context.agent.storeless
+        plan = self.outcome.plan if self.outcome is not None else None
+        if group is None or not (group.state.has_succeeded and group.has_slot):
+            return
+        if self._reporter.is_first_time("final files"):
+            is_stopped = group.state.has_stopped_itself
+            finished_step = None if is_stopped else self.workers.step
+            self._rescue(plan, may_use_fallbacks=is_stopped, cause="training has ended", finished_step=finished_step)
 
     def _fence_workers(self, silent_s: float) -> None:
         """Stop the workers immediately after a network partition, because other nodes may be about to replace them."""
@@ -689,7 +802,9 @@ class ControlLoop:
         The job may be killed long before the agent gives up. Workers that still train keep their vault.
         """
         plan = self.outcome.plan if self.outcome is not None else None
-        if plan is None or time.monotonic() - self._last_step_s < duration_s:
+        group = self.context.agent.storeless
+        is_complete = group is not None and group.is_complete(now_ms())
+        if plan is None or is_complete or now_ms() - self._stalls.changed_ms < 1000 * duration_s:
             return
         if self._has_snapshot(plan):
             self._rescue_snapshots(may_use_fallbacks=True)
@@ -708,9 +823,11 @@ class ControlLoop:
         plan = self.outcome.plan if self.outcome is not None else None
         if plan is None or plan.action == "stop" or self.pending_exit() or self._lifecycle.leave_request:
             return
-        self._rescue(plan, may_use_fallbacks=may_use_fallbacks, cause="the store is not responding")
+        self._rescue(plan, may_use_fallbacks=may_use_fallbacks, cause=STORE_OUTAGE)
 
-    def _rescue(self, plan: Plan | None, *, may_use_fallbacks: bool, cause: str) -> None:
+    def _rescue(
+        self, plan: Plan | None, *, may_use_fallbacks: bool, cause: str, finished_step: int | None = None
+    ) -> None:
         if self._vault is None or plan is None:
             return
         self._detectors.process_corruption_events()
@@ -728,6 +845,7 @@ class ControlLoop:
             list_all_ranks=not agent.settings.config.is_large,
             may_use_fallbacks=may_use_fallbacks,
             cause=cause,
+            finished_step=finished_step,
         )
 
     def fail(self, error: BaseException) -> None:

@@ -3,12 +3,10 @@
 If a request gets no response, the whole cycle is retried after a randomized backoff. A write of the failed cycle may
 still have been applied, in which case the next cycle reads it back.
 
-How long the agent retries depends on the evidence that the store is gone:
-
-- Its port refuses connections: ``REFUSED_TIMEOUT_S``.
-- It closed the connection and has been silent since, as when its container is deleted: ``CLOSED_TIMEOUT_S``.
-- It is only silent: ``read_timeout``. This host may be the one that is cut off, and the other agents then wait for it
-  for ``join_timeout``, so the default is longer than that.
+The agent retries for as long as its group trains without the store (``protocol/storeless.py``), and then for
+``read_timeout``. This host may be the one that is cut off, and the other agents then wait for it for ``join_timeout``,
+so the default is longer than that. A new store may also answer in that time (``protocol/restoration.py``). If none is
+expected, a port that refuses connections ends the wait after ``REFUSED_TIMEOUT_S``.
 
 An agent that joins a large run reads many records at the same time as all other agents, and has no lease to lose yet.
 Its request timeout therefore grows with each failure, and its backoff has a higher limit.
@@ -22,9 +20,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from lmres.errors import StoreClosed, StoreError, StoreLost, StoreRefused, StoreUnavailable
+from lmres.errors import RunSuperseded, StoreError, StoreLost, StoreRefused, StoreReplaced, StoreUnavailable
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
+from lmres.rendezvous.protocol.planner.preemption import REPORT_SHARE
+from lmres.rendezvous.protocol.storeless import VALID_SHARE
 from lmres.store.api import Store
 
 log = logging.getLogger("lmres")
@@ -32,8 +32,6 @@ log = logging.getLogger("lmres")
 FIRST_RETRY_S = 0.05
 REFUSED_TIMEOUT_S = 10.0
 """How long to retry refused connections, which indicate that the store process and its records are gone."""
-CLOSED_TIMEOUT_S = 60.0
-"""How long to retry if an outage began with the store's host closing the connection."""
 LONG_OUTAGE_LEASES = 4
 """An outage is long once it has lasted for this many heartbeat timeouts."""
 SHORT_TIMEOUT_ATTEMPTS = 4
@@ -44,7 +42,6 @@ MAX_JOIN_REQUEST_MS = 16_000
 """Maximum request timeout of an agent that joins a large run."""
 MAX_JOIN_RETRY_S = 4.0
 """Maximum retry delay of an agent that joins a large run."""
-REQUEST_LEASE_FRACTION = 0.7
 PROBE_LEASE_FRACTION = 0.1
 MIN_REQUEST_TIMEOUT_MS = 100
 WATCH_TIMEOUT_MS = 10_000
@@ -62,6 +59,8 @@ class LeaseFence:
         heartbeat sent                                     lease expires: this node may be replaced
         │◀────────── requests ──────────▶│◀─ is_cut_off ─▶│◀── stop ──▶│
         0                              70 %              80 %         100 %
+
+    They also keep running while they are part of the only group that can train, and that group is complete.
     """
 
     timeout_s: float
@@ -69,6 +68,8 @@ class LeaseFence:
     """Probes whether the store may be working but unreachable from this host. Takes a timeout in milliseconds."""
     on_fence: Callable[[float], None]
     """Stops the workers. Receives the seconds since the last acknowledged heartbeat."""
+    only_group_s: Callable[[], float] = lambda: -math.inf
+    """Returns the latest monotonic time at which the only possible group was complete without the store."""
     _lease_s: float = 0.0
     """The longer timeout that the other agents are certain to have read in the lease, or 0."""
     _heartbeat_sent_s: float | None = None
@@ -91,19 +92,26 @@ class LeaseFence:
             return wait_ms
         return min(wait_ms, max(MIN_REQUEST_TIMEOUT_MS, self._remaining_ms(self._heartbeat_sent_s)))
 
-    def check(self) -> None:
-        """Stop the workers if the lease is about to expire and this host is partitioned. Call after failed requests."""
+    def check(self, *, is_shut_out: bool = False) -> None:
+        """Stop the workers if the lease is about to expire and this host is partitioned. Call after failed requests.
+
+        Args:
+            is_shut_out: Whether a store has answered that does not have this run. It may start another group.
+        """
         if self._heartbeat_sent_s is None or self._remaining_ms(self._heartbeat_sent_s) >= MIN_REQUEST_TIMEOUT_MS:
+            self._has_probed = False
             return
         self._has_probed = True
         probe_timeout_ms = max(1, round(self.timeout_s * PROBE_LEASE_FRACTION * 1000))
-        if self.is_cut_off(probe_timeout_ms):
+        is_cut_off = is_shut_out or self.is_cut_off(probe_timeout_ms)
+        if is_cut_off and self._remaining_ms(self._heartbeat_sent_s) < MIN_REQUEST_TIMEOUT_MS:
             self.on_fence(time.monotonic() - self._heartbeat_sent_s)
 
     def _remaining_ms(self, sent_s: float) -> int:
         """Return the time that remains for requests until the partition probe is due."""
         extra_s = max(0.0, self._lease_s - self.timeout_s)
-        return round((sent_s + extra_s + self.timeout_s * REQUEST_LEASE_FRACTION - time.monotonic()) * 1000)
+        renewed_s = max(sent_s + extra_s, self.only_group_s())
+        return round((renewed_s + self.timeout_s * VALID_SHARE - time.monotonic()) * 1000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,6 +131,11 @@ class CycleDriver:
     first_request_ms: int | None = None
     """A shorter request timeout for the first attempts, for stores that drop requests, as etcd does in elections."""
     fence: LeaseFence | None = None
+    complete_s: Callable[[], float] = lambda: -math.inf
+    """Returns the latest monotonic time at which the group was complete without the store."""
+    expects_new_store: Callable[[], bool] = lambda: False
+    on_outage: Callable[[], None] = lambda: None
+    """Called after each failed attempt."""
     on_preempted_outage: Callable[[], None] = lambda: None
     """Called after each failed attempt of a preempted agent, once the outage has lasted ``LEAVE_TIMEOUT_S``."""
     on_long_outage: Callable[[float], None] = lambda _: None
@@ -139,53 +152,71 @@ class CycleDriver:
         """
         failing_since = math.inf
         refused_since = math.inf
-        leaving_since = math.inf
-        limit_s = self.read_timeout_s
         long_outage_s = LONG_OUTAGE_LEASES * self.heartbeat_timeout_s
         failures = 0
+        logged: set[str] = set()
         while True:
             inputs = self.get_inputs()
             try:
                 outcome = self._try_cycle(inputs, failures)
+            except RunSuperseded as error:
+                self.agent.start_over(str(error))
             except StoreUnavailable as error:
+                is_replaced = isinstance(error, StoreReplaced)
                 if self.fence is not None:
-                    self.fence.check()
+                    # The first answer of a new store does not yet say whether it lets this agent in.
+                    self.fence.check(is_shut_out=is_replaced and self.agent.restorer.remembered is not None)
+                if is_replaced:
+                    self.agent.restorer.on_store_replaced()
+                    if str(error) not in logged:
+                        logged.add(str(error))
+                        log.warning("%s", error)
 
                 now_s = time.monotonic()
                 # Measure the outage from the first failure, not from the start of the cycle: this process may have been
                 # suspended during a request.
                 failing_since = min(failing_since, now_s)
-                if isinstance(error, StoreClosed) and not failures:
-                    limit_s = min(limit_s, CLOSED_TIMEOUT_S)
-                if isinstance(error, StoreRefused):
+                if isinstance(error, StoreRefused) and not self.expects_new_store():
                     refused_since = min(refused_since, now_s)
                 else:
                     refused_since = math.inf
-                grace_expired = inputs.notice is not None and inputs.notice.is_expired(inputs.now_ms)
-                if inputs.leave is not None or grace_expired:
-                    leaving_since = min(leaving_since, now_s)
 
+                self.on_outage()
                 if inputs.notice is not None and now_s >= failing_since + LEAVE_TIMEOUT_S:
                     self.on_preempted_outage()
                 if now_s >= failing_since + long_outage_s:
                     self.on_long_outage(long_outage_s)
+                complete_s = self.complete_s()
                 deadline_s = min(
-                    failing_since + limit_s,
-                    refused_since + REFUSED_TIMEOUT_S,
-                    leaving_since + LEAVE_TIMEOUT_S,
+                    max(failing_since, complete_s) + self.read_timeout_s,
+                    max(refused_since, complete_s) + REFUSED_TIMEOUT_S,
+                    failing_since + self._leaving_timeout_s(inputs),
                 )
                 if now_s >= deadline_s:
                     message = f"the store at {self.endpoint} was unreachable for {now_s - failing_since:.0f} s: {error}"
                     raise StoreLost(message) from error
 
                 if not failures:
-                    log.warning("the store is not responding (%s); retrying for up to %.0f s", error, limit_s)
+                    log.warning(
+                        "the store is not responding (%s); retrying for up to %.0f s", error, self.read_timeout_s
+                    )
                 self.sleep(self._retry_delay_s(inputs, failures))
                 failures += 1
             else:
-                if failures:
+                if failures and outcome.end is None:
                     log.warning("the store is responding again after %.1f s", time.monotonic() - failing_since)
                 return outcome, inputs
+
+    def _leaving_timeout_s(self, inputs: CycleInputs) -> float:
+        """Return the length of an outage after which an agent that must exit stops waiting for the store."""
+        notice = inputs.notice
+        if inputs.leave is not None or (notice is not None and notice.is_expired(inputs.now_ms)):
+            return LEAVE_TIMEOUT_S
+        if notice is None:
+            return math.inf
+        if inputs.now_ms - notice.at_ms >= REPORT_SHARE * notice.within_ms:  # too late for a planned shutdown
+            return self.heartbeat_timeout_s
+        return LONG_OUTAGE_LEASES * self.heartbeat_timeout_s
 
     def _retry_delay_s(self, inputs: CycleInputs, failures: int) -> float:
         """Return an exponential backoff with jitter, capped so that the lease is checked before it expires."""
@@ -228,7 +259,7 @@ class CycleDriver:
             sent_s = time.monotonic()
             while True:
                 result = self.store.transact(txn, timeout_ms=self._request_timeout_ms(inputs, failures))
-                if lease is not None:
+                if lease is not None and self.agent.restorer.remembered is None:
                     lease.record_heartbeat(sent_s, lease_s)  # The first request of a cycle is the heartbeat.
                 txn = requests.send(result)
         except StopIteration as stop:

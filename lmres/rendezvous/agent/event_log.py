@@ -3,9 +3,11 @@
 A background thread does the writing, so a slow disk or event handler never blocks the agent. If the disk or the queue
 is full, events are dropped with a single warning and training continues. At ``MAX_BYTES`` the file is rotated to
 ``events.jsonl.1``, which replaces the previous rotation.
+
+The same thread keeps a copy of the agent's log in ``agent.log``, for ``lmres report``.
 """
 
-import contextlib
+import atexit
 import json
 import logging
 import os
@@ -17,12 +19,28 @@ from pathlib import Path
 
 from torch.distributed.elastic import events as torch_events
 
+from lmres.system.credentials import redact
+
 log = logging.getLogger("lmres")
 
+LOG_NAME = "agent.log"
+MAX_LOG_BYTES = 4 << 20
 MAX_QUEUED = 10_000
 MAX_BYTES = 64 << 20
 CLOSE_TIMEOUT_S = 2.0
 MIN_CLOCK_OFFSET_MS = 100
+
+
+class _LogCopy(logging.Handler):
+    """Passes each formatted log line to a function that does not block."""
+
+    def __init__(self, put: Callable[[str], object]) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        self._put = put
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._put(self.format(record))
 
 
 class EventLog:
@@ -41,8 +59,10 @@ class EventLog:
         self._ensure_directory = ensure_directory
         self._path = path
         self._identity_fields = {"run_id": run_id, "node_id": node_id}
-        self._queue: queue.Queue[dict[str, object] | None] = queue.Queue(MAX_QUEUED)
-        self._last_write_failed = False
+        # Unlike ``Queue``, this one is reentrant, which a signal handler that logs needs.
+        self._queue: queue.SimpleQueue[dict[str, object] | str | None] = queue.SimpleQueue()
+        self._log_copy = _LogCopy(self._offer)
+        self._failed_paths: set[Path] = set()
         self._has_warned_full = False
         self._destination = "null"
         self._listeners: list[Callable[[Mapping[str, object]], None]] = []
@@ -50,6 +70,11 @@ class EventLog:
         self._clock_fields: Mapping[str, float] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)
         self._thread.start()
+
+    def copy_log(self) -> None:
+        """Also write this process's lmres log to ``LOG_NAME`` beside the events, until ``close``."""
+        log.addHandler(self._log_copy)
+        atexit.register(self.close)  # an agent that could not start logs the reason last
 
     def add_listener(self, listener: Callable[[Mapping[str, object]], None]) -> None:
         """Register a callback for all subsequent events. The callback must not block or raise."""
@@ -80,44 +105,52 @@ class EventLog:
         }
         for listener in self._listeners:
             listener(record)
-        try:
-            self._queue.put_nowait(record)
-        except queue.Full:
-            if not self._has_warned_full:
-                self._has_warned_full = True
-                log.warning("dropping events because the event log cannot be written fast enough; training continues")
+        if not self._offer(record) and not self._has_warned_full:
+            self._has_warned_full = True
+            log.warning("dropping events because the event log cannot be written fast enough; training continues")
+
+    def _offer(self, item: dict[str, object] | str) -> bool:
+        """Queue an event or a log line, and return whether there was room."""
+        has_room = self._queue.qsize() < MAX_QUEUED
+        if has_room:
+            self._queue.put(item)
+        return has_room
 
     def close(self) -> None:
         """Flush the queued events, with a timeout, and stop the writer thread."""
-        with contextlib.suppress(queue.Full):
-            self._queue.put(None, timeout=CLOSE_TIMEOUT_S)
-            self._thread.join(CLOSE_TIMEOUT_S)
+        log.removeHandler(self._log_copy)
+        atexit.unregister(self.close)
+        self._queue.put(None)
+        self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
         while (record := self._queue.get()) is not None:
+            if isinstance(record, str):
+                self._append(self._path.with_name(LOG_NAME), redact(record) + "\n", MAX_LOG_BYTES)
+                continue
             try:
-                self._append(json.dumps(record, default=str) + "\n")
+                self._append(self._path, json.dumps(record, default=str) + "\n", MAX_BYTES)
             except (ValueError, TypeError) as error:
                 log.warning(
                     "failed to serialize event %s for the event log: %s; skipping it", record.get("event"), error
                 )
             self._send_to_torch(record)
 
-    def _append(self, line: str) -> None:
+    def _append(self, path: Path, line: str, max_bytes: int) -> None:
         self._ensure_directory()
         try:
-            fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+            fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:
                 os.write(fd, line.encode("utf-8", "backslashreplace"))
-                if os.fstat(fd).st_size >= MAX_BYTES:
-                    self._path.replace(f"{self._path}.1")
+                if os.fstat(fd).st_size >= max_bytes:
+                    path.replace(f"{path}.1")
             finally:
                 os.close(fd)
-            self._last_write_failed = False
+            self._failed_paths.discard(path)
         except OSError as error:
-            if not self._last_write_failed:
-                log.warning("failed to write an event to %s: %s; training continues", self._path, error)
-            self._last_write_failed = True
+            if path == self._path and path not in self._failed_paths:  # the log is on standard error too
+                log.warning("failed to write an event to %s: %s; training continues", path, error)
+            self._failed_paths.add(path)
 
     def _send_to_torch(self, record: dict[str, object]) -> None:
         name = f"lmres.{record['event']}"

@@ -113,10 +113,8 @@ class Lifecycle:
         """Return the exit code and reason for the recorded error, or None if no thread has failed."""
         if self.error is None:
             return None
-        if self.preemption_notice is not None:
-            return AgentExit(
-                exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self.preemption_notice.reason}; {self.error}"
-            )
+        if (notice := self.preemption_notice) is not None:
+            return AgentExit(exit_code=int(notice.exit_code), reason=f"{notice.reason}; {self.error}")
         if isinstance(self.error, LmresError):
             return AgentExit(exit_code=int(self.error.exit_code), reason=str(self.error))
         reason = f"a thread of lmres failed and this agent cannot continue: {self.error!r}; submit the job again"

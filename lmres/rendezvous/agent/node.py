@@ -10,22 +10,26 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
+from msgspec import structs
 from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousStoreInfo
 
 from lmres.errors import ConfigError, ExitCode
-from lmres.link.environment import COMMAND_PORT_VARIABLE
+from lmres.link.environment import COMMAND_PORT_VARIABLE, KEY_FILES_VARIABLE
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.access import AccessMonitor
 from lmres.rendezvous.agent.connect import StoreConnection, connect, new_incarnation
-from lmres.rendezvous.agent.context import Extensions, MetricsSink
+from lmres.rendezvous.agent.context import Extensions, HistorySink, MetricsSink
 from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_cleanup_steps
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.launch_check import LaunchCheck, UnequalHostsCheck
+from lmres.rendezvous.agent.launch_description import describe_launch, write_launch_record
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
+from lmres.rendezvous.agent.run_lock import RunLock, agree_on_job_names
 from lmres.rendezvous.agent.secret import choose_secret
 from lmres.rendezvous.agent.site.check import SiteCheck
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.agent.vault_supervisor import durable_directory
+from lmres.rendezvous.launch_record import LaunchRecord
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, StopWorkers
@@ -40,12 +44,18 @@ from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE, ROLE_VARIABL
 from lmres.store.address import with_secret_file
 from lmres.system.addresses import default_node_id, gloo_interface, interface_of, is_loopback_host
 from lmres.system.listen import ANY_PORT
+from lmres.system.storage_url import is_url
 from lmres.system.user_secret import restore_user_secret
 
 log = logging.getLogger("lmres")
 
+_HISTORY_TIMEOUT_S = 5.0
+_HURRIED_HISTORY_TIMEOUT_S = 1.0
+"""How long an exiting agent waits to record the end of its job: normally, and after a signal or an outage."""
 _GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
-SINGLE_HOST_WARNING = ", so the run ends if this host is lost (with store_type=etcd, three hosts share the store)"
+SINGLE_HOST_WARNING = (
+    ", so no recovery is possible while this host is lost (with store_type=etcd, three hosts share the store)"
+)
 
 
 class AgentNode:
@@ -61,8 +71,11 @@ class AgentNode:
     """Created by ``start``, like the next two. ``Lifecycle.has_loop`` tells whether it exists yet."""
     _access: AccessMonitor
     _site: SiteCheck
+    _worker_spec: WorkerSpec
+    _launch: LaunchRecord
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
+        options = replace(options, store=structs.replace(options.store, follows_new_store=True))
         self.options = options
         self.policy = options.effective_policy(policy)
         self.node_id = options.node_id or default_node_id()
@@ -80,10 +93,15 @@ class AgentNode:
             node_id=self.node_id,
             ensure_directory=self._locked_state_dir.ensure_exists,
         )
+        self.events.copy_log()
 
         self._user_policy = policy
+        self._connection: StoreConnection | None = None
         self._extensions = extensions
+        self._run_lock: RunLock | None = None
+        self._shared_secret_file: str | None = None
         self._metrics: MetricsSink | None = None
+        self._history: HistorySink | None = None
         self._launch_check: LaunchCheck | None = None
         self._unequal_hosts_check = UnequalHostsCheck()
         self._standard_input = StandardInput()
@@ -116,20 +134,31 @@ class AgentNode:
     def start(self, worker_spec: WorkerSpec) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost."""
         options = self.options
+        self._worker_spec = worker_spec
         self.events.set_torch_handler(worker_spec.event_handler)
         # Set first, so that the store process and the guardian inherit the variable too.
         os.environ["LMRES_RUN_ID"] = options.run_id
         state_dir = self.state_dir
+        self._launch = describe_launch(options, self._user_policy, worker_spec, node_id=self.node_id)
+        write_launch_record(self._launch, state_dir)
         directory = durable_directory(self.policy)
         secrets = choose_secret(options.store, max_nodes=options.max_nodes, checkpoint_dir=directory)
+        self._shared_secret_file = secrets.shared_file
         connection = connect(
             options,
             client_id=new_incarnation(),
             state_dir=state_dir,
             heartbeat_timeout_s=self.policy.heartbeat.timeout_s,
             secrets=secrets,
+            job_hosts=self._extensions.job_hosts,
         )
+        if (earlier := self._connection) is not None and earlier.server is not None and earlier.server.poll() is None:
+            connection = replace(
+                connection, server=earlier.server, store_exits_with_agent=earlier.store_exits_with_agent
+            )
+        self._connection = connection
         self._access = AccessMonitor(connection, is_automatic=options.store.finds_secret)
+        self._lock_run(connection, directory)
         if options.launch_group is not None and options.max_nodes > 1:
             self._launch_check = LaunchCheck(
                 connection.store.clone(),
@@ -152,9 +181,13 @@ class AgentNode:
 
         self._lifecycle.enter(AgentState.STARTING)
         self._log_startup(connection)
-        self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
-        if self._metrics is not None:
-            self.events.add_listener(self._metrics.add_event)
+        if self._metrics is None:
+            self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
+            if self._metrics is not None:
+                self.events.add_listener(self._metrics.add_event)
+        if directory is not None and self._extensions.start_history is not None:
+            self._history = self._extensions.start_history(directory, connection.store.clone())
+            self.events.add_listener(self._history.add_event)
         if self._chooses_gloo_interface:
             worker_spec = _set_gloo_interface(worker_spec, connection.address)
 
@@ -172,6 +205,25 @@ class AgentNode:
         atexit.register(self.close, AT_EXIT)
         self._loop.start(self._on_cycle)
 
+    def record_worker_log_dir(self, log_dir: str | None) -> None:
+        """Tell ``lmres report`` where torch keeps the workers' output."""
+        if log_dir != self._launch.worker_log_dir:
+            self._launch = structs.replace(self._launch, worker_log_dir=log_dir)
+            write_launch_record(self._launch, self.state_dir)
+
+    def _lock_run(self, connection: StoreConnection, directory: str | None) -> None:
+        """Keep other jobs from writing this run's checkpoints. Raises ConfigError if one already does."""
+        if directory is None or is_url(directory) or self._run_lock is not None:
+            return
+
+        def on_lost(error: ConfigError) -> None:
+            (self._loop if self._lifecycle.has_loop else self._lifecycle).fail(error)
+
+        names = agree_on_job_names(connection.store, self.options)
+        self._run_lock = RunLock(Path(directory), self.options, names, on_lost)
+        atexit.register(self._run_lock.release)
+        self._run_lock.acquire()
+
     def _log_startup(self, connection: StoreConnection) -> None:
         options = self.options
         store_role = ""
@@ -184,8 +236,12 @@ class AgentNode:
         log.info("this agent is %s; its events are in %s%s", self.node_id, self.state_dir / "events.jsonl", store_role)
 
     def _on_cycle(self, outcome: CycleOutcome, inputs: CycleInputs) -> None:
-        """Forward the result of a control cycle to the access monitor, the metrics sink and the notifier."""
-        self._access.on_cycle(self._loop.context.agent, inputs.now_ms)
+        """Forward the result of a control cycle to the access monitor and the extensions."""
+        agent = self._loop.context.agent
+        view = agent.view
+        self._access.on_cycle(agent, inputs.now_ms)
+        if self._history is not None and not view.is_over and inputs.leave is None:  # one writer at the end, not all
+            self._history.set_writer(agent.cache.registered and agent.cache.decider_index() == 0)
         if self._metrics is not None:
             if outcome.slot is None or outcome.group is None:
                 slot = outcome.slot
@@ -196,8 +252,6 @@ class AgentNode:
         notifier = self._extensions.notifier
         if notifier is None:
             return
-        agent = self._loop.context.agent
-        view = agent.view
 
         def peer_addresses() -> dict[str, tuple[str, int]]:
             return {peer.node_id: (peer.address, peer.pulse_port) for peer in agent.cache.peers()}
@@ -213,6 +267,24 @@ class AgentNode:
     def next_group(self, restarts_left: int | None) -> RendezvousInfo | AgentExit:
         """Block until a new worker group that includes this node has formed, or until the agent must exit."""
         self._report_torch_restart()
+        while True:
+            group = self._await_group(restarts_left)
+            if not (isinstance(group, AgentExit) and group.starts_over):
+                return group
+            self._start_over(group.reason)
+
+    def _start_over(self, reason: str) -> None:
+        """Replace all components, which belong to a run that the store no longer has, and join the store's run."""
+        log.warning("%s; this agent starts over to join the run at %s", reason, self.options.endpoint)
+        self._close_loop("starting over")
+        if self._launch_check is not None:
+            self._launch_check.close()
+        notice = self._lifecycle.preemption_notice
+        self._lifecycle = Lifecycle(self.policy.recovery.leave_within_s)
+        self._lifecycle.preemption_notice = notice
+        self.start(self._worker_spec)
+
+    def _await_group(self, restarts_left: int | None) -> RendezvousInfo | AgentExit:
         with self._loop.waiting_for_group(restarts_left) as wait:
             while True:
                 if (agent_exit := self._loop.pending_exit()) is not None:
@@ -269,7 +341,7 @@ class AgentNode:
             if workers.alive:
                 return False
             workers.expose_exit_codes()  # The workers are gone, so torch has nothing to stop.
-            return agent_exit
+            return agent_exit.starts_over or agent_exit
 
         if outcome is None or not must_stop or workers.alive:
             return False
@@ -296,8 +368,20 @@ class AgentNode:
             return
         if self._extensions.notifier is not None:
             self._extensions.notifier.wait_for_claims()
-        self._loop.close(torch_state)
+        self._close_loop(torch_state)
         run_cleanup_steps(self._close_metrics, self.events.close)
+        if self._run_lock is not None:
+            self._run_lock.release()
+
+    def _close_loop(self, torch_state: str) -> None:
+        history = self._history
+        has_time = self._loop.context.agent.view.is_over and self._lifecycle.preemption_notice is None
+        timeout_s = _HISTORY_TIMEOUT_S if has_time else _HURRIED_HISTORY_TIMEOUT_S
+        if history is not None:
+            history.finish(timeout_s)
+        self._loop.close(torch_state)
+        if history is not None:
+            run_cleanup_steps(lambda: history.close(timeout_s))
 
     def _close_metrics(self) -> None:
         if self._metrics is not None:
@@ -353,6 +437,7 @@ class AgentNode:
         return env | {
             "LMRES_RUN_ID": self.options.run_id,
             "LMRES_NODE_ID": self.node_id,
+            KEY_FILES_VARIABLE: "\n".join(filter(None, (self._loop.context.secret_file, self._shared_secret_file))),
             "LMRES_GENERATION": str(plan.generation),
             "LMRES_SLOT": str(plan.first_slot + slot),
             "LMRES_RESUME_STEP": step,

@@ -137,6 +137,7 @@ class OutputGuard:
         mark = f"launch-{settings.generation}"
         self._put_back(known, has_trained=has_trained, releases=has_trained, unless_marked=mark)
         stash.keep(self._run, known, mark=mark)
+        record.write_file(record.job_file(context.state_dir, context.start_time_s, record.SEARCHED), known)
 
     def _end(self, *, has_trained: bool) -> None:
         """Put back and remove all stashes, and leave the record for the next job."""

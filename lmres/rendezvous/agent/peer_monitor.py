@@ -7,7 +7,8 @@ If a connection breaks without ``BYE``, the monitor reconnects. If the peer resp
 broken connection. Otherwise the next control cycle publishes ``PeerLoss``, which is withdrawn if the peer reappears.
 Only previously connected peers are reported, because an address that was never reachable proves nothing.
 
-The same port answers the requests of the site check (``site.probe``), so that check needs no port of its own.
+The same port answers the requests of the site check (``site.probe``) and of a group without its store
+(``storeless_link``), so these need no ports of their own.
 
 Each connection has an asyncio task, and all tasks share one thread. If the listener cannot be opened or the thread
 fails, the agent keeps running, and dead agents are detected when their leases expire.
@@ -23,6 +24,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
 from lmres.errors import NotTrusted, RecordError
 from lmres.rendezvous.protocol.codec import decode, encode
@@ -30,7 +32,7 @@ from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult,
 from lmres.rendezvous.protocol.records import Member, PeerLoss
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader, frame
-from lmres.system.handshake import PEERS, ForeignService, Handshake
+from lmres.system.handshake import PEERS, ForeignService, Handshake, perform_handshake
 from lmres.system.listen import ANY_PORT, PortRange, listen_on
 from lmres.system.sockets import run_in_daemon_thread
 
@@ -60,6 +62,7 @@ KEEPALIVE = (
 _NOT_TRUSTED = b"not trusted"
 _CLOSED_ERRNOS = frozenset({errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED, errno.ENOTCONN})
 
+T = TypeVar("T")
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -86,6 +89,29 @@ def read_hello(body: bytes) -> PeerHello | None:
         return decode(PeerHello, body.decode("utf-8", "replace"))
     except RecordError:
         return None
+
+
+def request_from_peer(sock: socket.socket, secret: Secret | None, request: object, reply_type: type[T]) -> T:
+    """Send one request on a new connection to another agent's port, within the socket's timeout, and return the reply.
+
+    Args:
+        sock: The connection, before the handshake.
+        secret: The run's secret, if it has one.
+        request: The message to send.
+        reply_type: The type to decode the reply as.
+
+    Raises:
+        OSError, NotTrusted, RecordError: If no valid reply arrives.
+    """
+    perform_handshake(sock, PEERS, secret, timeout_s=sock.gettimeout() or HELLO_TIMEOUT_S)
+    sock.sendall(frame(encode(request).encode()))
+    frames = FrameReader(MAX_FRAME_BYTES)
+    while (body := frames.next()) is None:
+        data = sock.recv(frames.missing_bytes)
+        if not data:
+            raise ConnectionError("the connection was closed")
+        frames.feed(data)
+    return decode(reply_type, bytes(body).decode(errors="replace"))
 
 
 @dataclass(slots=True, eq=False)
@@ -167,6 +193,7 @@ class PeerMonitor:
         self._connection_counts: Counter[str] = Counter()
         self._accepted: dict[asyncio.Task[None], _Peer | None] = {}  # Inbound connections.
         self._loss_count = 0
+        self._responders: tuple[Callable[[bytes], bytes], ...] = ()
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
         self._thread = threading.Thread(target=self._run_guarded, name="lmres-peers", daemon=True)
@@ -175,8 +202,12 @@ class PeerMonitor:
 
     def start(self, answer: Callable[[bytes], bytes] = lambda _: b"") -> None:
         """Start the thread. ``answer`` replies to a first frame that is no ``PeerHello``, in a thread of its own."""
-        self._answer = answer
+        self._responders = (answer,)
         self._thread.start()
+
+    def add_responder(self, answer: Callable[[bytes], bytes]) -> None:
+        """Offer the frames that have got no reply to one more function. Call after ``start``."""
+        self._responders += (answer,)
 
     def set_members(self, me: Member, members: tuple[Member, ...]) -> None:
         """Update the live members that form the ring. They exclude ``me`` while this agent is not registered."""
@@ -415,6 +446,9 @@ class PeerMonitor:
         if hello.to == me.incarnation:
             return self._get_or_add_peer(hello.node_id, hello.incarnation)
         return None
+
+    def _answer(self, body: bytes) -> bytes:
+        return next(filter(None, (answer(body) for answer in self._responders)), b"")
 
     # -- both directions -----------------------------------------------------------------------------------------------
 

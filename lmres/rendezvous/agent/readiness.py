@@ -25,7 +25,7 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.rendezvous.workers.fork_safety import WorkerLaunch
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.health import rdma
-from lmres.scout.health.probes import readers
+from lmres.scout.health.probes import gpus, readers
 from lmres.store.api import StoreClient
 
 log = logging.getLogger("lmres")
@@ -160,6 +160,9 @@ class Readiness:
         if self._caches is not None and (is_standby or is_replacement):
             self._caches.fetch(plan.generation)
 
+    def on_store_replaced(self) -> None:
+        self._imports_revision = 0
+
     def _update_partial_list(self, names: tuple[str, ...]) -> None:
         """Choose the partial import list to publish."""
         if self._is_first_slot and names != self._partial_imports and now_ms() >= self._next_partial_list_ms:
@@ -271,10 +274,15 @@ def _installed_version(name: str) -> str:
 
 
 def read_fingerprint(packages: Collection[str]) -> dict[str, str]:
-    """Return the versions of the packages, of Python and of the GPU driver, and the active RDMA ports, by name."""
+    """Return the versions of the packages, of Python and of the GPU driver, and the active links, by name."""
     versions = {name: _installed_version(name) for name in packages}
-    ports = rdma.describe_active_ports(readers.read_ports())
-    return {**versions, "Python": platform.python_version(), "GPU driver": readers.read_driver(), "RDMA ports": ports}
+    return {
+        **versions,
+        "Python": platform.python_version(),
+        "GPU driver": readers.read_driver(),
+        "RDMA ports": rdma.describe_active_ports(readers.read_ports()),
+        "NVLinks": gpus.read_nvlinks(),
+    }
 
 
 def _shareable_imports(names: tuple[str, ...], is_trusted: bool) -> list[str]:

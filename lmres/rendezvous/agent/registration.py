@@ -1,5 +1,6 @@
 """Build the records with which an agent registers, and check whether another agent on this host is dead."""
 
+import hashlib
 import json
 import os
 import socket
@@ -70,6 +71,9 @@ def make_settings(
         restarts_without_state=options.restarts_without_state,
     )
 
+    if worker_spec.launch is not None:
+        arguments = json.dumps(list(worker_spec.launch.args[1:]))
+        me = replace(me, command=hashlib.sha256(arguments.encode()).hexdigest()[:8])
     if worker_spec.role not in DEFAULT_ROLES:
         me = replace(me, worker_role=worker_spec.role)
     if _has_standbys(config, effective_policy) and _is_held_back(me, options):

@@ -3,16 +3,20 @@
 | the run | its secret |
 | --- | --- |
 | has one node, or a loopback endpoint | the user's (``lmres.system.user_secret``) |
-| has agents on several hosts, and a store that hands out secrets, as ``tcp`` does | a random one from the store |
-| any other | the user's file in a home or checkpoint directory on a network file system, or else none |
+| has several hosts, and the ``tcp`` store | a random one from the store |
+| has another store, and a home or checkpoint directory on a network file system | the user's file there |
+| has an etcd cluster that the agents start | a random one from that cluster's hosts |
+| any other | none |
 """
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from pathlib import Path
 
 from lmres.errors import StoreUnavailable
+from lmres.gemini.files import mount
 from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.address import StoreAddress
 from lmres.store.api import Store, Txn, TxnResult
@@ -21,6 +25,7 @@ from lmres.store.open import open_store
 from lmres.store.run_secret import FoundSecret as FoundSecret  # noqa: PLC0414 (re-exported)
 from lmres.store.run_secret import SecretChoice as SecretChoice  # noqa: PLC0414 (re-exported)
 from lmres.system.addresses import is_on_one_host
+from lmres.system.auth import Secret
 from lmres.system.storage_url import is_url
 from lmres.system.user_secret import (
     is_on_network_file_system,
@@ -34,16 +39,13 @@ from lmres.system.user_secret import (
 _TIMEOUT_MS = 5_000
 
 
-def choose_secret(
-    store: StoreAddress, *, max_nodes: int, checkpoint_dir: str | None = None, has_agents: bool = True
-) -> SecretChoice:
+def choose_secret(store: StoreAddress, *, max_nodes: int, checkpoint_dir: str | None = None) -> SecretChoice:
     """Apply the table in the module's docstring, and create the files.
 
     Args:
         store: The run's store, with the user's ``secret_file`` if there is one.
         max_nodes: The largest number of nodes.
         checkpoint_dir: The checkpoint directory or URL, if any.
-        has_agents: Whether the store's clients are agents, which tell it whether the run needs another host.
 
     Raises:
         ConfigError: If there is no place for the user's secret.
@@ -54,21 +56,30 @@ def choose_secret(
     if is_on_one_host(max_nodes, (host for host, _ in store.endpoints)):
         return SecretChoice(own=user_file, accepts_none=False)
 
-    is_handed_out = type_of(store).hands_out_secret and has_agents
-    shared_file = None
-    shared_secret = None
-    if checkpoint_dir and not is_url(checkpoint_dir):
-        path = shared_secret_path(checkpoint_dir)
-        if is_handed_out or is_on_network_file_system(path):
-            share_secret(path)
-            shared_secret = try_read_secret(path, may_be_exposed=True)
-            shared_file = str(path) if shared_secret is not None else None
+    store_type = type_of(store)
+    directory = checkpoint_dir if checkpoint_dir and not is_url(checkpoint_dir) else None
+    if not store_type.hands_out_secret:
+        if directory is not None and is_on_network_file_system(directory):
+            shared_file, shared_secret = _share_in(directory)
+            if shared_secret is not None:
+                return SecretChoice(own=keep_run_secret(shared_secret), shared_file=shared_file)
+        if is_on_network_file_system(Path(user_file)):
+            return SecretChoice(own=user_file)
+        if not store_type.logs_in_with_secret(store):
+            return SecretChoice()
 
-    if is_handed_out:
-        return SecretChoice(user_files=tuple(filter(None, (user_file, shared_file))), shared_file=shared_file)
-    if shared_secret is not None:
-        return SecretChoice(own=keep_run_secret(shared_secret), shared_file=shared_file)
-    return SecretChoice(own=user_file if is_on_network_file_system(Path(user_file)) else None)
+    shared_file, _ = (None, None) if directory is None else _share_in(directory)
+    return SecretChoice(user_files=tuple(filter(None, (user_file, shared_file))), shared_file=shared_file)
+
+
+def _share_in(directory: str) -> tuple[str | None, Secret | None]:
+    """Return the user's secret in a checkpoint directory with its file, or None for both if it cannot hold one."""
+    path = shared_secret_path(directory)
+    with contextlib.suppress(OSError):  # the vault reports a directory that cannot hold checkpoints
+        mount.make_folder(path.parent)
+    share_secret(path)
+    secret = try_read_secret(path, may_be_exposed=True)
+    return (None, None) if secret is None else (str(path), secret)
 
 
 def find_secret(address: StoreAddress, timeout_ms: int = _TIMEOUT_MS) -> FoundSecret:
@@ -80,11 +91,11 @@ def find_secret(address: StoreAddress, timeout_ms: int = _TIMEOUT_MS) -> FoundSe
     """
     if address.secret_file is None and not address.finds_secret:
         return FoundSecret(secret=None, is_private=False)
-    return type_of(address).find_secret(address, signed_key(address), timeout_ms)
+    return type_of(address).find_secret(address, sealed_key(address), timeout_ms)
 
 
-def signed_key(address: StoreAddress) -> str:
-    """Return the key of a record that every run has, whose signature shows which secret the run uses."""
+def sealed_key(address: StoreAddress) -> str:
+    """Return the key of a record that every run has, which only the run's secret opens."""
     return RunKeys(run=address.run).key(RunConfig)
 
 

@@ -3,8 +3,9 @@
 Outside a checkpoint directory, a state is in ``lmres-set-aside/NAME``, which has the layout of a checkpoint directory.
 An agent that writes there at the end of an unfinished run adds a hidden note about its ``Launch``. These rules hold:
 
-1. A job continues from such a state only if its user has named the run, or if the scheduler has restarted the same
-   command. A run id alone is no evidence, because scripts hard-code it. Other jobs only name the state.
+1. A job continues from such a state only if its user has named the run, or if it has the same command and the earlier
+   job was restarted by the scheduler or had lost its store. A run id alone is no evidence, because scripts hard-code
+   it. Other jobs only name the state.
 2. A job without a checkpoint directory uses the folder in place of one, but writes no periodic checkpoints there. A job
    with a directory first copies the state into it.
 3. When the training has finished, the states from which it continued are deleted.
@@ -13,12 +14,13 @@ An agent that writes there at the end of an unfinished run adds a hidden note ab
 import contextlib
 import fcntl
 import hashlib
+import io
 import logging
 import os
 import random
 import shutil
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -65,6 +67,11 @@ class Launch:
 class _Note:
     run_id: str
     launch: Launch
+    has_lost_store: bool = False
+
+    def is_continued_by(self, run_id: str, launch: Launch) -> bool:
+        is_repeated = self.has_lost_store and launch.command == self.launch.command
+        return run_id == self.run_id and (is_repeated or launch.continues(self.launch))
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +121,7 @@ class SetAsideStates:
         run_id = self._note.run_id
         launch = self._note.launch
         states = [s for s in _list_states() if s.note.run_id == run_id or s.note.launch.program == launch.program]
-        own = [s for s in states if s.note.run_id == run_id and launch.continues(s.note.launch)]
+        own = [s for s in states if s.note.is_continued_by(run_id, launch)]
         state = max(
             own or states,
             key=lambda s: (bool(own) and s.note.launch.command == launch.command, s.written_s),
@@ -137,11 +144,11 @@ class SetAsideStates:
             return
         log.info("this job continues from %s; to start anew, delete that folder", subject)
 
-    def record_written(self, directory: str) -> None:
+    def record_written(self, directory: str, *, has_lost_store: bool = False) -> None:
         """Note that this launch has left its state in a directory, so that later jobs find it."""
         if directory == self._checkpoint_directory:
             return
-        data = msgspec.json.encode(self._note)
+        data = msgspec.json.encode(replace(self._note, has_lost_store=has_lost_store))
         path = Path(directory, _NOTE_PREFIX + hashlib.sha256(data).hexdigest()[:16])
         try:
             mount.create_file(path, data)
@@ -241,7 +248,7 @@ def _copy_file(source: Path, target: Path) -> None:
         mount.make_folder(target.parent)
         draft = target.with_name(f".copy-{uuid.uuid4().hex}")
         try:
-            with draft.open("wb") as writer:
+            with io.BufferedWriter(mount.open_new_file(draft)) as writer:
                 shutil.copyfileobj(reader, writer)
                 writer.flush()
                 mount.sync(writer.fileno())

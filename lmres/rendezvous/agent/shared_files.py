@@ -3,7 +3,7 @@
 import base64
 import zlib
 
-from lmres.rendezvous.protocol.records import RunConfig, RunKeys
+from lmres.rendezvous.protocol.records import FILE_AREAS, RunConfig, RunKeys
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, StoreClient, StoreEntry, Txn
 
 CHUNK_CHARS = 512 << 10
@@ -29,10 +29,11 @@ class SharedFiles:
     Args:
         store: A dedicated store connection, which ``close`` closes.
         keys: The run's keys.
-        area: The name of the area.
+        area: The name of the area, from ``FILE_AREAS``.
     """
 
     def __init__(self, store: StoreClient, keys: RunKeys, area: str) -> None:
+        assert area in FILE_AREAS
         self._store = store
         self._config_key = keys.key(RunConfig)
         self._prefix = f"{keys.base}{area}/"

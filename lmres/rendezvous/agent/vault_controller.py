@@ -63,6 +63,7 @@ UNFREEZE_DELAY_S = 2.0
 CLOSE_TIMEOUT_S = 8.0
 URGENT_CLOSE_TIMEOUT_S = 0.5
 RESCUE_POLL_S = 0.05
+STORE_OUTAGE = "the store is not responding"
 
 
 @dataclass(slots=True)
@@ -80,6 +81,7 @@ class _RescueState:
     """A request to persist the newest snapshots during a store outage."""
 
     has_fallbacks: bool
+    is_for_outage: bool
     has_failed: bool = False
 
 
@@ -109,7 +111,7 @@ class VaultController:
         self._states = SetAsideStates(context.run_id, context.launch, durable_directory(context.policy))
         self._states.find_earlier()
         self._is_ending = False  # Whether the run has ended, so that a state that is set aside is its last.
-        self._last_words = ""  # Where that state is, if this was logged before the agent began to close.
+        self._last_words: list[str] = []  # Where that state is. ``close`` logs it, after the workers' last output.
         self._supervisor = VaultSupervisor(context, self._on_vault_event, check_oom_kill, self._states.directory)
         self._inventory: SnapshotInventory | None = None
         self._inventory_vault: Vault | None = None
@@ -225,6 +227,10 @@ class VaultController:
         ):
             self._commands.put(lambda: self._assign_if_running(vault_plan))
 
+    def write_checkpoint(self, step: int) -> None:
+        """Have the vaults write a checkpoint of their first safe step from ``step`` on. Only slot 0 has an effect."""
+        self._commands.put(lambda: self._supervisor.ensure_running().write_checkpoint(step))
+
     def set_aside_at_end(self, vault_plan: VaultPlan) -> None:
         """Write the state of a program that has stopped itself, as ``Finished.files`` says. Repeats are ignored."""
         if not self._is_ending:
@@ -289,7 +295,8 @@ class VaultController:
         *,
         list_all_ranks: bool,
         may_use_fallbacks: bool,
-        cause: str = "the store is not responding",
+        cause: str = STORE_OUTAGE,
+        finished_step: int | None = None,
     ) -> None:
         """Freeze the vault and persist its newest snapshots, once per store outage.
 
@@ -302,6 +309,7 @@ class VaultController:
             list_all_ranks: Whether the inventory lists the checkpoint files of all ranks.
             may_use_fallbacks: Whether ``lmres-set-aside`` may be used, instead of only the checkpoint directory.
             cause: Why no plan can save the state, for the log.
+            finished_step: The last step, if the training has reached its end.
         """
         vault = self._supervisor.vault
         if vault is None or not (may_use_fallbacks or self._states.directory):
@@ -310,13 +318,15 @@ class VaultController:
         if earlier is not None and not (earlier.has_failed and may_use_fallbacks and not earlier.has_fallbacks):
             return
 
-        self._rescue = _RescueState(has_fallbacks=may_use_fallbacks)
+        self._rescue = _RescueState(has_fallbacks=may_use_fallbacks, is_for_outage=cause == STORE_OUTAGE)
         directory, *fallbacks = self._candidates("last")
         if not may_use_fallbacks:
             fallbacks = []
-        log.warning("%s; saving the newest snapshot to %s as a precaution", cause, directory)
+        purpose = " as a precaution" if finished_step is None else ""
+        log.warning("%s; saving the newest snapshot to %s%s", cause, directory, purpose)
         self.freeze(generation, list_all_ranks=list_all_ranks)
-        self._commands.put(lambda: vault.set_aside(Rescue(directory, suspect_ranges, tuple(fallbacks))))
+        command = Rescue(directory, suspect_ranges, tuple(fallbacks), finished_step)
+        self._commands.put(lambda: vault.set_aside(command))
 
     def close(self, *, urgent: bool = False, is_finished: bool = False) -> None:
         """Shut the vault down, after it has written any snapshot that is being set aside.
@@ -325,7 +335,6 @@ class VaultController:
             urgent: Skip that wait and use short timeouts, because this agent is about to be killed.
             is_finished: Whether the training has reached its end, so that no job continues from a state in files.
         """
-        last_words = self._last_words
         self._commands.put(None)
         if self._thread.is_alive():
             self._thread.join(URGENT_CLOSE_TIMEOUT_S if urgent else CLOSE_TIMEOUT_S)
@@ -338,8 +347,9 @@ class VaultController:
             (self._context.state_dir / SOCKET_NAME).unlink()
         if is_finished:
             self._states.remove_obsolete(self._folder_prefix)
-        elif last_words and last_words == self._last_words:  # The workers and the exit have been logged since.
-            log.warning("%s", last_words)
+        else:
+            for message in self._last_words:
+                log.warning("%s", message)
 
     @property
     def _folder_prefix(self) -> str:
@@ -553,9 +563,11 @@ class VaultController:
         is_last = self._is_ending or rescue is not None or self._save_command is not None
         message = f"{subject} is set aside in {directory} ({self._states.advice(directory, is_noted=is_last)})"
         if is_last:
-            self._states.record_written(directory)
-            self._last_words = message
-        log.warning("%s", message)
+            self._states.record_written(directory, has_lost_store=rescue is not None and rescue.is_for_outage)
+        if is_last and rescue is None:  # During an outage, the job may be killed before this agent closes.
+            self._last_words.append(message)
+        else:
+            log.warning("%s", message)
 
     def _save(self, command: SaveStep) -> None:
         try:
@@ -673,6 +685,7 @@ class VaultController:
             least_copy_s=status["least_copy_s"],
             link=LinkSummary(**status["link"]) if status.get("link") else None,
             detour=self._supervisor.copy_network_warning,
+            written_step=_step_of_key(durable.get("complete")),
             write_s=durable.get("write_s"),
             is_write_failing=bool(durable.get("problem")),
             state_bytes=budget.get("state_bytes", 0),

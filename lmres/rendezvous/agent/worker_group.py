@@ -536,7 +536,7 @@ class WorkerGroup:
 
     def deliver_signals(self, revision: int) -> None:
         """Tell the workers to deliver their deferred signals to the program, once per ``SignalDelivery`` revision."""
-        if revision > self._delivered_revision:
+        if revision != self._delivered_revision:  # a new store begins with low revisions
             self._delivered_revision = revision
             for worker in self.current:
                 worker.progress.deliver_signals(revision)

@@ -25,11 +25,11 @@ from lmres.rendezvous.protocol.control_cycle import (
     StoreRequests,
 )
 from lmres.rendezvous.protocol.decider import Decider, must_inspect
-from lmres.rendezvous.protocol.events import EventDeriver
+from lmres.rendezvous.protocol.events import EventDeriver, PendingEvent
 from lmres.rendezvous.protocol.groups import group_of, group_view, records_before_start
-from lmres.rendezvous.protocol.joining import RunJoiner
+from lmres.rendezvous.protocol.joining import RunJoiner, exit_for_ended_run
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.peer_loss import PeerLossTracker, disconnected_nodes, is_undisturbed
+from lmres.rendezvous.protocol.peer_loss import PeerLossTracker, disconnected_nodes, has_safe_snapshot, is_undisturbed
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.replica_rules import Decisions
@@ -43,8 +43,10 @@ from lmres.rendezvous.protocol.records import (
     RunKeys,
 )
 from lmres.rendezvous.protocol.removal import RecordPruner
+from lmres.rendezvous.protocol.restoration import RunRestorer
 from lmres.rendezvous.protocol.store_cache import RegistrationLost, StoreCache, StoreReset
-from lmres.rendezvous.protocol.view import StoreView
+from lmres.rendezvous.protocol.storeless import StorelessGroup, is_only_possible_group
+from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 from lmres.scout.failures import failure_traits
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import Txn, TxnResult
@@ -111,6 +113,9 @@ class Agent:
         self.peer_losses = PeerLossTracker()
         self.preemption = PreemptionState(cache=self.cache, store_exits_with_agent=settings.store_exits_with_agent)
         self.removal = RecordPruner(cache=self.cache)
+        self.restorer = RunRestorer(self.cache, new_incarnation)
+        self.storeless: StorelessGroup | None = None
+        """What this agent knows of its group during an outage of the store. Other threads drive it."""
         self.event_deriver = EventDeriver(can_inspect_workers=settings.can_inspect_workers)
         self.pending_exit: AgentExit | None = None
         self.reason = "joining"
@@ -182,6 +187,10 @@ class Agent:
 
         Returns:
             The agent's status, the commands for the local node, and the events to emit.
+
+        Raises:
+            StoreReplaced: If a new store does not take the run yet. The driver retries, as in an outage.
+            RunSuperseded: If the agent has nothing to add to a new store. The driver calls ``start_over``.
         """
         self._cycle = _CycleState()
         self.decider.commit_in_ms = None
@@ -191,10 +200,14 @@ class Agent:
         idle_cycles = self._idle_cycles
         self._idle_cycles = []  # stays empty if this cycle is abandoned
 
-        if inputs.leave is not None:
+        if self.storeless is not None and (result := self.storeless.result()) is not None:
+            self._finish_without_store(result)
+        elif inputs.leave is not None:
             yield from self._leave(inputs, inputs.leave)
         elif self.pending_exit is None:
             try:
+                if self.restorer.remembered is not None:
+                    yield from self._rejoin(inputs)
                 yield from self.cache.refresh(inputs)
                 if len(idle_cycles) >= MIN_IDLE_CYCLES and self._would_repeat(idle_cycles[-1], inputs):
                     self._idle_cycles = idle_cycles
@@ -207,6 +220,8 @@ class Agent:
                 )
             except RegistrationLost:
                 self._on_registration_lost()
+            if self.restorer.is_superseded:  # whatever the cycle has made of that run's records
+                self.start_over("agents that have outlived an earlier store have restored their run")
 
         outcome = self._build_outcome(inputs)
         is_exiting = inputs.notice is not None or outcome.end is not None
@@ -223,8 +238,41 @@ class Agent:
             return False
         return self._next_cycle_ms(inputs.now_ms) == cycle.outcome.next_cycle_ms
 
+    def _rejoin(self, inputs: CycleInputs) -> StoreRequests:
+        """Continue the run in a new store. Raises RunSuperseded if this agent has nothing to add to that store."""
+        yield from self.restorer.rejoin(inputs)
+        self.joiner.follow_to_new_store()
+        self.decider = Decider(self.settings, self.cache)
+        self.decider.timing(None).record_start(inputs.now_ms)
+        self.peer_losses = PeerLossTracker()
+        self.event_deriver.add(PendingEvent(event="store_rejoined", fields={}))
+
+    def _finish_without_store(self, result: records.Finished) -> None:
+        if self.view.finished is None:
+            self.view.insert(records.Finished, self.keys.record_key(result), StoredRecord(result, 0, 0))
+        self.pending_exit = self.pending_exit or exit_for_ended_run(self.view)
+
+    def _follow_plan_without_store(self, now_ms: int) -> bool:
+        """Make ``storeless`` that of the newest plan. Return False while a promise to the old group forbids that."""
+        plan = self.view.newest_plan()
+        group = self.storeless
+        if plan is None:
+            return True
+        if group is None or (group.plan.plan_id, group.incarnation) != (plan.plan_id, self.me.incarnation):
+            if group is not None and group.forbids(plan, self.me.incarnation, now_ms):
+                return False
+            group = StorelessGroup(plan, self.me.incarnation, self.cache.leases.timeout_ms)
+        if not self.restorer.is_settling:
+            is_fenced = self.settings.quorum is None
+            group.is_only_group = is_fenced and is_only_possible_group(self.view, self.settings.recovery)
+        group.parent = self.view.member(group.parent_id or "") or group.parent
+        self.storeless = group
+        return True
+
     def _run_protocol(self, inputs: CycleInputs) -> StoreRequests:
         cache = self.cache
+        if self.restorer.is_superseded:
+            return
         yield from self.removal.sync_view()
         for timing in self.decider.timings():
             timing.record_evidence(inputs.now_ms)
@@ -232,7 +280,7 @@ class Agent:
         if cache.registered and self.view.gone(self.me.node_id) is not None:
             cache.registered = False
         if not cache.registered and inputs.notice is not None:
-            self._request_exit(ExitCode.TRAINING_FAILED, inputs.notice.reason)
+            self._request_exit(inputs.notice.exit_code, inputs.notice.reason)
         elif not cache.registered:
             yield from self._join(inputs)
         if self.pending_exit is not None or not cache.registered:
@@ -251,10 +299,14 @@ class Agent:
         if self.pending_exit is None:
             self.pending_exit = self.joiner.pending_exit
 
-        yield from self._publish_progress(inputs)
-        yield from self._publish_inventory(inputs)
-        yield from self.removal.sync_view()
-        yield from self._decide(inputs)
+        yield from self.restorer.settle_if_due(inputs)
+        if self.restorer.is_settling:
+            self.reason = "a new store has answered; waiting for the run's other agents to join it"
+        else:
+            yield from self._publish_progress(inputs)
+            yield from self._publish_inventory(inputs)
+            yield from self.removal.sync_view()
+            yield from self._decide(inputs)
         yield from self.preemption.summarize_final_checkpoint()
         self._exit_if_required(inputs)
 
@@ -267,8 +319,9 @@ class Agent:
         self.reason = self.joiner.reason
         self.pending_exit = self.joiner.pending_exit
         if self.cache.registered:
+            self.restorer.on_registered()
             fields = {"address": self.me.address, "reason": "registered"}
-            self.event_deriver.add(control_cycle.PendingEvent(event="agent_joined", fields=fields))
+            self.event_deriver.add(PendingEvent(event="agent_joined", fields=fields))
             yield from self.cache.catch_up()
 
     def _on_registration_lost(self) -> None:
@@ -391,7 +444,7 @@ class Agent:
         leases = self.cache.leases
         self.peer_losses.observe(self.view, leases, now_ms)
         leases.disconnected = disconnected_nodes(self.view, leases)
-        leases.allows_longer_timeouts = is_undisturbed(self.view)
+        leases.allows_longer_timeouts = is_undisturbed(self.view) and not has_safe_snapshot(self.view, leases)
         for member in self.cache.watched_members():
             if leases.is_expired(member.node_id, now_ms):
                 yield member, ()
@@ -419,6 +472,7 @@ class Agent:
 
         generation = plan.generation
         is_delayed = self.decider.timing(plan.group).is_start_delayed(plan, inputs.now_ms)
+        is_delayed = is_delayed or not self._follow_plan_without_store(inputs.now_ms)
         if not is_delayed and inputs.host_check is not None:
             is_delayed = not inputs.host_check.allows(plan)
         needs_new_workers = not inputs.workers_alive and inputs.workers_generation < generation
@@ -610,6 +664,10 @@ class Agent:
 
     # -- exiting ------------------------------------------------------------------------------------------------------
 
+    def start_over(self, reason: str) -> None:
+        """Give this run up without leaving it, because the store serves another. Call after RunSuperseded."""
+        self.pending_exit = AgentExit(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason, starts_over=True)
+
     def _request_exit(self, code: ExitCode, reason: str) -> None:
         if self.pending_exit is None:
             self.pending_exit = AgentExit(exit_code=int(code), reason=reason)
@@ -663,7 +721,9 @@ class Agent:
 
     def _leave(self, inputs: CycleInputs, leave: control_cycle.LeaveRun) -> StoreRequests:
         """Leave the run. The last agent deletes the records of the run."""
-        if not self._has_left:
+        # The registration of an agent that starts over, or that has not joined a new store, is gone with its run.
+        is_member = self.restorer.remembered is None and not (self.pending_exit and self.pending_exit.starts_over)
+        if is_member and not self._has_left:
             yield from self.joiner.resolve_registration(inputs)
             if self.cache.registered:
                 yield from self.cache.deregister("left", leave.reason, planned=leave.planned)
@@ -678,6 +738,13 @@ class Agent:
 
     def _build_outcome(self, inputs: CycleInputs) -> CycleOutcome:
         self._vault_group = self.group
+        if self.pending_exit is not None and self.pending_exit.starts_over:  # the view may be a mix of two runs
+            stop = control_cycle.StopWorkers(generation=inputs.workers_generation, skip_grace=True)
+            end = self.pending_exit
+            return CycleOutcome(status="ended", waiting_for=end.reason, next_cycle_ms=1000, end=end, commands=(stop,))
+
+        if self.pending_exit is None:
+            self._follow_plan_without_store(inputs.now_ms)
         plan = self.group_records.newest_plan()
         slot = self._slot()
         charged_generations = [

@@ -69,14 +69,14 @@ def decode(cls: type[T], text: str) -> T:
     """
     expected = f"expected a {tag_of(cls)} record"
     try:
-        body = _parse_json(text)
+        body = parse_json(text)
         if isinstance(body, dict) and isinstance(body.get(_COMPRESSED_KEY), str):
             compressed = base64.b64decode(body[_COMPRESSED_KEY], validate=True)
             decompressor = zlib.decompressobj()
             data = decompressor.decompress(compressed, _MAX_DECOMPRESSED_BYTES)
             if not decompressor.eof:
                 raise ValueError("the compressed record is truncated or too large")
-            body = _parse_json(data.decode())
+            body = parse_json(data.decode())
     except (ValueError, RecursionError, zlib.error) as error:
         raise RecordError(f"{expected}, found text that is not JSON: {text[:80]!r}") from error
 
@@ -94,7 +94,8 @@ def to_plain(record: object) -> dict[str, Any]:
     return plain
 
 
-def _parse_json(text: str) -> Any:
+def parse_json(text: str) -> Any:
+    """Parse JSON that may contain lone surrogates. Raises ``ValueError`` if the text is not JSON."""
     try:
         return msgspec.json.decode(text)
     except (ValueError, msgspec.DecodeError):  # the slower parser also accepts the surrogates of undecodable file names

@@ -7,10 +7,11 @@ Adding a detector therefore takes one record, one planner rule and one command h
 
 from collections.abc import Generator
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias, TypeVar
 
 from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.policy.schema import Quorum, Recovery
+from lmres.rendezvous.protocol.events import PendingEvent
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.planner.resume import CHECKPOINT_SCAN_TIMEOUT_MS, Checkpointing
@@ -227,6 +228,7 @@ class AgentExit:
         cause: The root cause, if the exit is due to a failure.
         run_over: Whether the whole run has ended, not just this agent.
         by_signal: Whether the run ended only because agents were preempted.
+        starts_over: Whether the process stays, and joins the run at the endpoint like a newly launched agent.
     """
 
     exit_code: int
@@ -234,20 +236,7 @@ class AgentExit:
     cause: Cause | None = None
     run_over: bool = False
     by_signal: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PendingEvent:
-    """An event that the agent has yet to emit.
-
-    Attributes:
-        event: The event name (see ``event_table.py``).
-        is_report_only: Whether the event describes a fault that triggers no action.
-    """
-
-    event: str
-    fields: dict[str, Any]
-    is_report_only: bool = False
+    starts_over: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

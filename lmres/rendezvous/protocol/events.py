@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from lmres.rendezvous.protocol.codec import to_plain
-from lmres.rendezvous.protocol.control_cycle import PendingEvent
 from lmres.rendezvous.protocol.groups import group_view, group_views
 from lmres.rendezvous.protocol.levels import MAX_REASON_CHARS
 from lmres.rendezvous.protocol.plan import Cause, Plan, sanitize_text
@@ -14,6 +14,20 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import failure_traits
 from lmres.scout.hangs.localize import HangDiagnosis
 from lmres.scout.hangs.report import HangReport
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PendingEvent:
+    """An event that the agent has yet to emit.
+
+    Attributes:
+        event: The event name (see ``event_table.py``).
+        is_report_only: Whether the event describes a fault that triggers no action.
+    """
+
+    event: str
+    fields: dict[str, Any]
+    is_report_only: bool = False
 
 
 def make_fault_event(

@@ -18,7 +18,7 @@ from itertools import takewhile
 from lmres.errors import ExitCode
 from lmres.policy.schema import diff_policies
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, StoreAttempt, StoreRequests
-from lmres.rendezvous.protocol.planner.preemption import describe_checkpoint_result, was_preempted
+from lmres.rendezvous.protocol.planner.preemption import was_preempted, with_checkpoint_result
 from lmres.rendezvous.protocol.quorum_history import count_final_steps, describe_steps
 from lmres.rendezvous.protocol.records import HostHealth, Member, Refused, RegistrationFence, RunConfig
 from lmres.rendezvous.protocol.store_cache import StoreCache
@@ -124,6 +124,11 @@ class RunJoiner:
             return False
         allows_no_standbys = self.config.min_nodes == self.config.max_nodes and self.config.elastic is None
         return allows_no_standbys or self.cache.view.member(self.cache.me.node_id) is not None
+
+    def follow_to_new_store(self) -> None:
+        """Accept the run in a new store, to which its records were carried over, as the one that this agent joined."""
+        self.run_revision = self._stored_run_revision()
+        self._first_counter.clear()
 
     def _stored_run_revision(self) -> int:
         stored = self.cache.view.stored.get(self.cache.keys.key(RunConfig))
@@ -300,14 +305,14 @@ def exit_for_ended_run(view: StoreView) -> AgentExit:
     if finished is not None:
         reason = finished.reason
         if finished.files is not None:
-            reason += describe_checkpoint_result(view, finished.files)
+            reason = with_checkpoint_result(view, finished.files, reason)
         return AgentExit(exit_code=finished.exit_code, reason=reason + steps, run_over=True)
 
     assert plan is not None and plan.action == "stop"
     stop = view.stop_request()
     return AgentExit(
         exit_code=plan.exit_code or 1,
-        reason=plan.reason + describe_checkpoint_result(view, plan) + steps,
+        reason=with_checkpoint_result(view, plan, plan.reason) + steps,
         cause=plan.cause,
         run_over=True,
         by_signal=was_preempted(view) and (stop is None or bool(stop.store_host)),

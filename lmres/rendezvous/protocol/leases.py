@@ -65,14 +65,17 @@ class LeaseTable:
     Attributes:
         interval_ms: The heartbeat interval, which is also how often this agent reads the leases.
         timeout_ms: The time without a change after which a lease expires.
-        allows_longer_timeouts: Whether a lease's own timeout applies. It does not after a failure or a request to stop.
+        allows_longer_timeouts: Whether a lease's own timeout applies. It does not after a failure or a request to stop,
+            or once a snapshot is safe.
         disconnected: The nodes whose connection an agent has seen close since their last heartbeat.
+        safe_nodes: The nodes whose last lease reports a safe snapshot.
     """
 
     interval_ms: int
     timeout_ms: int
     allows_longer_timeouts: bool = False
     disconnected: Collection[str] = ()
+    safe_nodes: set[str] = field(default_factory=set)
     _leases: dict[str, ObservedLease] = field(default_factory=dict)
     _last_read_ms: int | None = None
     _offline_ms: int = 0
@@ -108,6 +111,10 @@ class LeaseTable:
                 has_changed=has_changed,
                 reconnected_ms=reconnected_ms,
             )
+            if lease.keeping is not None and lease.keeping.safe_step is not None:
+                self.safe_nodes.add(node_id)
+            else:
+                self.safe_nodes.discard(node_id)
 
     def start_tracking(self, node_ids: Iterable[str], now_ms: int) -> None:
         """Start the timeout now for members that have no lease yet."""
@@ -199,6 +206,7 @@ class LeaseTable:
 
     def forget(self, node_id: str) -> None:
         self._leases.pop(node_id, None)
+        self.safe_nodes.discard(node_id)
 
     def next_expiry_ms(self, node_ids: Iterable[str], now_ms: int) -> int:
         """Return the time until the first of these leases expires, or the timeout if none is known."""

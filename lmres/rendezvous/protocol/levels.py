@@ -96,7 +96,7 @@ class ReportedResume:
         if self.level != "exact":
             return f"level {self.level}"
         if self.is_verifying:
-            return "still being compared"
+            return "level not known yet (the result is still being compared with the run before the restart)"
         if self.matching_steps:
             return f"level exact ({self.matching_steps} repeated steps match)"
         return f"level exact (the {self.verified} match)"

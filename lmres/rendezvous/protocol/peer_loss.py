@@ -188,6 +188,15 @@ def is_undisturbed(view: StoreView) -> bool:
     return view.memoize("undisturbed", check)
 
 
+def has_safe_snapshot(view: StoreView, leases: LeaseTable) -> bool:
+    """Return whether an active node reports a safe snapshot. The last heartbeat of a silent node may be older."""
+    plan = view.newest_plan()
+    if plan is None:
+        return False
+    active_ids = view.memoize("active ids", lambda: frozenset(node.node_id for node in plan.active))
+    return not active_ids.isdisjoint(leases.safe_nodes)
+
+
 def needed_witnesses(view: StoreView) -> int:
     """Return how many witnesses are needed: one if only the member and its witness are alive, else two."""
     return REQUIRED_WITNESSES if len(view.live_members()) > 2 else 1

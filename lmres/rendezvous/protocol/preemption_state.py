@@ -8,7 +8,6 @@ stays until the final plan is executed.
 
 from dataclasses import dataclass, replace
 
-from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import writers_by_rank
 from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, SaveStep, StoreRequests
@@ -16,6 +15,7 @@ from lmres.rendezvous.protocol.joining import exit_for_ended_run
 from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner.preemption import (
     EXTENDED_GRACE_MS,
+    Notice,
     final_checkpoint_plan,
     pending_writers,
     summarize_saves,
@@ -130,9 +130,9 @@ class PreemptionState:
         if notice is None:
             return None
         if plan is None or slot is None:
-            return _preempted_exit(notice.reason)
+            return _preempted_exit(notice)
         if grace_expired:
-            return _preempted_exit(f"{notice.reason}; the grace period expired while waiting for the other nodes")
+            return _preempted_exit(notice, "; the grace period expired while waiting for the other nodes")
         if self.cache.me.node_id not in request.going:
             return None
 
@@ -145,7 +145,7 @@ class PreemptionState:
 
         is_saved = saved is not None and saved.step == request.target and saved.origin == plan.origin
         if self.save_command is None or is_saved:
-            return _preempted_exit(f"{notice.reason}; the other nodes wait for a standby to replace this one")
+            return _preempted_exit(notice, "; this node leaves the run, which has no standby to replace it")
         self.reason = (
             f"{notice.reason}; waiting until the state of step {request.target} "
             "is saved to a checkpoint or copied to another node"
@@ -202,5 +202,5 @@ class PreemptionState:
         return None
 
 
-def _preempted_exit(reason: str) -> AgentExit:
-    return AgentExit(exit_code=int(ExitCode.TRAINING_FAILED), reason=reason)
+def _preempted_exit(notice: Notice, details: str = "") -> AgentExit:
+    return AgentExit(exit_code=int(notice.exit_code), reason=notice.reason + details)

@@ -42,6 +42,8 @@ ProgressPoint = tuple[float, int]
 
 MAX_SMALL_RUN_AGENTS = 32
 """In a run with at most this many agents, every agent is a decider and every vault scans all ranks' checkpoints."""
+FILE_AREAS = ("code", "compiled")
+"""The areas in which agents carry files to each other."""
 MAX_SLOT = 1 << 16
 """The highest valid slot. Readers allocate lists by slot, so a record with a higher slot is treated as corrupt."""
 
@@ -156,6 +158,11 @@ class RunKeys:
     def quorum(self) -> str:
         """The prefix that replica groups use to rendezvous in quorum mode."""
         return f"{self.base}quorum/"
+
+    @property
+    def areas_besides_ctl(self) -> tuple[str, ...]:
+        """The prefixes of all keys outside ``ctl``."""
+        return tuple(f"{self.base}{area}/" for area in ("reg", "rep", "lease", "posted", "site", "quorum", *FILE_AREAS))
 
     def replica_start_prefix(self, generation: int) -> str:
         """Return the prefix under which the ranks of the replica groups started in ``generation`` rendezvous."""
@@ -338,6 +345,27 @@ class RemovedKeys:
     paths: tuple[str, ...]
 
 
+@store_record("ctl/restoration")
+class Restoration:
+    """Says that the agents of a run have carried its records over from a lost store (see ``restoration.py``).
+
+    Attributes:
+        id: Unique to this restoration.
+        token: The ``RunConfig.token`` of the run.
+        step: The newest step that the writer knew of.
+        node_ids: The members to wait for.
+        replaces_workers: Whether this store's own run had a plan, so that its workers may still be running.
+        is_settled: Whether the wait is over.
+    """
+
+    id: str
+    token: str
+    step: int
+    node_ids: tuple[str, ...]
+    replaces_workers: bool = False
+    is_settled: bool = False
+
+
 @store_record("reg/stop")
 class StopRequest:
     """A request to stop the run, from the operator or from an agent whose store is about to exit.
@@ -352,6 +380,26 @@ class StopRequest:
     store_host: str = ""
     within_ms: int = 0
     discard: bool | None = None
+
+
+@store_record("reg/checkpoint-request")
+class SaveRequest:
+    """The operator's request for a checkpoint (see ``planner/saves.py``). Requests are numbered from 1."""
+
+    number: int
+    reason: str
+
+
+@store_record("ctl/save-order")
+class SaveOrder:
+    """Answers the ``SaveRequest`` with the same ``number``: the vaults write their first safe step from ``step`` on.
+
+    The order is void once ``generation`` is no longer the run's newest.
+    """
+
+    number: int
+    generation: int
+    step: int
 
 
 @store_record("reg/own-checkpoint/{use}")
@@ -532,6 +580,7 @@ class Member(AgentRecord):
             first agent. Only for display.
         other_addresses: Further addresses of the host, which the site check tries if ``address`` is blocked. The first
             host of a run writes its record again if it changes to one of them.
+        command: A digest of the workers' arguments. It tells the same job at a new store from another one.
     """
 
     address: str
@@ -554,6 +603,7 @@ class Member(AgentRecord):
     prefers_standby: bool | None = None
     clock_offset_ms: int = 0
     other_addresses: tuple[str, ...] = ()
+    command: str | None = None
 
 
 @store_record("ctl/local-directory")
@@ -631,6 +681,7 @@ class VaultSummary:
         least_copy_s: The minimum time to replicate a snapshot under the rate limit for peer copies.
         link: The link over which the vault fetches snapshots from another host, or None if none has been measured.
         detour: Why peer copies do not use ``checkpoint.copy_network``, or an empty string.
+        written_step: The step of the newest complete checkpoint. Unlike ``durable_step``, it is never an abandoned one.
         write_s: How long this node takes to write a checkpoint, or None before the first checkpoint.
         is_write_failing: Whether this node's last attempt to write a checkpoint has failed.
         state_bytes: The size of one buffer for the node's deduplicated training state.
@@ -662,6 +713,7 @@ class VaultSummary:
     least_copy_s: float = 0.0
     link: LinkSummary | None = None
     detour: str = ""
+    written_step: int | None = None
     write_s: float | None = None
     is_write_failing: bool = False
     problem: str = ""
@@ -741,6 +793,8 @@ class Lease:
     hang_timeouts: HangTimeouts | None = None
     is_exiting: bool | None = None
     """True while killed workers are still releasing their memory (see ``lmres.rendezvous.workers.slow_exit``)."""
+    stalled_s: int | None = None
+    """For how long no step has ended, if that is unusually long (see ``stalls.py``)."""
 
 
 @store_record("reg/gone/{node_id}")
@@ -1248,12 +1302,14 @@ class TrainingStarted:
 
     Attributes:
         groups: The replica groups that start together after a change of the code version. Empty means all groups.
+        awaits_all: Whether the training replicas wait for the missing ones, because an evaluation is due.
     """
 
     TAG = "Begun"
 
     has_begun: bool
     groups: tuple[int, ...] = ()
+    awaits_all: bool = False
 
 
 @store_record("reg/quorum-history")

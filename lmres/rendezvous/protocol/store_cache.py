@@ -43,11 +43,10 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.roster import NON_ROSTER_TYPES, apply_roster, usable_roster
 from lmres.rendezvous.protocol.vault_commands import inventories_to_fetch
-from lmres.rendezvous.protocol.view import StoredRecord, StoreView
+from lmres.rendezvous.protocol.view import REPORT_PAGE_SIZE, StoredRecord, StoreView
 from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 
 NUM_DECIDERS = 8
-REPORT_PAGE_SIZE = 256
 _MAX_GETS = 64
 RecordT = TypeVar("RecordT")
 _OWN_RECORD_TYPES = (Member, Gone, records.NodeOverride, records.HostHealth, records.VaultAddress)
@@ -467,6 +466,15 @@ class StoreCache:
         while self._lacks_members():
             yield from self._transact((), ())
         self._observe_leases(tuple(lease_entries), now_ms, has_all=reads_all_leases)
+
+    def read_new_store(self, inputs: CycleInputs) -> StoreRequests:
+        """Forget all that was read from a store that has been replaced, and read its successor."""
+        self.registered = False
+        self.leases = LeaseTable(interval_ms=self.leases.interval_ms, timeout_ms=self.leases.timeout_ms)
+        self._unconfirmed_writes = {}
+        self._reset_view()
+        yield from self.refresh(inputs)
+        self.registered = self.view.is_live(self.me.node_id, self.me.incarnation)
 
     def _deletion_markers(self) -> tuple[StoredRecord, StoredRecord | None] | None:
         """Return the stored ``RunConfig`` and ``RemovedKeys``, or None if the run has no configuration yet.

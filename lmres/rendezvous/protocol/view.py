@@ -22,6 +22,8 @@ from lmres.store.api import Compare, StoreEntry
 from lmres.system.option_names import TORCHRUN, OptionNames
 
 T = TypeVar("T")
+REPORT_PAGE_SIZE = 256
+"""The number of reports that one read of the store returns at most."""
 AgentRecordT = TypeVar("AgentRecordT", bound=records.AgentRecord)
 
 

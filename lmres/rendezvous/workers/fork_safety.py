@@ -58,6 +58,7 @@ LAUNCH_VARIABLES = frozenset(
         "LMRES_CHECKPOINT",
         "LMRES_CODE",
         "LMRES_GENERATION",
+        "LMRES_KEY_FILES",
         "LMRES_NODE_ID",
         "LMRES_QUORUM_HEAL_ADDRESSES",
         "LMRES_QUORUM_VERSION",

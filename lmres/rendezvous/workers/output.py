@@ -8,6 +8,7 @@ from pathlib import Path
 
 from lmres.link.files import ABORT_BUFFER_BYTES, ABORT_BUFFER_NAME
 from lmres.rendezvous.protocol.plan import sanitize_text
+from lmres.system.credentials import redact
 
 MAX_LINES = 20
 MAX_CHARS = 500
@@ -64,7 +65,7 @@ class AbortMessageReader:
 
     def read(self) -> str:
         text, _, _ = os.pread(self._fd, ABORT_BUFFER_BYTES, 0).partition(b"\0")
-        return text.decode(errors="replace")
+        return redact(text.decode(errors="replace"))
 
 
 def log_tail(logs: Sequence[Path]) -> str:
@@ -75,11 +76,11 @@ def log_tail(logs: Sequence[Path]) -> str:
 
 
 def _tail(path: Path, max_bytes: int = MAX_LINES * MAX_CHARS) -> list[str]:
-    """Return the non-empty lines in the last ``max_bytes`` of a file, sanitized and shortened for display."""
+    """Return the non-empty lines in the last ``max_bytes`` of a file, redacted and shortened for display."""
     try:
         with open(path, "rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))
-            text = file.read(max_bytes).decode(errors="replace")
+            text = redact(file.read(max_bytes).decode(errors="replace"))
     except OSError as error:
         text = f"{path} cannot be read: {error}"
 

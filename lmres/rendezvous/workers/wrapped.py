@@ -24,6 +24,7 @@ from lmres.link.files import EXIT_RECORD_BYTES, read_exit_record
 from lmres.link.messages import Crashed
 from lmres.rendezvous.workers.proctree import ProcessInfo, has_env_entry, still_alive, with_descendants
 from lmres.system import linux
+from lmres.system.credentials import redact
 
 _SHELL_SIGNAL_OFFSET = 128
 """A shell reports a command that was killed by signal N with exit code 128 + N."""
@@ -111,7 +112,7 @@ class AttachedProcess:
 def short_command_line(pid: int) -> str:
     """Return the beginning of a process's command line, for messages."""
     command_line = " ".join(_read_cmdline(pid))
-    return " ".join(command_line.split())[:200]
+    return redact(" ".join(command_line.split()))[:200]
 
 
 def why_not_attachable(members: list[ProcessInfo], listener: AttachListener) -> str:

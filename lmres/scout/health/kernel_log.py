@@ -11,6 +11,7 @@ https://docs.nvidia.com/deploy/xid-errors/analyzing-xid-catalog.html as of Octob
 
 import re
 from collections.abc import Collection, Iterable
+from dataclasses import replace
 from typing import Literal
 
 from lmres.scout.health.rules import EVENT_TTL_MS, RECOVERY_ACTIONS, Reading, one_line
@@ -107,6 +108,21 @@ def evaluate_lines(
     if warnings:
         return Reading(check=CHECK, summary=warnings[0], warning=warnings[0], warning_is_event=True)
     return Reading(check=CHECK, summary=f"nothing of concern in {pluralize(len(lines), 'new line')}")
+
+
+def add_xids(reading: Reading, xids: Iterable[tuple[int, int]]) -> Reading:
+    """Add the Xids that NVML has reported, as pairs of a GPU index and a number, to a reading of the GPUs.
+
+    NVML gives no text. An Xid whose severity depends on its text is therefore a warning.
+    """
+    for index, xid in xids:
+        severity = _severity(xid, "")
+        description = f"GPU {index}: Xid {xid}"
+        if severity == "fault":
+            return replace(reading, status="unfit", summary=description, is_immediate=True, ttl_ms=EVENT_TTL_MS)
+        if severity == "warning":
+            reading = replace(reading, warning=description, warning_is_event=True)
+    return reading
 
 
 def _concerns_other_job(line: str, job_gpus: Collection[PciAddress] | None) -> bool:

@@ -12,7 +12,8 @@ kernel also counts drops from training bursts, and from other hosts' traffic for
 thresholds are capped, because 2% of 2 TB of memory is still plenty.
 """
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -51,6 +52,12 @@ RECOVERY_ACTIONS = {
     7: "a reboot of the system",
 }
 """GPU recovery actions by their code in Xid 154 and NVML. Omits 0 (none) and 5 (for the IMEX domain, not one host)."""
+HARDWARE_SLOWDOWNS = {0x40: "it is too hot", 0x80: "its power supply has asked for that"}
+"""The bits of NVML's clock event reasons with which the hardware at least halves the clock, and their causes."""
+DRIVER_THERMAL_SLOWDOWN = 0x20
+"""The bit with which the driver lowers the clock gradually, at a lower temperature than the hardware."""
+MIN_THERMAL_CLOCK_SHARE = 0.75
+"""The driver's slowdown is only a warning while the clock stays above this share of its maximum."""
 
 
 # -- measurements -----------------------------------------------------------------------------------------------------
@@ -127,7 +134,9 @@ class GpuSample:
         links_up: The NVLinks that are up.
         unreadable_links: The NVLinks whose state could not be read.
         read_error: Why some or all values could not be read, or empty.
-        slowdown_celsius: The temperature at which the GPU throttles.
+        slowdown_celsius: The temperature at which the hardware throttles.
+        clock_events: NVML's bit mask of the reasons for which the clock is currently lowered.
+        clock_share: The clock of the multiprocessors as a share of its maximum, or 0 if unknown.
     """
 
     index: int
@@ -142,6 +151,8 @@ class GpuSample:
     read_error: str = ""
     celsius: int | None = None
     slowdown_celsius: int | None = None
+    clock_events: int = 0
+    clock_share: float = 0.0
 
     @property
     def is_unreadable(self) -> bool:
@@ -330,16 +341,19 @@ def evaluate_gpus(before: Iterable[GpuSample], after: Iterable[GpuSample]) -> Re
             return Reading(check="gpu", status="unfit", summary=f"GPU {device.index}: {fault}", is_immediate=True)
 
     for device in devices:
-        if device.celsius is not None and device.slowdown_celsius and device.celsius >= device.slowdown_celsius:
-            summary = (
-                f"GPU {device.index}: overheated at {device.celsius} °C (throttles at {device.slowdown_celsius} °C)"
-            )
-            return Reading(check="gpu", status="unfit", summary=summary)
+        slowdown = _gpu_slowdown(device)
+        if slowdown:
+            return Reading(check="gpu", status="unfit", summary=f"GPU {device.index}: {slowdown}")
 
     old_errors = [f"{device.uncorrected} on GPU {device.index}" for device in devices if device.uncorrected]
     unreadable = [device for device in devices if device.read_error]
+    warm = [device for device in devices if device.clock_events & DRIVER_THERMAL_SLOWDOWN]
     warning = ""
-    if old_errors:
+    if missing_links := _missing_links(devices):
+        warning = missing_links
+    elif warm:
+        warning = f"GPU {warm[0].index} is hot, so the driver has lowered its clock to {warm[0].clock_share:.0%}"
+    elif old_errors:
         warning = f"uncorrectable memory errors from before this run: {', '.join(old_errors)}"
     elif unreadable:
         warning = f"GPU {unreadable[0].index} cannot be read fully: {unreadable[0].read_error}"
@@ -364,6 +378,36 @@ def update_gpu_baseline(before: Iterable[GpuSample], after: Iterable[GpuSample])
         counts = [count for count in (first_seen.uncorrected, device.uncorrected) if count is not None]
         baseline[device.index] = replace(first_seen, uncorrected=min(counts, default=None))
     return tuple(baseline.values())
+
+
+def _gpu_slowdown(device: GpuSample) -> str:
+    """Describe why a GPU is severely throttled, or return an empty string. A power cap is normal in training."""
+    if device.celsius is not None and device.slowdown_celsius and device.celsius >= device.slowdown_celsius:
+        return f"overheated at {device.celsius} °C (throttles at {device.slowdown_celsius} °C)"
+    for bit, cause in HARDWARE_SLOWDOWNS.items():
+        if device.clock_events & bit:
+            return f"throttled by the hardware, because {cause}"
+    if device.clock_events & DRIVER_THERMAL_SLOWDOWN and device.clock_share < MIN_THERMAL_CLOCK_SHARE:
+        return "overheated, and throttled by the driver"
+    return ""
+
+
+def _missing_links(devices: Sequence[GpuSample]) -> str:
+    """Name a GPU that has fewer NVLinks up than another of its model. Bridged PCIe cards may differ by design."""
+    readable = [device for device in devices if not device.read_error]
+    for device in readable:
+        most = max(len(other.links_up) for other in readable if other.name == device.name)
+        if len(device.links_up) < most:
+            return f"GPU {device.index} has {len(device.links_up)} NVLinks up, but another has {most}"
+    return ""
+
+
+def describe_nvlinks(devices: Iterable[GpuSample]) -> str:
+    """Describe how many GPUs have how many NVLinks up, such as ``7 x 18 + 1 x 0``, for comparing hosts."""
+    gpus_by_links = Counter(len(device.links_up) + len(device.unreadable_links) for device in devices)
+    if not any(gpus_by_links):
+        return "none"
+    return " + ".join(f"{gpus} x {links}" for links, gpus in sorted(gpus_by_links.items(), reverse=True))
 
 
 def _gpu_fault(device: GpuSample, before: GpuSample | None) -> str:

@@ -1,21 +1,26 @@
 """The ``etcd`` store type.
 
-The endpoint hosts start the etcd members unless a cluster is already running (``lmres.store.etcd.embedded``).
+The endpoint hosts start the etcd members unless a cluster is already running (``lmres.store.etcd.embedded``). The
+client and the supervisor are imported on first use, because every command loads this module to read its options.
 """
 
+from __future__ import annotations
+
+import contextlib
 import shutil
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress, with_secret_file
 from lmres.store.api import Get, Store, StoreClient, Txn
 from lmres.store.backends.store_type import OptionReader, StoreCaller, StoreCheck, StoreFinding, StoreOption, StoreType
-from lmres.store.connection import ConnectRequest, StoreConnection
-from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.embedded.supervisor import MemberSupervisor
+from lmres.store.connection import ConnectRequest, StoreConnection, wait_for_store
+
+if TYPE_CHECKING:
+    from lmres.store.etcd.embedded.gates import Gates
 
 MAX_PREFIX_CHARS: Final = 256
 MAX_RETENTION_TIMEOUT_S: Final = 1e6
@@ -51,6 +56,8 @@ class EtcdStoreType(StoreType):
     options = (_BINARY, _PREFIX, _CA_CERT, _CERT, _KEY, _USER, _PASSWORD_FILE)
 
     def open(self, address: StoreAddress, caller: StoreCaller) -> StoreClient:
+        from lmres.store.etcd.client import EtcdStore
+
         return EtcdStore(address, client_id=caller.client_id, role=caller.role, secret=caller.secret)
 
     def read_options(self, address: StoreAddress, reader: OptionReader, read_timeout_s: float) -> StoreAddress:
@@ -87,9 +94,22 @@ class EtcdStoreType(StoreType):
 
     def connect(self, request: ConnectRequest) -> StoreConnection:
         """Connect to the cluster, and run a member on this host if the cluster is the run's own."""
+        from lmres.store.etcd.embedded.gates import SecretOutdated
+
         if not request.store.etcd.may_be_embedded:
             return super().connect(request)
+        while True:
+            with contextlib.suppress(SecretOutdated):
+                return self._connect_embedded(request)
 
+    def _connect_embedded(self, request: ConnectRequest) -> StoreConnection:
+        from lmres.store.etcd.client import EtcdStore
+        from lmres.store.etcd.embedded.gates import SecretOutdated
+        from lmres.store.etcd.embedded.supervisor import MemberSupervisor
+
+        gates = self._pass_gates(request) if request.secrets.user_files else None
+        if gates is not None:
+            request = replace(request, secret=gates.secret, secrets=replace(request.secrets, own=gates.secret_file))
         address = with_secret_file(request.store, request.secrets.own)
         store = EtcdStore(address, client_id=request.client_id, secret=request.secret)
         supervisor = MemberSupervisor(
@@ -102,10 +122,33 @@ class EtcdStoreType(StoreType):
             state_dir=request.state_dir,
             idle_timeout_s=10 + 2 * (request.heartbeat_timeout_s or 5.0),
             has_heartbeats=request.heartbeat_timeout_s is not None,
+            gates=gates,
         )
-        connection = self.join(store, request, prepare=supervisor.poll)
+
+        def prepare() -> None:
+            if gates is not None:
+                gates.check_secret()
+            supervisor.poll()
+
+        try:
+            connection = self.join(store, request, prepare=prepare)
+        except SecretOutdated:
+            supervisor.stop()
+            store.close()
+            raise
         supervisor.start(connection.address)
-        return replace(connection, supervisor=supervisor)
+        return replace(connection, supervisor=supervisor, access=connection.access if gates is None else gates.access)
+
+    def _pass_gates(self, request: ConnectRequest) -> Gates | None:
+        """Get or create the secret of an embedded cluster. Return None if a cluster without a secret is running."""
+        from lmres.store.etcd.embedded.gates import Gates
+
+        gates = Gates(request)
+        wait_for_store(gates, request, request.timeout_s, prepare=None, hint=lambda: self.unreachable_hint)
+        if gates.secret is None:
+            return None
+        gates.start()
+        return gates
 
 
 def check_compaction(store: Store, unused_prefix: str, timeout_ms: int) -> StoreFinding:

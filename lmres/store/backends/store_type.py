@@ -1,6 +1,6 @@
 """The description of a store type: what it can do, which options it has, and how a process connects to it.
 
-The defaults describe an external service that the user runs, and whose client signs its records with the run's secret.
+The defaults describe an external service that the user runs, and whose client seals its records with the run's secret.
 """
 
 import contextlib
@@ -16,12 +16,12 @@ from lmres.store.address import StoreAddress, with_secret_file
 from lmres.store.api import Get, Store, StoreClient, Txn, TxnResult
 from lmres.store.connection import ConnectRequest, StoreConnection, wait_for_store
 from lmres.store.run_secret import PROBE_CLIENT_ID, FoundSecret, describe_mismatch, warn_if_exposed
-from lmres.store.signed import Signer, is_signed
+from lmres.store.sealed import RecordCipher, is_sealed
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret, read_secret
 from lmres.system.user_secret import known_secret_files
 
-SIGNATURE_TIMEOUT_MS = 5_000
+_SECRET_TIMEOUT_MS = 5_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +95,9 @@ class StoreType(ABC):
     has_path_endpoint: ClassVar[bool] = False
     """Whether the endpoint is the path of a file, which stands for a loopback port."""
     is_hosted_by_one_agent: ClassVar[bool] = False
-    """Whether an agent on the endpoint's host runs the only copy, so that the run ends if that host is lost."""
+    """Whether an agent on the endpoint's host runs the only copy, so that no recovery is possible without that host."""
     hands_out_secret: ClassVar[bool] = False
-    """Whether the store creates the run's secret, and gives it to the hosts that it admits."""
+    """Whether the store always creates the run's secret, and gives it to the hosts that it admits."""
     outlives_run: ClassVar[bool] = True
     """Whether the store may keep running after the run, so that replicas without agents must delete their keys."""
     cluster_size: ClassVar[int] = 0
@@ -125,7 +125,7 @@ class StoreType(ABC):
         return False
 
     def logs_in_with_secret(self, address: StoreAddress) -> bool:
-        """Return whether the store at this address may deny all access to a client without the run's secret."""
+        """Return whether the store at this address may be the agents' own, which serves only those with its secret."""
         return False
 
     def connect(self, request: ConnectRequest) -> StoreConnection:
@@ -142,13 +142,13 @@ class StoreType(ABC):
     def join(self, store: StoreClient, request: ConnectRequest, prepare: Callable[[], None] | None) -> StoreConnection:
         """Wait for the store, calling ``prepare`` before each attempt, and check that the run has the same secret."""
         wait_for_store(store, request, request.timeout_s, prepare=prepare, hint=lambda: self.unreachable_hint)
-        self._check_signature(with_secret_file(request.store, request.secrets.own), request.signed_key)
+        self._check_secret(with_secret_file(request.store, request.secrets.own), request.sealed_key)
         warn_if_exposed(request.secrets.shared_file)
         address = request.address_for_peers(store.local_address() or "")
         return StoreConnection(store, address, request.client_id, request.secrets.own, request.secret)
 
-    def find_secret(self, address: StoreAddress, signed_key: str, timeout_ms: int) -> FoundSecret:
-        """Find the secret of a running job, from the signature of the record at ``signed_key``.
+    def find_secret(self, address: StoreAddress, sealed_key: str, timeout_ms: int) -> FoundSecret:
+        """Find the secret of a running job, which opens the record at ``sealed_key``.
 
         Raises:
             ConfigError: If the address names a secret file that cannot be read.
@@ -156,13 +156,15 @@ class StoreType(ABC):
         """
         file = address.secret_file
         if address.finds_secret:
-            file = self._find_signer(address, [*known_secret_files(address.secret_dirs), None], signed_key, timeout_ms)
+            file = self._find_secret_file(
+                address, [*known_secret_files(address.secret_dirs), None], sealed_key, timeout_ms
+            )
         return FoundSecret(secret=read_secret(file), is_private=file is not None)
 
-    def _check_signature(self, address: StoreAddress, signed_key: str) -> None:
+    def _check_secret(self, address: StoreAddress, sealed_key: str) -> None:
         """Raise ConfigError if the run's records have another secret, because the agents would ignore each other."""
         try:
-            self._find_signer(address, [address.secret_file], signed_key, SIGNATURE_TIMEOUT_MS)
+            self._find_secret_file(address, [address.secret_file], sealed_key, _SECRET_TIMEOUT_MS)
         except StoreSecretMismatch as error:
             found = "missing; the other agents of this run have one"
             if address.secret_file is not None:
@@ -173,22 +175,22 @@ class StoreType(ABC):
         except StoreUnavailable:
             return  # The next request handles the outage.
 
-    def _find_signer(
-        self, address: StoreAddress, files: Sequence[str | None], signed_key: str, timeout_ms: int
+    def _find_secret_file(
+        self, address: StoreAddress, files: Sequence[str | None], sealed_key: str, timeout_ms: int
     ) -> str | None:
-        """Return the file whose secret has signed the run's records, or is the store's login.
+        """Return the file whose secret has sealed the run's records, or lets a client into the store.
 
         Args:
             address: The run's store.
             files: The secret files to try. None stands for no secret.
-            signed_key: The key of a record that every run has.
+            sealed_key: The key of a record that every run has.
             timeout_ms: The timeout of each request.
 
         Raises:
             StoreSecretMismatch: If none of the files fits.
             StoreError: If the store cannot be reached.
         """
-        read_record = Txn(success=(Get(key=signed_key),))
+        read_record = Txn(success=(Get(key=sealed_key),))
 
         def read(secret: Secret | None) -> TxnResult:
             store = self.open(address, StoreCaller(client_id=PROBE_CLIENT_ID, role="observer", secret=secret))
@@ -209,9 +211,9 @@ class StoreType(ABC):
 
         if not entries:  # the run has not begun
             return files[0]
-        if not is_signed(entries[0].value) and None in files:
+        if not is_sealed(entries[0].value) and None in files:
             return None
         for file, secret in secrets.items():
-            if Signer(secret).is_valid(entries[0]):
+            if RecordCipher(secret).value_of(entries[0]) is not None:
                 return file
         raise StoreSecretMismatch(describe_mismatch())

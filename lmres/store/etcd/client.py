@@ -5,34 +5,50 @@
    therefore costs one call.
 2. Connecting has no side effects, so a single call tries to connect to all members if time permits.
 3. All of a run's keys are attached to one etcd lease, which agents renew alongside their requests. If all agents are
-   killed, the lease expires and etcd deletes the keys.
+   killed, the lease expires and etcd deletes the keys. Only a client's first put of a key names the lease: for such a
+   put, etcd checks a user's permission for every key of the lease, which would make the heartbeats quadratic.
 4. A watch stays open between waits. After a wait without a change, the watch is reopened on the next member, because
    its member may have been silently partitioned.
 5. When a lost host comes back, another program or another run's etcd may be using its member's port. Once the client
-   knows the cluster's id, it treats such an endpoint as an unavailable member.
+   knows the cluster's id, it treats such an endpoint as an unavailable member. etcd derives that id from the members'
+   addresses and the run's id, so an embedded cluster also gets a random *mark*, which each new connection compares.
 6. Incremental reads use a separate watch for each area (see ``changes``).
 """
 
 from __future__ import annotations
 
 import contextlib
+import secrets
 import threading
 import time
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.store.address import StoreAddress
-from lmres.store.api import ROOT, Get, Range, StoreEntry, Txn, TxnRejected, TxnResult, check_txn, check_wait
+from lmres.store.api import (
+    ROOT,
+    Compare,
+    Get,
+    Op,
+    Put,
+    Range,
+    StoreEntry,
+    Txn,
+    TxnRejected,
+    TxnResult,
+    check_txn,
+    check_wait,
+)
 from lmres.store.etcd import messages
 from lmres.store.etcd.changes import ChangeReader
 from lmres.store.etcd.http import EtcdAuth, MemberConnection
 from lmres.store.etcd.members import ClusterMember, is_embedded_cluster
-from lmres.store.signed import Signer
+from lmres.store.sealed import RecordCipher
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline, probe_hosts
@@ -41,6 +57,9 @@ _RENEWALS_PER_TTL = 4
 """The number of times an agent renews the lease within its TTL."""
 _MEMBER_REFRESH_INTERVAL_S = 10.0
 """The interval at which clients other than agents refresh the member list."""
+_MAX_ATTACHED_KEYS = 4096
+_MARK_KEY = "/lmres-cluster"
+"""Outside the run's prefix and without its lease, so that it lasts as long as the cluster."""
 _T = TypeVar("_T")
 
 
@@ -51,7 +70,7 @@ class EtcdStore:
         address: The cluster's endpoints and credentials, and the run's id.
         client_id: The id of the agent or tool. Its hash selects the first member, which spreads agents across members.
         role: ``"agent"`` or ``"observer"``. Only agents renew the lease that keeps the run's keys alive.
-        secret: The run's secret, if any. It is used to sign records and to authenticate to an embedded cluster.
+        secret: The run's secret, if any. It is used to seal records and to authenticate to an embedded cluster.
     """
 
     def __init__(
@@ -61,17 +80,19 @@ class EtcdStore:
         self._client_id = client_id
         self._role = role
         self._secret = secret
-        self._signer = None if secret is None else Signer(secret)
+        self._cipher = None if secret is None else RecordCipher(secret)
         self._prefix = address.etcd.prefix.removesuffix(ROOT)
         self._endpoints = _Endpoints(address.endpoints, len(address.endpoints))
         self._endpoint_index = zlib.crc32(client_id.encode())  # modulo the number of endpoints
         self._name = "etcd at " + ";".join(f"{host}:{port}" for host, port in address.endpoints)
         self.cluster_id = ""
         """The id of the cluster, or an empty string before its first reply."""
-        self._auth = EtcdAuth(address.etcd, secret)
+        self._auth = EtcdAuth(address.etcd)
         self._wrong_cluster_endpoints: set[tuple[str, int]] = set()
         """The endpoints at which a different cluster has replied since the last reply from the run's cluster."""
         self._renew_at_s = 0.0
+        self._attached: set[str] = set()
+        """The keys that this client has attached to the lease. Some may have been deleted since."""
         self._connection: MemberConnection | None = None
         self._watch: _Watch | None = None
         self._newest_connection: MemberConnection | None = None  # lets ``close`` abort a connection attempt
@@ -92,9 +113,9 @@ class EtcdStore:
             StoreDenied: If etcd denies access.
             StoreLost: If all endpoints now belong to a different cluster.
         """
-        if self._signer is not None:
-            txn = self._signer.sign(txn)
         check_txn(txn)
+        if self._cipher is not None:
+            txn = self._cipher.seal(txn)
 
         deadline = Deadline(timeout_ms)
         with self._call_lock, self._fail_over_on_error():
@@ -102,9 +123,9 @@ class EtcdStore:
             result = self._change_reader.transact(txn, deadline)
             if self._role == "agent" and time.monotonic() >= self._renew_at_s:
                 self._renew_lease(deadline)
-            if self._signer is None:
+            if self._cipher is None:
                 return result
-            return self._signer.verify(result)
+            return self._cipher.unseal(result)
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
         check_wait(prefixes)
@@ -181,6 +202,22 @@ class EtcdStore:
             self._endpoints.current = endpoints
             self._endpoints.member_count = len(members)
 
+    def mark_cluster(self, *, timeout_ms: int) -> None:
+        """Give an embedded cluster a mark unless it has one. This client and its clones then accept no other."""
+        if self._endpoints.mark:
+            return
+        deadline = Deadline(timeout_ms)
+        put = Put(key=_MARK_KEY, value=secrets.token_hex(16))
+        txn = Txn(compares=(Compare(key=_MARK_KEY, mod_revision=0),), success=(put,))
+        with contextlib.closing(self.clone()) as client:  # this one may be in a call
+            client._request("kv/txn", messages.txn_request(txn, prefix="", lease=0), messages.TxnReply, deadline)
+            self._endpoints.mark = _read_mark(client._ensure_connected(deadline), deadline)
+
+    def lacks_mark(self, connection: MemberConnection, deadline: Deadline) -> bool:
+        """Return whether a member is known to belong to another cluster than the one that was marked."""
+        mark = self._endpoints.mark
+        return bool(mark) and _read_mark(connection, deadline) != mark
+
     def close(self) -> None:
         self._closed.set()
         newest_connection = self._newest_connection
@@ -221,14 +258,16 @@ class EtcdStore:
             raise
 
     def _transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
-        """Send a transaction unmodified. If the run's lease is missing, create it and send the transaction again."""
-        body = messages.txn_request(txn, prefix=self._prefix, lease=self.address.lease_id)
+        """Send a transaction unmodified."""
         try:
-            reply = self._request("kv/txn", body, messages.TxnReply, deadline)
-        except messages.LeaseMissing:  # nothing was written
-            self._grant_lease(deadline)
-            reply = self._request("kv/txn", body, messages.TxnReply, deadline)
+            reply = self._send_with_lease(txn, deadline)
+        except messages.KeyMissing:  # nothing was written
+            self._attached.difference_update(_put_keys(txn.success + txn.failure))
+            reply = self._send_with_lease(txn, deadline)
         self._check_cluster(reply.header)
+        if len(self._attached) > _MAX_ATTACHED_KEYS:
+            self._attached.clear()
+        self._attached.update(_put_keys(txn.success if reply.succeeded else txn.failure))
 
         reads = tuple(
             messages.decode_entries(response.response_range.kvs, self._prefix)
@@ -236,6 +275,15 @@ class EtcdStore:
             if response.response_range is not None
         )
         return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
+
+    def _send_with_lease(self, txn: Txn, deadline: Deadline) -> messages.TxnReply:
+        """Send a transaction. If the run's lease is missing, create it and send the transaction again."""
+        body = messages.txn_request(txn, prefix=self._prefix, lease=self.address.lease_id, attached=self._attached)
+        try:
+            return self._request("kv/txn", body, messages.TxnReply, deadline)
+        except messages.LeaseMissing:  # nothing was written
+            self._grant_lease(deadline)
+            return self._request("kv/txn", body, messages.TxnReply, deadline)
 
     def _read_at(self, op: Range, revision: int, deadline: Deadline) -> tuple[StoreEntry, ...]:
         """Read a range as of the given revision."""
@@ -270,11 +318,15 @@ class EtcdStore:
             host, port = self.endpoint
             remaining_s = deadline.remaining_s_or_raise(f"{self._name}: no connection")
             attempt_timeout_s = remaining_s / (len(endpoints) - attempt)
-            connection = MemberConnection(host, port, self.address.etcd)
+            connection = MemberConnection(host, port, self.address.etcd, self._secret)
             self._newest_connection = connection
             try:
                 self._check_open()
-                connection.open(Deadline(max(1, int(attempt_timeout_s * 1000))), self._closed)
+                attempt_deadline = Deadline(max(1, int(attempt_timeout_s * 1000)))
+                connection.open(attempt_deadline, self._closed)
+                if self.lacks_mark(connection, attempt_deadline):
+                    connection.close()
+                    self._reject_endpoint("now belongs to a second cluster with this run's id")
                 return connection
             except StoreUnavailable as error:
                 connection.close()
@@ -304,19 +356,15 @@ class EtcdStore:
         self._change_reader.close_watches()
 
     def _check_cluster(self, header: messages.Header) -> None:
-        """Check that a reply came from the same cluster as the first reply.
+        """Check that a reply came from the same cluster as the first reply."""
+        if self.cluster_id not in ("", header.cluster_id):
+            self._reject_endpoint(f"now belongs to another cluster (id {header.cluster_id}, was {self.cluster_id})")
+        self.cluster_id = header.cluster_id
+        self._wrong_cluster_endpoints.clear()
 
-        Raises:
-            StoreUnavailable: If the current endpoint belongs to a different cluster.
-            StoreLost: If all endpoints belong to different clusters.
-        """
-        if not self.cluster_id or header.cluster_id == self.cluster_id:
-            self.cluster_id = header.cluster_id
-            self._wrong_cluster_endpoints.clear()
-            return
-
+    def _reject_endpoint(self, mismatch: str) -> NoReturn:
+        """Raise StoreUnavailable for the current endpoint, or StoreLost if all belong to other clusters by now."""
         self._wrong_cluster_endpoints.add(self.endpoint)
-        mismatch = f"now belongs to another cluster (id {header.cluster_id}, was {self.cluster_id})"
         if self._wrong_cluster_endpoints.issuperset(self._endpoints.current):
             raise StoreLost(
                 f"{self._name}: every member {mismatch}, which does not have the run's records; check the rendezvous "
@@ -391,6 +439,15 @@ class EtcdStore:
         return messages.decode_entries([event.kv for event in response.events], self._prefix)
 
 
+def _put_keys(ops: Sequence[Op]) -> Iterator[str]:
+    return (op.key for op in ops if isinstance(op, Put))
+
+
+def _read_mark(connection: MemberConnection, deadline: Deadline) -> bytes:
+    reply = connection.post("/v3/kv/range", messages.member_read_request(_MARK_KEY), deadline)
+    return b"".join(entry.value for entry in messages.decode(reply, messages.RangeReply).kvs)
+
+
 @dataclass(slots=True)
 class _Endpoints:
     """The member list that an ``EtcdStore`` shares with its clones. It changes when a member is replaced.
@@ -399,11 +456,13 @@ class _Endpoints:
         current: The members' client endpoints.
         member_count: The cluster size, including members that have no endpoint yet.
         refresh_at_s: The monotonic time at which the next refresh is due.
+        mark: The mark of an embedded cluster, once it is known.
     """
 
     current: tuple[tuple[str, int], ...]
     member_count: int
     refresh_at_s: float = 0.0
+    mark: bytes = b""
 
 
 @dataclass(slots=True)

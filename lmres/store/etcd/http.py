@@ -34,33 +34,64 @@ _MAX_RESPONSE_BYTES = 256 << 20
 _MAX_LINE_BYTES = 64 << 20
 _CHUNK_BYTES = 1 << 16
 _TLS_PROBE_TIMEOUT_MS = 1_000
-_ROOT_NAME = "root"
-"""etcd requires a user and a role with this name before authentication can be enabled."""
+_NO_TLS_HANDSHAKE = "TLS handshake not completed"
 
 
 class MemberConnection(Connection):
-    """An HTTP connection to one etcd member, which carries either sequential requests or a single watch."""
+    """An HTTP connection to one etcd member, which carries either sequential requests or a single watch.
 
-    def __init__(self, host: str, port: int, access: EtcdAccess) -> None:
+    Args:
+        host: The member's host.
+        port: The member's client port.
+        access: The user's TLS settings.
+        secret: The run's secret, from which the certificates of an embedded cluster are derived.
+    """
+
+    def __init__(self, host: str, port: int, access: EtcdAccess, secret: Secret | None = None) -> None:
         super().__init__(f"etcd at {host} port {port}")
         self._host = host
         self._port = port
         self._access = access
+        self._secret = secret if access.may_be_embedded else None
         self._deadline = Deadline(0)
         self._receive_buffer = bytearray()
         self._has_responded = False
         """Whether the member has responded to a request on this connection."""
 
     def open(self, deadline: Deadline, closed: threading.Event) -> None:
-        """Connect to the member, with TLS if configured. Setting ``closed`` cancels the name lookup."""
+        """Connect to the member, with TLS if it or the settings ask for that. ``closed`` cancels the name lookup."""
         context = tls_context(self._access) if self._access.has_tls else None
-        sock = self._connect(lookup(self._host, self._port, deadline, closed), deadline)
+        targets = lookup(self._host, self._port, deadline, closed)
+        self._connect(targets, deadline)
+        self._deadline = deadline
         if context is not None:
-            self._deadline = deadline
-            with self._with_deadline(deadline, "TLS handshake not completed"):
-                tls_sock = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
-                self._register(tls_sock)
-                tls_sock.do_handshake()
+            with self._with_deadline(deadline, _NO_TLS_HANDSHAKE) as sock:
+                self._start_tls(sock, context)
+        elif self._secret is not None and not self._try_embedded_tls(self._secret, deadline):
+            self.close()  # a cluster that the user runs; the records are sealed in any case
+            self._connect(targets, deadline)
+
+    def _start_tls(self, sock: socket.socket, context: ssl.SSLContext) -> None:
+        tls_sock = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
+        self._register(tls_sock)
+        tls_sock.do_handshake()
+
+    def _try_embedded_tls(self, secret: Secret, deadline: Deadline) -> bool:
+        """Start TLS with the certificates of an embedded cluster. Return False if the peer does not speak TLS."""
+        from lmres.store.etcd.certificates import client_context  # slow to import, and only etcd needs it
+
+        context = client_context(secret)
+        with self._with_deadline(deadline, _NO_TLS_HANDSHAKE) as sock:
+            try:
+                self._start_tls(sock, context)
+            except ssl.SSLCertVerificationError as error:
+                raise StoreDenied(
+                    f"{self._name} belongs to a run with another secret, or needs etcd_ca_cert: give every agent and "
+                    "command the same secret_file"
+                ) from error
+            except (ssl.SSLError, ConnectionError):  # etcd without TLS closes the connection
+                return False
+        return True
 
     def ensure_open(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
         """Open or reopen the connection if it is not usable, and return it."""
@@ -229,14 +260,15 @@ class MemberConnection(Connection):
 
     def _connection_closed_error(self) -> StoreUnavailable:
         """Build the error for an unexpectedly closed connection, after checking for a TLS mismatch."""
-        if not self._has_responded and self._probe_tls_mismatch():
+        if not self._has_responded and self._secret is None and self._probe_tls_mismatch():
             if self._access.has_tls:
                 return StoreDenied(
                     f"{self._name} does not use TLS: remove etcd_ca_cert, etcd_cert and etcd_key from "
                     f"{option_names().conf}"
                 )
             return StoreDenied(
-                f"{self._name} needs TLS: set etcd_ca_cert, etcd_cert and etcd_key in {option_names().conf}"
+                f"{self._name} needs TLS: set etcd_ca_cert, etcd_cert and etcd_key in {option_names().conf}, or "
+                "secret_file if lmres has started this cluster"
             )
 
         return StoreUnavailable(
@@ -258,10 +290,13 @@ class MemberConnection(Connection):
                     sock.sendall(b"GET /version HTTP/1.0\r\n\r\n")
                     return sock.recv(5) == b"HTTP/"
 
-                context = ssl.create_default_context()
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_NONE
-                context.wrap_socket(sock).close()
+                try:
+                    context.wrap_socket(sock).close()
+                except ssl.SSLError as error:  # with TLS 1.2, a member demands the certificate during the handshake
+                    return "ALERT" in (error.reason or "")
                 return True
         return False
 
@@ -293,12 +328,10 @@ class EtcdAuth:
 
     Args:
         access: The configured user and password file.
-        secret: The run's secret. The root password of a cluster that the agents have started is derived from it.
     """
 
-    def __init__(self, access: EtcdAccess, secret: Secret | None) -> None:
+    def __init__(self, access: EtcdAccess) -> None:
         self._access = access
-        self._secret = secret if access.may_be_embedded else None
         self._token: str | None = None  # "" if the cluster has authentication disabled
 
     def post(self, get_connection: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
@@ -323,10 +356,7 @@ class EtcdAuth:
     def get_token(self, get_connection: Callable[[], MemberConnection], deadline: Deadline) -> str | None:
         """Return the auth token, logging in if necessary. Return None without credentials or if auth is disabled."""
         user = self._access.user
-        has_credentials = user is not None or self._secret is not None
-        if self._token is None and has_credentials:
-            if user is None:
-                user = _ROOT_NAME
+        if self._token is None and user is not None:
             body = msgspec.json.encode({"name": user, "password": self._password()})
             try:
                 reply = get_connection().post("/v3/auth/authenticate", body, deadline)
@@ -340,30 +370,10 @@ class EtcdAuth:
         self._token = None
 
     def _password(self) -> str:
-        if self._secret is not None:
-            return derive_password(self._secret)
         try:
             return Path(self._access.password_file or "").read_text().rstrip("\r\n")
         except (OSError, UnicodeDecodeError) as error:
             raise StoreDenied(f"cannot read etcd_password_file={self._access.password_file}: {error}") from error
-
-
-def derive_password(secret: Secret) -> str:
-    """Derive an embedded cluster's root password from the run's secret."""
-    return secret.digest(b"etcd").hex()
-
-
-def enable_auth(post: Callable[[str, bytes], object], secret: Secret) -> None:
-    """Enable authentication in a cluster, so that it only serves clients that know the secret. Idempotent."""
-    requests: tuple[tuple[str, dict[str, str]], ...] = (
-        ("auth/user/add", {"name": _ROOT_NAME, "password": derive_password(secret)}),
-        ("auth/role/add", {"name": _ROOT_NAME}),
-        ("auth/user/grant", {"user": _ROOT_NAME, "role": _ROOT_NAME}),
-        ("auth/enable", {}),
-    )
-    for path, message in requests:
-        with contextlib.suppress(messages.AlreadyExists):  # another agent created the user or role first
-            post(path, msgspec.json.encode(message))
 
 
 def tls_context(access: EtcdAccess) -> ssl.SSLContext:

@@ -18,15 +18,27 @@ from lmres.store.address import join_host_port
 
 MEMBER_NAME_PREFIX = "lmres-"
 """The name prefix of embedded members. Agents never change the membership of a cluster without such a member."""
+GATE_PORT_OFFSET = 101
+"""The distance from a member's port to its gate's. Consecutive Slurm jobs use consecutive even ports."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberAddress:
-    """The address of an embedded member, which serves clients on ``port`` and other members on ``peer_port``."""
+    """The address of an embedded member.
+
+    Attributes:
+        host: The member's host.
+        port: The port for clients.
+        peer_port: The port for other members.
+        gate_port: The port that hands out the run's secret, if the member is at an endpoint (see ``embedded.gates``).
+        scheme: ``https`` if the run has a secret.
+    """
 
     host: str
     port: int
     peer_port: int
+    gate_port: int | None = None
+    scheme: str = "http"
 
     @property
     def name(self) -> str:
@@ -34,11 +46,11 @@ class MemberAddress:
 
     @property
     def client_url(self) -> str:
-        return f"http://{join_host_port(self.host, self.port)}"
+        return f"{self.scheme}://{join_host_port(self.host, self.port)}"
 
     @property
     def peer_url(self) -> str:
-        return f"http://{join_host_port(self.host, self.peer_port)}"
+        return f"{self.scheme}://{join_host_port(self.host, self.peer_port)}"
 
 
 class ClusterMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,21 +93,27 @@ class MemberStart:
     replaces: ClusterMember | None = None
 
 
-def member_addresses(endpoints: Sequence[tuple[str, int]]) -> tuple[MemberAddress, ...]:
-    """Return a member address for each endpoint. The peer port is the next higher port that no other member uses."""
+def member_addresses(endpoints: Sequence[tuple[str, int]], scheme: str = "http") -> tuple[MemberAddress, ...]:
+    """Return a member address for each endpoint. If another member uses one of its ports, it takes a higher one."""
     used_endpoints = set(endpoints)
-    addresses = []
-    for host, port in endpoints:
-        peer_port = port + 1
-        while (host, peer_port) in used_endpoints:
-            peer_port += 1
-        if peer_port >= 1 << 16:
-            raise ConfigError(
-                f"no port above {port} is left on {host} for etcd peer traffic; choose a lower one for the endpoint"
-            )
-        used_endpoints.add((host, peer_port))
-        addresses.append(MemberAddress(host=host, port=port, peer_port=peer_port))
-    return tuple(addresses)
+
+    def take_port(host: str, port: int, offset: int) -> int:
+        free_port = next((each for each in range(port + offset, 1 << 16) if (host, each) not in used_endpoints), None)
+        if free_port is None:
+            raise ConfigError(f"etcd needs further ports above {port} on {host}; choose a lower one for the endpoint")
+        used_endpoints.add((host, free_port))
+        return free_port
+
+    return tuple(
+        MemberAddress(
+            host=host,
+            port=port,
+            peer_port=take_port(host, port, 1),
+            gate_port=take_port(host, port, GATE_PORT_OFFSET),
+            scheme=scheme,
+        )
+        for host, port in endpoints
+    )
 
 
 def plan_member_start(

@@ -6,6 +6,7 @@ omitted. Replies are not trusted, so msgspec validates each field.
 Source: etcd documentation, "Why gRPC gateway"; ``rpc.proto`` and ``rpctypes/error.go`` of etcd 3.4 to 3.6.
 """
 
+from collections.abc import Container
 from typing import TypeVar
 
 import msgspec
@@ -23,12 +24,16 @@ _GRPC_PERMISSION_DENIED = 7
 # The client handles these errors itself. If one recurs immediately, callers see it as an ordinary outage.
 
 
+class KeyMissing(StoreUnavailable):
+    """A put was to keep the lease of a key that does not exist. The request had no effect."""
+
+
 class LeaseMissing(StoreUnavailable):
     """The lease of the run has expired or was never granted. The request had no effect."""
 
 
 class AlreadyExists(StoreUnavailable):
-    """Another agent has already created the lease, user or role."""
+    """Another agent has already created the lease or the member."""
 
 
 class TokenExpired(StoreUnavailable):
@@ -129,8 +134,15 @@ class _ErrorReply(msgspec.Struct):
 # -- requests ---------------------------------------------------------------------------------------------------------
 
 
-def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
-    """Encode a transaction, prepending ``prefix`` to each key and attaching the written keys to ``lease``."""
+def txn_request(txn: Txn, *, prefix: str, lease: int, attached: Container[str] = ()) -> bytes:
+    """Encode a transaction.
+
+    Args:
+        txn: The transaction.
+        prefix: Prepended to each key.
+        lease: The lease to which the written keys are attached.
+        attached: The keys that keep their lease instead. A put of one that does not exist fails with KeyMissing.
+    """
     compares = [
         {
             "key": (prefix + compare.key).encode(),
@@ -140,8 +152,8 @@ def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
         }
         for compare in txn.compares
     ]
-    success = [_encode_op(op, prefix, lease) for op in txn.success]
-    failure = [_encode_op(op, prefix, lease) for op in txn.failure]
+    success = [_encode_op(op, prefix, lease, attached) for op in txn.success]
+    failure = [_encode_op(op, prefix, lease, attached) for op in txn.failure]
     return msgspec.json.encode({"compare": compares, "success": success, "failure": failure})
 
 
@@ -157,16 +169,22 @@ def range_request(op: Range, *, prefix: str, revision: int) -> bytes:
     return msgspec.json.encode({**request, "revision": revision})
 
 
+def member_read_request(key: str) -> bytes:
+    """Encode a read that one member answers by itself, even if it has no majority."""
+    return msgspec.json.encode({"key": key.encode(), "serializable": True})
+
+
 def newest_key_request(prefix: str) -> bytes:
     """Encode a range request for the most recently modified key with the prefix."""
     options = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
     return msgspec.json.encode({**_prefix_range(prefix), **options})
 
 
-def _encode_op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
+def _encode_op(op: Op, prefix: str, lease: int, attached: Container[str] = ()) -> dict[str, dict[str, object]]:
     match op:
         case Put():
-            return {"request_put": {"key": (prefix + op.key).encode(), "value": op.value.encode(), "lease": lease}}
+            attachment = {"ignore_lease": True} if op.key in attached else {"lease": lease}
+            return {"request_put": {"key": (prefix + op.key).encode(), "value": op.value.encode(), **attachment}}
         case Delete():
             return {"request_delete_range": {"key": (prefix + op.key).encode()}}
         case DeletePrefix():
@@ -248,15 +266,14 @@ def check_status(status: int, body: bytes) -> None:
         raise TokenExpired(message)
     if "authentication is not enabled" in message:
         raise AuthDisabled(message)
+    if "key not found" in message:
+        raise KeyMissing(message)
     if "lease not found" in message:
         raise LeaseMissing(message)
     if "already exists" in message:
         raise AlreadyExists(message)
     if "user name is empty" in message:
-        raise LoginNeeded(
-            "authentication is required: set etcd_user and etcd_password_file, or secret_file if lmres started this "
-            "etcd cluster"
-        )
+        raise LoginNeeded("authentication is required: set etcd_user and etcd_password_file")
     if "authentication failed" in message:
         raise StoreDenied("authentication failed: check etcd_user and etcd_password_file")
     if failure.code == _GRPC_PERMISSION_DENIED:

@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
 from lmres.errors import (
     NotTrusted,
     RecordError,
-    StoreClosed,
     StoreError,
     StoreLost,
     StoreProtocolError,
@@ -34,6 +33,7 @@ from lmres.store.api import Txn, TxnRejected, TxnResult, check_txn, check_wait
 from lmres.store.tcp import wire
 from lmres.store.tcp.admission import Demand, Refusal
 from lmres.system.auth import Secret
+from lmres.system.encryption import KeyExchange, SessionCipher
 from lmres.system.framing import FrameReader
 from lmres.system.handshake import STORE, ForeignService, SecretMismatch, perform_handshake
 from lmres.system.sockets import Connection, Deadline, SocketAddress, lookup, probe_hosts
@@ -50,14 +50,23 @@ class StoreAccess:
     Attributes:
         host_addresses: This host's addresses. The store gives the run's secret to no other client there.
         demand: What to report to the store, if this agent is the first decider.
-        run_secret: The secret that the store has created for its run, if any.
-        opened_for: The address of the host that has opened the run, or None while the run is private.
+        run_secret: The secret that the store hands out for its run, if any.
+        first_guest: The address of the first host that the store has admitted without a proof, if any.
+        is_store_proven: False if the store has not proven that it is the user's, so that its word counts for nothing.
+        is_store_host_alive: Returns whether an agent of the run still answers on the store's host, at this address.
     """
 
     host_addresses: tuple[str, ...] = ()
     demand: Demand | None = None
     run_secret: Secret | None = None
-    opened_for: str | None = None
+    first_guest: str | None = None
+    is_store_proven: bool = True
+    is_store_host_alive: Callable[[str], bool] = lambda _: False
+
+    @property
+    def is_private(self) -> bool:
+        """Whether only processes that have proven one of the user's secrets can have got the run's secret."""
+        return self.is_store_proven and self.first_guest is None
 
 
 class TcpStore:
@@ -119,7 +128,11 @@ class TcpStore:
         """Ask for the run's secret without proving any. Raises StoreUnavailable if the store does not answer."""
         deadline = Deadline(timeout_ms)
         with contextlib.closing(StoreChannel(self._name, None, self.access)) as channel:
-            return channel.ask_for_secret(self._targets(deadline), self._role, deadline)
+            return channel.ask_for_secret(self._targets(deadline), deadline)
+
+    def hand_over(self, secret: Secret, first_guest: str | None, *, timeout_ms: int) -> None:
+        """Make the store use the secret of a run that has outlived its own store (see ``following``)."""
+        self._call(wire.HandOverRequest(secret=secret.key, first_guest=first_guest), bool, timeout_ms)
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
         hosts = self.addresses or (self._host,)
@@ -139,7 +152,7 @@ class TcpStore:
 
     def clone(self) -> TcpStore:
         endpoint = (self._host, self._port)
-        clone = TcpStore(endpoint, client_id=self._client_id, role=self._role, secret=self.secret)
+        clone = type(self)(endpoint, client_id=self._client_id, role=self._role, secret=self.secret)
         clone.access = self.access
         clone.addresses = self.addresses
         clone.store_id = self.store_id
@@ -189,9 +202,7 @@ class TcpStore:
         if not is_new:
             return channel
 
-        addresses = self.access.host_addresses[: wire.MAX_HELLO_ADDRESSES]
-        hello = wire.StoreHello(client_id=self._client_id, role=self._role, addresses=addresses)
-        store_id = channel.open(self._targets(deadline), hello, deadline)
+        store_id = self._open(channel, deadline)
         if self.store_id is not None and self.store_id != store_id:
             raise StoreLost(
                 f"{self._name} was replaced by another process (id {store_id}, was {self.store_id}), so the run's "
@@ -199,6 +210,13 @@ class TcpStore:
             )
         self.store_id = store_id
         return channel
+
+    def _open(self, channel: StoreChannel, deadline: Deadline) -> str:
+        """Open a channel, and return the id of the store process."""
+        ipv4_first = sorted(self.access.host_addresses, key=lambda address: (":" in address, address))
+        addresses = tuple(ipv4_first[: wire.MAX_HELLO_ADDRESSES])
+        hello = wire.StoreHello(client_id=self._client_id, role=self._role, addresses=addresses)
+        return channel.open(self._targets(deadline), hello, deadline)
 
     def _targets(self, deadline: Deadline) -> list[SocketAddress]:
         hosts = self.addresses or (self._host,)
@@ -217,20 +235,26 @@ class StoreChannel(Connection):
         name: A description of the store for error messages.
         secret: The run's secret, if it has one.
         access: Receives what the store says about who can join the run.
+
+    Attributes:
+        peer_address: The address that has accepted the connection.
     """
 
     def __init__(self, name: str, secret: Secret | None, access: StoreAccess) -> None:
         super().__init__(name)
+        self.peer_address = ""
         self._access = access
         self._secret = secret
+        self._cipher = SessionCipher()
         self._frames = FrameReader(wire.MAX_FRAME_BYTES)
 
     def open(self, targets: Sequence[SocketAddress], hello: wire.StoreHello, deadline: Deadline) -> str:
         """Connect, perform the handshake and send the hello. Return the id of the store process."""
         self._connect(targets, deadline)
         with self._with_deadline(deadline, "no answer") as sock:
+            self.peer_address, *_ = sock.getpeername()
             try:
-                perform_handshake(sock, STORE, self._secret, timeout_s=deadline.remaining_s())
+                session_key = perform_handshake(sock, STORE, self._secret, timeout_s=deadline.remaining_s())
             except ForeignService as error:
                 raise self._protocol_error(str(error)) from error
             except SecretMismatch as error:
@@ -238,45 +262,45 @@ class StoreChannel(Connection):
             except NotTrusted as error:
                 raise StoreProtocolError(f"{self._name}: {error}") from error
 
-        welcome = self._exchange(wire.encode_frame(hello), wire.StoreWelcome, deadline)
+        self._cipher = SessionCipher(session_key)
+        welcome = self._exchange(wire.encode_body(hello), wire.StoreWelcome, deadline)
         if welcome.run_secret is not None and self._secret is not None:
-            self._access.run_secret = Secret(self._secret.mask(welcome.run_secret, welcome.store_id.encode()))
+            self._access.run_secret = Secret(welcome.run_secret)
         return welcome.store_id
 
-    def ask_for_secret(self, targets: Sequence[SocketAddress], role: wire.Role, deadline: Deadline) -> Secret | Refusal:
+    def ask_for_secret(self, targets: Sequence[SocketAddress], deadline: Deadline) -> Secret | Refusal:
         """Connect, and ask for the run's secret instead of performing the handshake."""
+        exchange = KeyExchange()
         self._connect(targets, deadline)
         with self._with_deadline(deadline, "no answer") as sock:
-            sock.sendall(wire.ASK + role.encode())
+            sock.sendall(wire.ASK + exchange.public_key)
             with sock.makefile("rb") as stream:
                 answer = stream.read(wire.MAX_HELLO_BYTES)
             if not answer:
                 raise ConnectionError
-        if answer.startswith(wire.GRANTED):
-            return Secret(answer.removeprefix(wire.GRANTED))
         try:
+            if answer.startswith(wire.GRANTED):
+                return wire.decode_grant(answer, exchange)
             return Refusal(answer.removeprefix(wire.REFUSED).decode())
-        except ValueError as error:
+        except (RecordError, ValueError) as error:
             raise self._protocol_error(f"it replied {answer[:40]!r}") from error
 
     def request(self, request: wire.Request, deadline: Deadline) -> TxnResult | bool | None:
         """Send a request and return its result. The channel remains usable after TxnRejected."""
-        frame = wire.encode_frame(request)
-        if len(frame) > wire.MAX_FRAME_BYTES:
-            raise TxnRejected(
-                f"the request has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: split it"
-            )
+        body = wire.encode_body(request)
+        if len(body) > wire.MAX_BODY_BYTES:
+            raise TxnRejected(f"the request has {len(body)} bytes, at most {wire.MAX_BODY_BYTES} are allowed: split it")
 
-        reply = self._exchange(frame, wire.Reply, deadline)
+        reply = self._exchange(body, wire.Reply, deadline)
         if reply.id != request.id or not self._frames.is_empty:
             raise self._protocol_error(f"its reply does not match request {request.id}")
-        if reply.opened_for is not None:
-            self._access.opened_for = reply.opened_for
+        if reply.first_guest is not None:
+            self._access.first_guest = reply.first_guest
         if reply.rejected is not None:
             raise TxnRejected(f"{self._name}: {reply.rejected}")
         return reply.ok
 
-    def _exchange(self, frame: bytes, reply_type: type[_T], deadline: Deadline) -> _T:
+    def _exchange(self, body: bytes, reply_type: type[_T], deadline: Deadline) -> _T:
         """Send one frame, then receive one frame and decode it as ``reply_type``."""
 
         def receive(_: int) -> bytes:
@@ -287,16 +311,16 @@ class StoreChannel(Connection):
                 return data
 
         with self._with_deadline(deadline, "request not sent") as sock:
-            sock.sendall(frame)
+            sock.sendall(wire.encode_frame(body, self._cipher))
         try:
-            return wire.decode_body(self._frames.read(receive), reply_type)
+            return wire.decode_body(self._cipher.decrypt(self._frames.read(receive)), reply_type)
         except RecordError as error:
             raise self._protocol_error(str(error)) from error
 
     def _wrap_error(self, error: OSError, failure: str) -> StoreUnavailable:
         if not isinstance(error, ConnectionError):
             return super()._wrap_error(error, failure)
-        return StoreClosed(
+        return StoreUnavailable(
             f"{self._name}: the connection was closed before an answer arrived; the store process exited, or another "
             "service uses this port"
         )

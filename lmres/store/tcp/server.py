@@ -13,8 +13,8 @@ Rules:
    invalid data is disconnected with one log line, and a client that stops reading is disconnected after a timeout.
 4. Timeouts only count ticks during which the process was running. After the process was suspended (by SIGSTOP, or with
    the machine), it reads all pending data before it checks for client timeouts.
-5. If the run has a secret, the server only accepts clients that know it. Without a ``secret_file`` from the user,
-   it creates that secret, and ``admission`` decides who gets it.
+5. If the run has a secret, the server only accepts clients that know it, and encrypts their traffic. Without a
+   ``secret_file`` from the user, it creates that secret, and ``admission`` decides who gets it.
 """
 
 import asyncio
@@ -37,12 +37,14 @@ import msgspec
 from lmres.errors import ConfigError, NotTrusted, RecordError
 from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnRejected, TxnResult, area_of, check_wait
 from lmres.store.tcp import wire
-from lmres.store.tcp.admission import Admission, Refusal
+from lmres.store.tcp.admission import Admission, Demand, Refusal
 from lmres.store.tcp.engine import StoreEngine
+from lmres.store.tcp.host_list import HostList
 from lmres.system import oom_score
 from lmres.system.addresses import local_addresses, parse_address
 from lmres.system.auth import Secret, random_secret, read_secret
 from lmres.system.daemon import init_daemon, log, start_detached
+from lmres.system.encryption import SessionCipher
 from lmres.system.framing import FrameReader
 from lmres.system.handshake import STORE, Handshake
 from lmres.system.sockets import LISTEN_BACKLOG, enable_keepalive
@@ -73,8 +75,10 @@ class ServerOptions:
         first_agent_ms: How long to wait for the first agent to connect.
         stall_ms: How long a client may leave a reply unread before it is disconnected.
         secret_file: The path of the secret that clients must know. If None, any process may connect.
-        user_secret_files: If there are any, the server creates the run's secret instead of reading ``secret_file``, and
-            gives it to the clients that know one of these.
+        user_secret_files: If there are any, the server gives the run's secret to the clients that know one of these,
+            and to the hosts that it admits. Without ``secret_file``, it creates that secret.
+        hosts_file: A file from ``write_host_list``, if only the hosts of the scheduler's job may be admitted.
+        is_full: Whether to admit no host until an agent has reported a vacancy.
     """
 
     linger_ms: int = 5_000
@@ -83,6 +87,8 @@ class ServerOptions:
     stall_ms: int = 10_000
     secret_file: str | None = None
     user_secret_files: Sequence[str] = ()
+    hosts_file: str | None = None
+    is_full: bool = False
 
 
 class ServerLifetime:
@@ -173,10 +179,11 @@ class StoreServer:
         self.user_secrets: list[Secret] = []
         self.admission: Admission | None = None
         if options.user_secret_files:
-            self.secret = random_secret()
+            self.secret = self.secret or random_secret()
             found = (try_read_secret(file, may_be_exposed=True) for file in options.user_secret_files)
             self.user_secrets = [secret for secret in found if secret is not None]
-            self.admission = Admission(local_addresses())
+            self.admission = Admission(local_addresses(), Demand.FULL if options.is_full else Demand.NEEDED)
+        self.host_list = HostList(options.hosts_file)
         self.engine = StoreEngine()
         self.lifetime = ServerLifetime(
             linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms, cut_off_ms=options.cut_off_ms
@@ -231,6 +238,8 @@ class StoreServer:
             elapsed_ms = 0
 
         self.lifetime.advance_time(elapsed_ms)
+        if self.admission is not None:
+            self.admission.advance_time(elapsed_ms)
         for connection in list(self.connections):
             connection.advance_time(elapsed_ms)
 
@@ -264,6 +273,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._peer = "?"
         self._handshake = Handshake(STORE, server.secret, is_server=True, other_secrets=server.user_secrets)
         self._frames = FrameReader(wire.MAX_HELLO_BYTES)
+        self._cipher = SessionCipher()
+        self._admission_task: asyncio.Task[None] | None = None
         self._received_hello = False
         self._agent_id = ""  # the client id of an agent; empty for an observer
         self._is_dismissed = False
@@ -312,7 +323,8 @@ class ClientConnection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         data = bytes(self._server.receive_buffer[:nbytes])
         if not self._handshake.is_done and data.startswith(wire.ASK):
-            self._answer_request_for_secret(is_agent=data.startswith(wire.ASK + b"agent"))
+            self.transport.pause_reading()
+            self._admission_task = asyncio.create_task(self._answer_request_for_secret(data))
             return
         if not self._handshake.is_done:
             try:
@@ -321,6 +333,8 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._disconnect(str(error), final_message=self._handshake.take_output())
                 return
             self.transport.write(self._handshake.take_output())
+            if not self._handshake.missing_bytes:
+                self._cipher = SessionCipher(self._handshake.session_key(), is_server=True)
         self._frames.feed(data)
         self._read_frames()
 
@@ -366,9 +380,10 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _read_frames(self) -> None:
         try:
             while not self._is_write_paused:
-                body = self._frames.next()
-                if body is None:
+                data = self._frames.next()
+                if data is None:
                     break
+                body = self._cipher.decrypt(data)
                 if self._received_hello:
                     self._handle_request(wire.decode_body(body, wire.Request))
                 else:
@@ -376,7 +391,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         except RecordError as error:
             self._disconnect(str(error))
 
-    def _answer_request_for_secret(self, *, is_agent: bool) -> None:
+    async def _answer_request_for_secret(self, request: bytes) -> None:
         admission = self._server.admission
         secret = self._server.secret
         own_host, *_ = self.transport.get_extra_info("sockname")
@@ -387,13 +402,19 @@ class ClientConnection(asyncio.BufferedProtocol):
         elif peer is None or peer.is_loopback or peer_host == own_host:
             refusal = Refusal.STORE_HOST
         else:
-            refusal = admission.decide(str(peer), is_agent=is_agent)
+            is_listed = await self._server.host_list.has_address(str(peer))
+            refusal = admission.decide(str(peer), is_listed=is_listed)
 
         if refusal is not None:
             answer = wire.REFUSED + refusal.value.encode()
             self._disconnect(f"its request for the secret was refused ({refusal.value})", final_message=answer)
         elif secret is not None:
-            self._disconnect("it has asked for the secret, and got it", final_message=wire.GRANTED + secret.key)
+            try:
+                answer = wire.encode_grant(secret, request)
+            except RecordError as error:
+                self._disconnect(str(error))
+                return
+            self._disconnect("it has asked for the secret, and got it", final_message=answer)
 
     def _handle_hello(self, hello: wire.StoreHello) -> None:
         server = self._server
@@ -405,12 +426,12 @@ class ClientConnection(asyncio.BufferedProtocol):
 
         welcome = wire.StoreWelcome(store_id=server.store_id)
         if server.admission is not None:
-            assert server.secret is not None and self._handshake.secret is not None
-            welcome.run_secret = self._handshake.secret.mask(server.secret.key, server.store_id.encode())
+            assert server.secret is not None
+            welcome.run_secret = server.secret.key
             if self._agent_id:
                 self._agent_addresses = hello.addresses
                 server.admission.on_agent_connect(hello.addresses)
-        self.transport.write(wire.encode_frame(welcome))
+        self._send(wire.encode_body(welcome))
 
     def _handle_request(self, request: wire.Request) -> None:
         if self._pending_wait is not None:
@@ -433,8 +454,22 @@ class ClientConnection(asyncio.BufferedProtocol):
                     self._reply(request.id, True)
                 case wire.PingRequest():
                     self._reply(request.id, True)
+                case wire.HandOverRequest():
+                    self._take_over_secret(request)
         except TxnRejected as error:
-            self.transport.write(self._encode_reply(request.id, rejected=str(error)))
+            self._send(self._encode_reply(request.id, rejected=str(error)))
+
+    def _take_over_secret(self, request: wire.HandOverRequest) -> None:
+        """Replace the secret that this server has created, and close the connections that were opened with it."""
+        server = self._server
+        if server.admission is None or server.options.secret_file is not None or not self._agent_id:
+            raise TxnRejected("only an agent can replace the secret, and only one that the store has created")
+        server.secret = Secret(request.secret)
+        server.admission.first_guest = server.admission.first_guest or request.first_guest
+        for connection in server.connections - {self}:
+            connection.transport.abort()
+        server.log(f"took over the secret of the run that {self._peer} has brought from an earlier store")
+        self._reply(request.id, True)
 
     def _run_transaction(self, request: wire.TxnRequest) -> None:
         """Apply a transaction, reply, and wake the waiting clients. After TxnRejected, the store is unchanged."""
@@ -443,14 +478,14 @@ class ClientConnection(asyncio.BufferedProtocol):
         engine = self._server.engine
         previous_revision = engine.revision
         result = engine.apply(request.txn)
-        frame = self._encode_reply(request.id, result)
-        if len(frame) > wire.MAX_FRAME_BYTES:
+        body = self._encode_reply(request.id, result)
+        if len(body) > wire.MAX_BODY_BYTES:
             engine.roll_back()
             raise TxnRejected(
-                f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
+                f"the reply has {len(body)} bytes, at most {wire.MAX_BODY_BYTES} are allowed: read less at once"
             )
 
-        self.transport.write(frame)
+        self._send(body)
         if result.revision != previous_revision:
             executed_ops = request.txn.success if result.succeeded else request.txn.failure
             self._server.wake_waiters(previous_revision, executed_ops)
@@ -498,12 +533,15 @@ class ClientConnection(asyncio.BufferedProtocol):
     # -- writing
 
     def _reply(self, request_id: int, result: bool) -> None:
-        self.transport.write(self._encode_reply(request_id, result))
+        self._send(self._encode_reply(request_id, result))
+
+    def _send(self, body: bytes) -> None:
+        self.transport.write(wire.encode_frame(body, self._cipher))
 
     def _encode_reply(self, request_id: int, ok: TxnResult | bool | None = None, rejected: str | None = None) -> bytes:
         admission = self._server.admission
-        opened_for = admission.opened_for if admission is not None else None
-        return wire.encode_frame(wire.Reply(id=request_id, ok=ok, rejected=rejected, opened_for=opened_for))
+        first_guest = admission.first_guest if admission is not None else None
+        return wire.encode_body(wire.Reply(id=request_id, ok=ok, rejected=rejected, first_guest=first_guest))
 
     def _disconnect(self, reason: str, *, final_message: bytes = b"") -> None:
         self._server.log(f"dropped the connection from {self._peer}: {reason}")
@@ -572,6 +610,7 @@ def start_server(listener: socket.socket, *, log_path: Path, **options: object) 
             listener=listener,
             log_path=log_path,
             oom_score=oom_score.CRITICAL_SCORE,
+            inherit_sys_path=True,  # for cryptography and its dependencies
         )
     except OSError as error:
         raise ConfigError(f"cannot start the store process ({error}); its log is {log_path}") from error

@@ -1,6 +1,7 @@
 """The wire protocol of the TCP store.
 
-After the handshake (``lmres.system.handshake``), each frame holds one JSON object::
+After the handshake (``lmres.system.handshake``), each frame holds one JSON object. If the run has a secret, the
+object is encrypted (``lmres.system.encryption``)::
 
     client                                server
     hello {client_id, role, …}        ──▶
@@ -8,10 +9,10 @@ After the handshake (``lmres.system.handshake``), each frame holds one JSON obje
     {id, op, …}                       ──▶
                                       ◀── {id, ok} or {id, rejected}
 
-Instead of the handshake, a client may ask for the run's secret (see ``admission``)::
+Instead of the handshake, an agent may ask for the run's secret (see ``admission``), which a key exchange hides::
 
-    LMRES-ASK ROLE                    ──▶
-                                      ◀── +SECRET or -REFUSAL
+    LMRES-ASK PUBLIC_KEY              ──▶
+                                      ◀── +PUBLIC_KEY SEALED_SECRET or -REFUSAL
 
 Rules:
 
@@ -28,9 +29,12 @@ import msgspec
 from lmres.errors import RecordError
 from lmres.store.api import Txn, TxnResult
 from lmres.store.tcp.admission import Demand
+from lmres.system.auth import MAX_SECRET_BYTES, MIN_SECRET_BYTES, Secret
+from lmres.system.encryption import PUBLIC_KEY_BYTES, TAG_BYTES, KeyExchange, SessionCipher, seal, unseal
 from lmres.system.framing import frame
 
 MAX_FRAME_BYTES = 32 << 20
+MAX_BODY_BYTES = MAX_FRAME_BYTES - TAG_BYTES
 MAX_HELLO_BYTES = 4096
 MAX_HELLO_ADDRESSES = 64
 ASK = b"LMRES-ASK "
@@ -59,8 +63,7 @@ class StoreWelcome(_StoreMessage, kw_only=True, tag="welcome"):
 
     Attributes:
         store_id: A random value, by which clients detect that the server was replaced.
-        run_secret: The secret that the store has created for its run, if any. It is masked with the secret of the
-            handshake, and ``store_id`` is the nonce.
+        run_secret: The secret that the store hands out for its run, if any.
     """
 
     store_id: str
@@ -100,7 +103,14 @@ class PingRequest(_StoreRequest, tag="ping"):
     pass
 
 
-Request: TypeAlias = TxnRequest | WaitRequest | ByeRequest | PingRequest
+class HandOverRequest(_StoreRequest, kw_only=True, tag="hand_over"):
+    """A request to replace the run's secret by that of a run which has outlived its store (see ``following``)."""
+
+    secret: Annotated[bytes, msgspec.Meta(min_length=MIN_SECRET_BYTES, max_length=MAX_SECRET_BYTES)]
+    first_guest: Annotated[str, msgspec.Meta(max_length=64)] | None
+
+
+Request: TypeAlias = TxnRequest | WaitRequest | ByeRequest | PingRequest | HandOverRequest
 
 
 class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -110,18 +120,37 @@ class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
         id: The id of the request.
         ok: The result, unless the request was rejected.
         rejected: A description of the limit that the request exceeded, if any.
-        opened_for: ``Admission.opened_for``. So no client reads a stranger's record before it knows of the stranger.
+        first_guest: ``Admission.first_guest``. So no client reads a stranger's record before it knows of the stranger.
     """
 
     id: NonNegativeInt
     ok: TxnResult | bool | None = None
     rejected: str | None = None
-    opened_for: str | None = None
+    first_guest: str | None = None
 
 
-def encode_frame(message: object) -> bytes:
-    """Encode a message as a frame. If it may be large, the caller must check its size against ``MAX_FRAME_BYTES``."""
-    return frame(msgspec.json.encode(message))
+def encode_body(message: object) -> bytes:
+    """Encode a message. If it may be large, the caller must check its size against ``MAX_BODY_BYTES``."""
+    return msgspec.json.encode(message)
+
+
+def encode_frame(body: bytes, cipher: SessionCipher) -> bytes:
+    """Return the frame for the next message of a connection. The caller must send it."""
+    return frame(cipher.encrypt(body))
+
+
+def encode_grant(secret: Secret, request: bytes) -> bytes:
+    """Return the reply that gives the secret to the sender of a request. Raises RecordError if that is invalid."""
+    exchange = KeyExchange()
+    common_secret = exchange.common_secret(request.removeprefix(ASK))
+    return GRANTED + exchange.public_key + seal(common_secret, secret.key, context=GRANTED)
+
+
+def decode_grant(reply: bytes, exchange: KeyExchange) -> Secret:
+    """Return the secret in a reply of ``encode_grant``. Raises RecordError if the reply is invalid."""
+    data = reply.removeprefix(GRANTED)
+    common_secret = exchange.common_secret(data[:PUBLIC_KEY_BYTES])
+    return Secret(unseal(common_secret, data[PUBLIC_KEY_BYTES:], context=GRANTED))
 
 
 def decode_body(body: bytes | bytearray, message_type: type[_T] | Any) -> _T:

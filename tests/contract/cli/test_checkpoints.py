@@ -157,3 +157,40 @@ def test_list_and_verify_do_not_import_torch(tmp_path):
         "sys.exit(any(codes) or 'torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code, stored.unpack("f634b89", tmp_path) / "durable"], check=True, timeout=60)
+
+
+def rolled_back(capsys, *arguments: object, code: int = 0) -> str:
+    assert main(["rollback", *map(str, arguments)]) == code
+    return " ".join("".join(capsys.readouterr()).split())
+
+
+def next_steps(ck: Path) -> list[int]:
+    return [step["step"] for step in lmres("list", ck)["steps"] if step["default"]]
+
+
+def test_a_rollback_between_jobs_changes_the_next_step_and_can_be_undone(tmp_path, state, capsys):
+    ck = tmp_path / "ck"
+    kit.save_all(ck, state, state, step=5)  # of an earlier lineage
+    folders = [kit.save_all(ck, state, state, step=step, origin=2, history=2) for step in (10, 20, 30)]
+    kit.save(ck, state, ranks=2, step=40, origin=2, history=2)
+    before = contents(ck)
+    assert "rank 1" in rolled_back(capsys, 40, "--checkpoints", ck, code=64)
+    assert "40, 30, 20" in rolled_back(capsys, 7, "--checkpoints", ck, code=64)
+    assert contents(ck) == before
+
+    assert "Step 30 is set aside" in rolled_back(capsys, 10, "--checkpoints", ck, "--skip", 3)
+    assert next_steps(ck) == [10] and (folders[0].parent / "skipped-11-13").exists()
+    for step in (30, 5, 20):
+        rolled_back(capsys, step, "--checkpoints", ck)
+        assert next_steps(ck) == [step]
+    assert lmres("verify", ck)["ok"]
+
+
+def test_a_rollback_between_jobs_takes_all_replicas_back(tmp_path, state, capsys):
+    ck = tmp_path / "ck"
+    for run_id, steps in (("job.0", (10, 20, 30)), ("job.1", (10, 30)), ("other", (20, 30))):
+        for step in steps:
+            kit.save_all(ck, state, step=step, run=run_id)
+    assert "choose one" in rolled_back(capsys, 20, "--checkpoints", ck, code=64)
+    rolled_back(capsys, 20, "--checkpoints", ck, "--rdzv-id", "job")
+    assert next_steps(ck) == [20, 10, 30]

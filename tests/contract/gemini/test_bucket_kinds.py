@@ -14,6 +14,7 @@ from fsspec.implementations.local import LocalFileSystem
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import client
+from lmres.gemini.files.bucket.s3 import S3Client
 from lmres.gemini.files.storage import open_storage, probe
 from lmres.gemini.files.storage_path import Url
 from lmres.gemini.protocol.inventory import SnapshotKey
@@ -101,6 +102,45 @@ def test_a_directory_bucket_of_s3_keeps_steps(express: ThreadingHTTPServer) -> N
     manifest = layout.step_folder(layout.run_folder(directory, RUN), SnapshotKey(20, 1)) / layout.manifest_name(0)
     with pytest.raises(PermissionError, match="does not exist"):
         open_storage(manifest).look(manifest)
+
+
+class ChecksumBucket(DirectoryBucket):
+    """Completes an upload only if each part has the checksum with which the upload was created, and no other."""
+
+    def answer(self) -> tuple[int, bytes | str]:
+        query = parse_qs(urlsplit(self.path).query, keep_blank_values=True)
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+        if "uploads" in query:
+            self.server.algorithm = self.headers.get("x-amz-checksum-algorithm")
+            return 200, "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>"
+        if self.command != "POST":
+            return 200, ""
+        for part in re.findall(r"<Part>.*?</Part>", body):
+            if re.findall(r"<Checksum(\w+)>", part) != list(filter(None, [self.server.algorithm])):
+                return 400, "<Error><Code>InvalidRequest</Code><Message>wrong checksums</Message></Error>"
+        self.server.objects["parts"] = body.count("<Part>")
+        return 200, "<CompleteMultipartUploadResult></CompleteMultipartUploadResult>"
+
+    def end_headers(self) -> None:
+        self.send_header("ETag", "tag")
+        for name, value in self.headers.items():
+            if name.lower().startswith("x-amz-checksum-"):
+                self.send_header(name, value)
+        super().end_headers()
+
+    do_POST = DirectoryBucket.do_GET
+
+
+@pytest.mark.parametrize("options", [{}, {"ChecksumAlgorithm": "SHA256"}, {"ChecksumAlgorithm": "CRC32"}], ids=str)
+def test_parts_repeat_the_checksum_that_the_user_asks_for(express, monkeypatch, options) -> None:
+    express.RequestHandlerClass = ChecksumBucket
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"s3_additional_kwargs": options})
+
+    def fill(view: memoryview) -> None:
+        view[:] = b"x" * len(view)
+
+    S3Client(Url("s3://bucket")).upload_parts(Url("s3://bucket/part"), 30, 10, fill)
+    assert (express.objects, express.algorithm) == ({"parts": 3}, options.get("ChecksumAlgorithm"))
 
 
 class Google(LocalFileSystem):

@@ -29,6 +29,7 @@ from lmres.gemini.files.storage_path import StoragePath, to_storage_path
 from lmres.gemini.protocol.inventory import SnapshotKey, SuspectStepRange
 from lmres.gemini.protocol.messages import RestoreRequest, SaveSnapshots
 from lmres.gemini.reading import CheckpointSource
+from lmres.observer.archive import JobFile, read_history
 from tests.contract.gemini import vault_kit
 from tests.contract.gemini.durable_kit import RUN, check_whole, make
 from tests.contract.gemini.saving_kit import saved, training
@@ -39,6 +40,7 @@ from tests.support.s3_server import (
     fixture_server,  # noqa: F401
     logged_in,
 )
+from tests.unit.observer.kit import job_record
 
 PART = 5 << 20
 LARGE = 2 * PART + 1234
@@ -362,3 +364,11 @@ def test_a_finished_step_is_listed_as_such_and_pruned_like_any_other(directory: 
         assert [image.step for image in scanned.copies if image.is_finished] == [20] and not scanned.problems
     assert [step.key.step for step in CheckpointDirectory(directory).steps() if step.copies[0].is_finished] == [20]
     assert layout.prune(directory, RUN, {(30, 1)}).removed == (SnapshotKey(10, 1), SnapshotKey(20, 1))
+
+
+def test_a_job_replaces_its_record_and_a_reader_finds_it(directory: str) -> None:
+    for failures in (1, 2):
+        JobFile(directory, "demo", started=100.0, token="t").write(job_record(failures=failures))
+    assert len(names(layout.run_folder(directory, "demo") / layout.HISTORY_NAME)) == 1
+    for run_id in ("demo", None):
+        assert [len(job.incidents) for job in read_history(directory, run_id).jobs] == [2]

@@ -1,6 +1,7 @@
 """One vault process: a host's state survives the death of workers and agents."""
 
 import contextlib
+import itertools
 import os
 import random
 import signal
@@ -15,7 +16,9 @@ from lmres.errors import VaultAway, VaultError
 from lmres.gemini import vault_events
 from lmres.gemini.client.agent import Vault
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.messages import VaultOptions, Withdraw
+from lmres.gemini.memory import SegmentPool, measure_headroom
+from lmres.gemini.protocol.messages import Request, VaultOptions, Withdraw
+from lmres.gemini.wire.channel import pack
 from tests.contract.gemini.vault_kit import (
     RUN,
     SIZE,
@@ -291,6 +294,40 @@ def test_an_ended_vault_leaves_only_its_log(tmp_path: Path) -> None:
     assert [entry.name for entry in node.folder.iterdir()] == ["vault.log"]
     with pytest.raises(VaultError):
         until(lambda: worker.poll_grant() and False, "the worker notices it")
+
+
+@pytest.mark.parametrize("is_freeing", [True, False])
+def test_an_exiting_vault_is_killed_only_if_it_frees_no_memory(node: Node, monkeypatch, is_freeing: bool) -> None:
+    process = node.vault._process
+    readings = itertools.count()
+
+    def shared_bytes() -> int:
+        reading = next(readings)
+        if reading == 4:
+            process.send_signal(signal.SIGCONT)
+        return (1 << 50) - is_freeing * (reading << 30)
+
+    process.send_signal(signal.SIGSTOP)  # the exit now takes four times the timeout
+    monkeypatch.setattr(
+        node.vault, "_call", lambda command, _: node.vault._sock.sendall(pack(Request(id=0, order=command)))
+    )
+    monkeypatch.setattr("lmres.gemini.client.agent.host_shared_bytes", shared_bytes)
+    node.vault.shutdown(0.05)
+    assert process.wait(BOUND_S) == (0 if is_freeing else -signal.SIGKILL)
+
+
+def test_a_pool_frees_its_segments_at_the_exit_and_leaves_their_contents_to_other_processes() -> None:
+    pool = SegmentPool(lambda held: measure_headroom(held, 0.5))
+    shared, read, *others = (pool.allocate_populated(SIZE, "a test") for _ in range(5))
+    with shared.view(0, 4) as view:
+        view[:] = b"kept"
+    with open(os.dup(shared.fd), "rb") as of_worker:
+        assert read.acquire()
+        pool.free_all(threads=2)
+        assert of_worker.read(4) == b"kept"
+    assert [segment.is_closed for segment in (shared, read, *others)] == [True, False, True, True, True]
+    read.release()
+    read.close()
 
 
 def test_a_vault_of_another_run_is_not_adopted(node: Node) -> None:

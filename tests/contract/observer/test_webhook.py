@@ -102,6 +102,16 @@ def test_one_living_agent_posts_the_loss_of_the_store(store: RunningServer) -> N
         assert [body["failure_class"] for body in server.bodies] == ["store_lost"]
 
 
+def test_one_living_agent_posts_that_the_run_trains_and_ends_without_the_store(store: RunningServer) -> None:
+    with chat() as server:
+        with agents(store, server.url, "abcde", dead="yz") as made:
+            store.process.kill()
+            tell(made, "training_without_store")
+            server.wait("training_without_store")
+            tell(made, "run_finished", outcome="succeeded")
+        assert server.events == ["training_without_store", "run_finished"]
+
+
 def test_the_first_of_all_is_found_behind_many_dead_agents() -> None:
     peers = {f"{number:04}": ("127.0.0.1", port) for port in [free_port()] for number in range(1000)}
     assert is_first_alive("0000", peers)

@@ -35,7 +35,8 @@ from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import ENDPOINT_ENV, RankPlacement, create_quorum_session, leave_quorum
 from lmres.quorum.healing import receiver
-from lmres.quorum.healing.sender import HealSender, TrainingRecords
+from lmres.quorum.healing.records import TrainingRecords
+from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.worker import configure_logging
 from lmres.rendezvous.protocol.records import RunKeys

@@ -12,6 +12,7 @@ import torch
 
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.replica.engine import ReplicaEngine
+from lmres.autoresume.replica.evaluations import EvaluationDetector
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import QuorumSession, ReplicaRanks
 from lmres.quorum.collectives.state_transfer import ReplicatedProgram
@@ -58,7 +59,7 @@ class Giving(ReplicatedProgram):
 def following(engine: ProgramEngine) -> ReplicaEngine:
     """Return the engine of quorum mode around this one, without the patches and the snapshots of a worker."""
     found: Any = object.__new__(ReplicaEngine)
-    vars(found).update(_engine=engine, _attachment=None, _variables=None)
+    vars(found).update(_engine=engine, _attachment=None, _variables=None, _evaluations=EvaluationDetector())
     return cast(ReplicaEngine, found)
 
 

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lmres.errors import ConfigError
 from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import HeldState
@@ -22,7 +21,8 @@ def compare(parameters: Callable[[int], list[torch.Tensor]]) -> dict[tuple[int, 
             here = both.create(slot, rank)
             here.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
             optimizer = torch.optim.AdamW(parameters(slot))
-            engine = SimpleNamespace(has_stepped=False, optimizers=[optimizer])
+            refusals: list[str] = []
+            engine = SimpleNamespace(has_stepped=False, optimizers=[optimizer], refuse=refusals.append)
             equality = EqualityCheck(engine, here, RunStore(both.store.clone(), "/program/"))  # type: ignore[arg-type]
             equality.on_step_boundary(0)
             for group in optimizer.param_groups:
@@ -30,11 +30,8 @@ def compare(parameters: Callable[[int], list[torch.Tensor]]) -> dict[tuple[int, 
                     parameter.grad = parameter.detach().clone()
             optimizer.step()
             engine.has_stepped = True
-            try:
-                equality.on_step_boundary(1)
-            except ConfigError as error:
-                return str(error)
-            return ""
+            equality.on_step_boundary(1)
+            return "".join(refusals)
 
         return both.run(work)
 

@@ -601,7 +601,7 @@ def test_the_command_warns_if_any_host_may_join(is_reachable, has_secret, tmp_pa
         monkeypatch.setattr("lmres.quorum.lighthouse.server.is_loopback_host", lambda _: False)
     assert main(["secret", str(tmp_path / "secret")]) == 0
     assert main(["lighthouse", "--bind=127.0.0.1:0", *[f"--secret-file={tmp_path / 'secret'}"] * has_secret]) == 0
-    assert capsys.readouterr().err.count("has no secret") == (is_reachable and not has_secret)
+    assert capsys.readouterr().err.count("has no secret_file") == (is_reachable and not has_secret)
 
 
 def test_a_lighthouse_on_loopback_serves_only_its_user(tmp_path, monkeypatch):

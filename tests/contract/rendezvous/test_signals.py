@@ -106,7 +106,7 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
             handler.next_rendezvous()
         sender.join()
         events.close()  # an agent that has not started leaves this to the end of its process
-        assert ended.value.code == 1
+        assert ended.value.code == 143
 
 
 @pytest.mark.parametrize(

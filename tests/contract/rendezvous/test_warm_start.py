@@ -763,7 +763,7 @@ if not hasattr(sys, "is_loading"):
 
 @pytest.mark.parametrize("has_values", [True, False])
 def test_a_package_that_extends_the_library_path_as_opencv_does(pair: Pair, has_values: bool) -> None:
-    """Without the values, this is a standby of an open run. Its path differs from that of the training node."""
+    """Without the values, this is a standby of a run that is not private. Its path is not the training node's."""
     env = _libraries(pair, first=REPLACES_ITSELF, second="") | {"HOME": "/a", "LD_LIBRARY_PATH": "/lib"}
     script = pair.write("main.py", f"{PRELOADED}; import first, second; print(os.getenv('LD_LIBRARY_PATH')); {REPORT}")
     pair.server.reported_imports = ()

@@ -20,7 +20,7 @@ class Nvml(SimpleNamespace):
     NVMLError = NvmlError
 
     def __init__(self, count: int) -> None:
-        super().__init__(count=count, lost=set(), links={0: 1, 1: 0})
+        super().__init__(count=count, lost=set(), links={0: 1, 1: 0}, event_sets=[])
 
     def nvmlInit(self) -> None:
         if self.count < 0:
@@ -60,3 +60,24 @@ class Nvml(SimpleNamespace):
 
     def nvmlDeviceGetTemperature(self, device: int, sensor: int) -> int:
         return 40
+
+    def nvmlEventSetCreate(self) -> SimpleNamespace:
+        self.event_sets.append(SimpleNamespace(device=None, xids=[]))
+        return self.event_sets[-1]
+
+    def nvmlDeviceRegisterEvents(self, device: int, types: int, event_set: SimpleNamespace) -> None:
+        assert types == 8, "nvmlEventTypeXidCriticalError"
+        event_set.device = device
+
+    def nvmlEventSetWait(self, event_set: SimpleNamespace, timeout_ms: int) -> SimpleNamespace:
+        if not event_set.xids:
+            raise NvmlError(10)
+        return SimpleNamespace(eventData=event_set.xids.pop(0))
+
+    def nvmlEventSetFree(self, event_set: SimpleNamespace) -> None:
+        self.event_sets.remove(event_set)
+
+    def raise_xid(self, device: int, xid: int) -> None:
+        for event_set in self.event_sets:
+            if event_set.device == device:
+                event_set.xids.append(xid)

@@ -1,5 +1,6 @@
 """Health checks on this host: the readers, the site's command, and all checks together."""
 
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -10,8 +11,11 @@ import psutil
 import pytest
 
 from lmres.policy.schema import HealthPolicy
+from lmres.rendezvous.agent.readiness import read_fingerprint
 from lmres.scout.health.probes import readers
+from lmres.scout.health.probes.checks.gpu import GpuHealthCheck
 from lmres.scout.health.probes.gpus import BrokenDriver, NvmlReader
+from lmres.scout.health.probes.health_check import CheckContext
 from lmres.scout.health.probes.readers import CannotRead, KernelLog
 from lmres.scout.health.probes.run import CheckedHost, run_checks_once
 from lmres.scout.health.probes.site_command import SiteCommand
@@ -198,6 +202,65 @@ def test_a_driver_that_cannot_list_its_cards(code: int, is_fault: bool) -> None:
     with pytest.raises(CannotRead) as caught:
         NvmlReader(nvml, {"CUDA_VISIBLE_DEVICES": ""})
     assert not isinstance(caught.value, BrokenDriver), "a job without GPUs needs no driver"
+
+
+@pytest.mark.parametrize("function", ["EventReasons", "ThrottleReasons"])
+@pytest.mark.parametrize(
+    ("reasons", "clock_mhz", "status", "words"),
+    [
+        (0x1, 345, "fit", ""),
+        (0x4, 1200, "fit", ""),
+        (0x24, 1800, "fit", "90%"),
+        (0x20, 1200, "unfit", "throttled by the driver"),
+        (0x48, 990, "unfit", "too hot"),
+        (0x88, 990, "unfit", "power supply"),
+    ],
+)
+def test_throttling_below_the_limit_of_the_hardware(function, reasons, clock_mhz, status, words) -> None:
+    nvml = Nvml(1)
+    setattr(nvml, f"nvmlDeviceGetCurrentClocks{function}", lambda device: reasons)
+    nvml.nvmlDeviceGetClockInfo = lambda device, clock: clock_mhz
+    nvml.nvmlDeviceGetMaxClockInfo = lambda device, clock: 2000
+    reading, _ = judged_after(nvml, lambda: None)
+    assert (reading.status, reading.is_immediate) == (status, False)
+    assert words in reading.summary + reading.warning and (words or not reading.warning)
+
+
+@pytest.fixture
+def installed_nvml(monkeypatch: pytest.MonkeyPatch) -> Nvml:
+    nvml = Nvml(2)
+    monkeypatch.setitem(sys.modules, "pynvml", nvml)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    return nvml
+
+
+def test_a_gpu_that_starts_without_its_nvlinks_is_named(installed_nvml: Nvml) -> None:
+    assert read_fingerprint([])["NVLinks"] == "2 x 1"
+    installed_nvml.nvmlDeviceGetNvLinkState = lambda device, link: device == 0 and link < 18
+    assert read_fingerprint([])["NVLinks"] == "1 x 18 + 1 x 0"
+    reading, _ = judged_after(installed_nvml, lambda: None)
+    assert reading.warning == "GPU 1 has 0 NVLinks up, but another has 18"
+    installed_nvml.count = 0
+    assert read_fingerprint([])["NVLinks"] == "none"
+
+
+@pytest.mark.parametrize("reads_kernel_log", [False, True])
+def test_xids_come_from_nvml_if_the_kernels_log_is_closed(installed_nvml, tmp_path, reads_kernel_log) -> None:
+    host = CheckedHost(folder=tmp_path, address=lambda: "")
+    context = CheckContext(policy=HealthPolicy(), host=host, timeout_s=BOUND_S, reads_kernel_log=reads_kernel_log)
+    check = GpuHealthCheck(context)
+    assert check.read().status == "fit"
+
+    def after(*xids: int) -> tuple[str, str]:
+        for xid in xids:
+            installed_nvml.raise_xid(1, xid)
+        reading = check.read()
+        return reading.status, reading.summary if reading.ttl_ms else reading.warning
+
+    assert after(13, 43) == ("fit", ""), "a program can cause these"
+    assert after(94) == ("fit", "" if reads_kernel_log else "GPU 1: Xid 94")
+    assert after(31, 119) == (("fit", "") if reads_kernel_log else ("unfit", "GPU 1: Xid 119"))
+    assert after() == ("fit", "")
 
 
 # -- the site's command -----------------------------------------------------------------------------------------------

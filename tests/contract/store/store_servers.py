@@ -12,10 +12,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
+from lmres.system.encryption import SessionCipher
 from lmres.system.handshake import STORE, Handshake
 
 LONG_MS = 20_000
@@ -67,6 +69,11 @@ def run_python(code: str, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-c", code, *arguments], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True
     )
+
+
+def plain_frame(message: object) -> bytes:
+    """Return the frame of a message in a run without a secret."""
+    return wire.encode_frame(wire.encode_body(message), SessionCipher())
 
 
 def read_to_end(sock: socket.socket) -> bytes:

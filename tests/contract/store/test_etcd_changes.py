@@ -16,7 +16,7 @@ from lmres.store.address import EtcdAccess
 from lmres.store.api import Compare, Delete, Op, Put, Range, Store, StoreEntry, Txn
 from lmres.store.etcd import changes
 from lmres.store.etcd.http import MemberConnection
-from lmres.store.signed import UNTRUSTED_VALUE
+from lmres.store.sealed import UNTRUSTED_VALUE
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline
 from tests.contract.store.etcd_members import EtcdMember, client_of, running_etcd

@@ -6,7 +6,6 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -18,11 +17,11 @@ from lmres.rendezvous.agent.connect import connect
 from lmres.rendezvous.options import parse_options
 from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.address import EtcdAccess
-from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, Txn
+from lmres.store.api import Compare, Delete, Get, Put, Range, Txn
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.http import EtcdAuth, MemberConnection, enable_auth
+from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.members import MEMBER_NAME_PREFIX
-from lmres.store.signed import UNTRUSTED_VALUE
+from lmres.store.sealed import UNTRUSTED_VALUE
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline
 from tests.contract.store.etcd_members import (
@@ -192,6 +191,27 @@ def test_a_stranger_at_the_port_of_a_lost_member_is_passed_over(three: list[Etcd
         each.close()
 
 
+def test_a_second_cluster_with_the_same_id_and_addresses_is_told_from_the_first(tmp_path: Path) -> None:
+    with running_etcd(tmp_path) as (member,):
+        store, unmarked = client_of(member.port), client_of(member.port)
+        store.mark_cluster(timeout_ms=LONG_MS)
+        clone = store.clone()
+        member.kill()
+        member.start()
+        wait_until("the cluster is back", lambda: all(map(answers, (store, clone, unmarked))))
+
+        member.kill()
+        member.folder = tmp_path / "empty"
+        member.folder.mkdir()
+        member.start()
+        wait_until("etcd takes it for the same cluster", lambda: answers(unmarked))
+        for each in (store, clone):
+            with pytest.raises(StoreLost, match="second cluster"):
+                each.transact(READ, timeout_ms=LONG_MS)
+        for each in (store, clone, unmarked):
+            each.close()
+
+
 def test_bytes_that_others_have_written_are_read_as_a_record_that_is_none(three: list[EtcdMember]) -> None:
     member = MemberConnection("127.0.0.1", three[0].port, EtcdAccess())
     member.open(Deadline(LONG_MS), threading.Event())
@@ -254,30 +274,6 @@ def test_refused_access_names_the_option(guarded: Guarded, changes: dict[str, st
     with pytest.raises(StoreDenied, match=words):
         store.connect_probe(timeout_ms=LONG_MS)
     store.close()
-
-
-def test_only_clients_with_the_secret_get_in(tmp_path: Path) -> None:
-    secret = Secret(b"0123456789abcdef")
-    with running_etcd(tmp_path) as (member,):
-        friend, stranger = client_of(member.port, secret=secret), client_of(member.port)
-        revision = friend.transact(Txn(success=(Put(key="n", value="0"),)), timeout_ms=LONG_MS).revision
-        login, connection = EtcdAuth(EtcdAccess(), secret), MemberConnection("127.0.0.1", member.port, EtcdAccess())
-
-        def post(path: str, body: bytes) -> None:
-            deadline = Deadline(LONG_MS)
-            login.post(partial(connection.ensure_open, deadline, threading.Event()), path, body, deadline)
-
-        for _ in range(2):  # as several agents do
-            enable_auth(post, secret)
-        connection.close()
-        with pytest.raises(StoreDenied, match=r"authentication.*secret_file"):
-            stranger.transact(Txn(success=(DeletePrefix(prefix=""),)), timeout_ms=LONG_MS)
-        with pytest.raises(StoreDenied, match="authentication failed"):
-            client_of(member.port, secret=Secret(b"another secret!!")).connect_probe(timeout_ms=LONG_MS)
-        friend.transact(Txn(success=(Put(key="n", value="1"),)), timeout_ms=LONG_MS)
-        assert friend.wait(("n",), after_revision=revision, timeout_ms=LONG_MS)
-        for store in (friend, stranger):
-            store.close()
 
 
 def test_tls_to_a_member_without_it(three: list[EtcdMember], guarded: Guarded) -> None:
@@ -347,11 +343,35 @@ def test_an_agent_without_the_secret_of_its_run_is_refused(three, tmp_path, sett
 # -- the end of a run -------------------------------------------------------------------------------------------------
 
 
+def test_only_the_first_put_of_a_key_names_the_lease(three: list[EtcdMember], monkeypatch: pytest.MonkeyPatch) -> None:
+    agent, other = (client_of(*(member.port for member in three), prefix="/beats") for _ in range(2))
+    bodies: list[bytes] = []
+    send = agent._request
+    monkeypatch.setattr(agent, "_request", lambda path, body, *more: send(path, bodies.append(body) or body, *more))
+
+    def names_lease(value: str) -> bool:
+        bodies.clear()
+        (entries,) = agent.transact(Txn(success=(Put(key="n", value=value), Get(key="n"))), timeout_ms=LONG_MS).reads
+        assert [entry.value for entry in entries] == [value]
+        return any(b'"lease":' in body for body in bodies)
+
+    assert list(map(names_lease, "abc")) == [True, False, False]
+    other.transact(Txn(success=(Delete(key="n"),)), timeout_ms=LONG_MS)
+    assert list(map(names_lease, "de")) == [True, False]
+    revocation = msgspec.json.encode({"ID": other.address.lease_id})
+    other._request("lease/revoke", revocation, dict, Deadline(LONG_MS))
+    assert not _reads(other)
+    assert list(map(names_lease, "fg")) == [True, False]
+    agent.close()
+    other.close()
+
+
 def test_keys_live_as_long_as_an_agent(three: list[EtcdMember]) -> None:
     ports = [member.port for member in three]
     agent = client_of(*ports, prefix="/short", keep_s=3)
     reader = client_of(*ports, prefix="/short", role="observer")
-    agent.transact(Txn(success=(Put(key="n", value="0"),)), timeout_ms=LONG_MS)
+    for value in "01":  # the second put does not name the lease
+        agent.transact(Txn(success=(Put(key="n", value=value),)), timeout_ms=LONG_MS)
     end = time.monotonic() + 4  # longer than the keys live alone
     while time.monotonic() < end:
         assert agent.transact(READ, timeout_ms=LONG_MS).reads[0]

@@ -1,19 +1,24 @@
 """An etcd member that an agent has started."""
 
 import contextlib
+import http.client
 import signal
+import ssl
 from pathlib import Path
 
 import psutil
 import pytest
 
 from lmres.drill.cluster import free_port, wait_until
+from lmres.errors import StoreDenied
 from lmres.rendezvous.options import parse_options
-from lmres.store.api import DeletePrefix, Get, Put, Txn
+from lmres.store.api import MAX_VALUE_BYTES, DeletePrefix, Get, Put, Txn
+from lmres.store.etcd.certificates import client_context
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.sidecar import member_environment
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor, has_local_member
 from lmres.store.etcd.members import ClusterMember
+from lmres.system.auth import Secret, make_secret, read_secret
 from tests.contract.store.etcd_members import EtcdMember, answers, client_of, etcd_binary
 from tests.contract.store.store_servers import LONG_MS
 
@@ -30,10 +35,11 @@ def upkeep_of(folder: Path, *ports: int, **conf: str) -> tuple[EtcdStore, Member
     endpoint = ";".join(f"127.0.0.1:{port}" for port in ports)
     config = {"store_type": "etcd", **conf}
     options = parse_options(endpoint=endpoint, run_id="run", min_nodes=1, max_nodes=1, local_addr=None, config=config)
-    store = EtcdStore(options.store, client_id="a")
+    secret = read_secret(options.store.secret_file)
+    store = EtcdStore(options.store, client_id="a", secret=secret)
     given = {name: getattr(options, name) for name in ("max_nodes", "is_host", "read_timeout_s")}
     given["etcd_binary"] = dict(options.hosting_options).get("etcd_binary")
-    return store, MemberSupervisor(store=store, state_dir=folder, idle_timeout_s=600, **given)
+    return store, MemberSupervisor(store=store, state_dir=folder, idle_timeout_s=600, secret=secret, **given)
 
 
 READ = Txn(success=(Get(key="/lmres/run/n"),))
@@ -66,6 +72,42 @@ def test_a_member_comes_back_with_its_records_when_all_processes_get_sigterm(tmp
         assert "the run is over" in (tmp_path / "etcd.log").read_text()
         assert not list(tmp_path.glob("etcd*/"))
     finally:
+        keeper.kill()
+        keeper.wait(10)
+
+
+def test_only_clients_and_members_with_the_secret_get_in(tmp_path: Path) -> None:
+    etcd_binary()
+    make_secret(tmp_path / "secret")
+    port = free_ports_of_a_member()
+    friend, upkeep = upkeep_of(tmp_path, port, secret_file=str(tmp_path / "secret"))
+    others = psutil.Process().children()
+    upkeep.poll()
+    (keeper,) = set(psutil.Process().children()) - set(others)
+    try:
+        wait_until("the member answers", lambda: answers(friend))
+        for secret, words in ((None, "needs TLS.*secret_file"), (Secret(b"another secret!!"), "another secret")):
+            stranger = client_of(port, secret=secret)
+            with contextlib.closing(stranger), pytest.raises(StoreDenied, match=words):
+                stranger.transact(Txn(success=(DeletePrefix(prefix=""),)), timeout_ms=LONG_MS)
+
+        def ask_peer_port(context: ssl.SSLContext) -> int:
+            with contextlib.closing(http.client.HTTPSConnection("127.0.0.1", port + 1, context=context)) as peer:
+                peer.request("GET", "/members")
+                return peer.getresponse().status
+
+        assert ask_peer_port(client_context(read_secret(str(tmp_path / "secret")))) == 200
+        trusting = client_context(Secret(b"a third secret!!"))
+        trusting.verify_mode = ssl.CERT_NONE
+        with pytest.raises(OSError):
+            ask_peer_port(trusting)
+
+        put = Txn(success=(Put(key="/lmres/run/n", value="x" * MAX_VALUE_BYTES),))
+        revision = friend.transact(put, timeout_ms=LONG_MS).revision
+        assert friend.wait(("/lmres/run/n",), after_revision=revision - 1, timeout_ms=LONG_MS)
+        assert friend.transact(READ, timeout_ms=LONG_MS).reads[0][0].value == "x" * MAX_VALUE_BYTES
+    finally:
+        friend.close()
         keeper.kill()
         keeper.wait(10)
 

@@ -14,11 +14,10 @@ import pytest
 from lmres.drill.cluster import free_port
 from lmres.errors import ConfigError, StoreProtocolError, StoreRefused, StoreUnavailable
 from lmres.store.api import Range, Txn
-from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system.handshake import WireProtocol
-from tests.contract.store.store_servers import LONG_MS, OPENING, RunningServer, read_to_end, running_server
+from tests.contract.store.store_servers import LONG_MS, OPENING, RunningServer, plain_frame, read_to_end, running_server
 
 READ_ALL = Txn(success=(Range(prefix=""),))
 LONG_S = LONG_MS / 1000
@@ -69,8 +68,8 @@ def say(sock: socket.socket, data: bytes) -> None:
 
 
 def wrong_id(sock: socket.socket) -> None:
-    sock.sendall(OPENING + wire.encode_frame({"op": "welcome", "store_id": "x"}))
-    sock.sendall(wire.encode_frame({"id": 999, "ok": [True, 1, []]}))
+    sock.sendall(OPENING + plain_frame({"op": "welcome", "store_id": "x"}))
+    sock.sendall(plain_frame({"id": 999, "ok": [True, 1, []]}))
     read_to_end(sock)
 
 
@@ -245,6 +244,6 @@ def test_a_log_that_cannot_be_written_is_a_configuration_error(tmp_path: Path) -
 
 
 def test_a_frame_is_a_length_and_json() -> None:
-    frame = wire.encode_frame({"id": 1, "op": "ping"})
+    frame = plain_frame({"id": 1, "op": "ping"})
     assert struct.unpack(">I", frame[:4]) == (len(frame) - 4,)
     assert json.loads(frame[4:]) == {"id": 1, "op": "ping"}

@@ -20,13 +20,13 @@ from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import connection_limit
 from lmres.system.handshake import STORE, WireProtocol
-from tests.contract.store.store_servers import LONG_MS, OPENING, RunningServer, read_to_end, running_server
+from tests.contract.store.store_servers import LONG_MS, OPENING, RunningServer, plain_frame, read_to_end, running_server
 from tests.support.open_files import open_files
 from tests.support.processes import gone, stopped
 from tests.support.waiting import eventually
 
 READ_ALL = Txn(success=(Range(prefix=""),))
-HELLO = OPENING + wire.encode_frame({"op": "hello", "client_id": "raw", "role": "observer"})
+HELLO = OPENING + plain_frame({"op": "hello", "client_id": "raw", "role": "observer"})
 LONG_S = LONG_MS / 1000
 
 
@@ -291,19 +291,19 @@ def test_a_late_reply_is_not_taken_for_that_of_the_next_request(server: RunningS
         os.urandom(5000),
         OPENING + os.urandom(4) + b"garbage" * 100,
         OPENING + struct.pack(">I", 5000) + b"x" * 5000,
-        OPENING + wire.encode_frame({"op": "txn"}),
-        OPENING + wire.encode_frame({"op": "hello", "client_id": "", "role": "agent"}),
-        OPENING + wire.encode_frame({"op": "hello", "client_id": "a", "role": "king"}),
+        OPENING + plain_frame({"op": "txn"}),
+        OPENING + plain_frame({"op": "hello", "client_id": "", "role": "agent"}),
+        OPENING + plain_frame({"op": "hello", "client_id": "a", "role": "king"}),
         HELLO + struct.pack(">I", 0xFFFFFFFF),
         HELLO + struct.pack(">I", wire.MAX_FRAME_BYTES + 1),
         HELLO + struct.pack(">I", 3) + b"\xff\xfe\xfd",
         HELLO + struct.pack(">I", 100_000) + b"[" * 100_000,
-        HELLO + wire.encode_frame({"op": "txn", "id": 1, "txn": [[], [["steal", "x"]], []]}),
-        HELLO + wire.encode_frame({"op": "txn", "id": 1, "txn": [[], [["put", "x", 1]], []]}),
-        HELLO + wire.encode_frame({"op": "txn", "id": True, "txn": [[], [], []]}),
-        HELLO + wire.encode_frame({"op": "wait", "id": 1, "prefixes": "x", "after": 0, "timeout_ms": 1}),
-        HELLO + wire.encode_frame({"op": "wait", "id": 1, "prefixes": ["x"], "after": 0, "timeout_ms": 10**30}),
-        HELLO + wire.encode_frame({"op": "wait", "id": 1, "prefixes": ["absent"], "after": 0, "timeout_ms": 10**5}) * 2,
+        HELLO + plain_frame({"op": "txn", "id": 1, "txn": [[], [["steal", "x"]], []]}),
+        HELLO + plain_frame({"op": "txn", "id": 1, "txn": [[], [["put", "x", 1]], []]}),
+        HELLO + plain_frame({"op": "txn", "id": True, "txn": [[], [], []]}),
+        HELLO + plain_frame({"op": "wait", "id": 1, "prefixes": "x", "after": 0, "timeout_ms": 1}),
+        HELLO + plain_frame({"op": "wait", "id": 1, "prefixes": ["x"], "after": 0, "timeout_ms": 10**30}),
+        HELLO + plain_frame({"op": "wait", "id": 1, "prefixes": ["absent"], "after": 0, "timeout_ms": 10**5}) * 2,
     ],
 )
 def test_a_client_with_invalid_data_is_dropped_with_one_short_log_line(server: RunningServer, data: bytes) -> None:
@@ -320,7 +320,7 @@ def test_a_client_with_invalid_data_is_dropped_with_one_short_log_line(server: R
 
 
 def test_an_incomplete_frame_does_not_affect_other_clients(server: RunningServer) -> None:
-    frame = HELLO + wire.encode_frame({"op": "ping", "id": 5})
+    frame = HELLO + plain_frame({"op": "ping", "id": 5})
     store = server.client()
     with raw(server, frame[:-3]) as sock:
         assert put(store, "x") == 1
@@ -347,7 +347,7 @@ def test_a_client_that_does_not_read_is_dropped_without_effect_on_others(tmp_pat
         store = server.client()
         for index in range(12):
             put(store, f"big/{index}", "x" * (1 << 20))
-        read = wire.encode_frame({"op": "txn", "id": 1, "txn": [[], [["range", "big/", 0]], []]})
+        read = plain_frame({"op": "txn", "id": 1, "txn": [[], [["range", "big/", 0]], []]})
         with raw(server, HELLO + read * 50) as sock:
             eventually(lambda: "left unread" in server.log())
             assert len(read_to_end(sock)) < 40 << 20, "no more than a reply was held for it"
@@ -361,7 +361,7 @@ def test_a_slow_reader_is_not_dropped(tmp_path: Path) -> None:
         store = server.client()
         for index in range(8):
             put(store, f"big/{index}", "x" * (1 << 20))
-        read = wire.encode_frame({"op": "txn", "id": 1, "txn": [[], [["range", "big/", 0]], []]})
+        read = plain_frame({"op": "txn", "id": 1, "txn": [[], [["range", "big/", 0]], []]})
         received = 0
         with raw(server, HELLO + read) as sock:
             while received < 8 << 20:

@@ -3,6 +3,8 @@
 ``tests/device/README.md`` says what it models, and has the map of these modules.
 """
 
+import os
+
 import torch._dynamo  # its import must see torch as it is
 
 from . import api, cuda_build, graphs, guard, nccl, operators, pinned, tables
@@ -16,6 +18,9 @@ __all__ = [
     "Event", "Stream", "busy", "current_stream", "cut_link", "default", "device_assert", "hang", "hold_copies",
     "host", "host_syncs", "launch", "limit_memory", "registrations", "settle", "slow_down", "stats", "stream", "syncs",
 ]  # fmt: skip
+
+if "REAL_GPUS" in os.environ:
+    raise ImportError("this program would use the simulated device, although its test runs on real GPUs")
 
 tables.install()
 guard.install()

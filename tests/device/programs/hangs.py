@@ -7,6 +7,7 @@ first step in which lmres has removed its hooks for collectives, or else in ``LA
 With ``metrics``, each step ends with an all-reduce.
 """
 
+import ctypes
 import os
 import sys
 import time
@@ -38,11 +39,18 @@ def work_alone():
     print(f"rank {dist.get_rank()} has worked alone", flush=True)
 
 
+def cut_link(*, is_reported):
+    if os.environ.get("REAL_GPUS"):
+        ctypes.CDLL(None).stub_cut_link(is_reported)
+    else:
+        fakecuda.cut_link(is_reported=is_reported)
+
+
 PLANTED = {
     "gpu": lambda: torch.cuda._sleep(HOUR_OF_CYCLES),
     "host": lambda: time.sleep(3600),
-    "dead_link": lambda: fakecuda.cut_link(is_reported=False),
-    "link_error": lambda: fakecuda.cut_link(is_reported=True),
+    "dead_link": lambda: cut_link(is_reported=False),
+    "link_error": lambda: cut_link(is_reported=True),
     "desync": lambda: dist.all_reduce(torch.zeros(3, device="cuda")),
     "pause": work_alone,
 }

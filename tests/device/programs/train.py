@@ -6,7 +6,8 @@ import sys
 import time
 from pathlib import Path
 
-import fakecuda  # noqa: F401
+if not os.environ.get("REAL_GPUS"):
+    import fakecuda  # noqa: F401
 import torch
 import torch.distributed as dist
 from torch import nn

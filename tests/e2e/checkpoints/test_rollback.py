@@ -11,6 +11,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.commands import lmres
+from tests.e2e.kit.replicas import training
 from tests.e2e.kit.running import running
 
 PROGRAM = ("spikes.py", "30")
@@ -106,3 +107,52 @@ def test_nan_on_all_ranks_is_undone_from_memory(tmp_path: Path) -> None:
         result = json.loads(lmres(run.cluster, "rollback", str(kept["step"]), "--json"))
         assert (result["level"], result["set_aside_step"]) == ("exact", None)
         run.assert_bitwise()
+
+
+def test_a_checkpoint_on_request_and_a_job_that_starts_from_it_again(tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    policy = f"checkpoint: {{interval_steps: 100000, durable: {{directory: {files}, keep: 3}}}}\n"
+    settings = {"nnodes": "2:2", "run_id": "job"}
+    with running(tmp_path / "one", "spikes.py", "100000", policy=policy, **settings) as run:
+        nodes = run.cluster.form("a", "b")
+        steps = []
+        for _ in range(2):
+            asked_at = run.wait_steps(20)
+            steps.append(json.loads(lmres(run.cluster, "save", "--json"))["step"])
+            assert steps[-1] >= asked_at and steps[-1] in {key.step for key in in_files(files)}
+        assert "a job is training" in lmres(run.cluster, "rollback", str(steps[0]), f"--checkpoints={files}", code=64)
+        run.wait_steps(5)
+        assert "all files are written" in " ".join(lmres(run.cluster, "stop", "--wait").split())
+        assert [node.wait_exit() for node in nodes] == [77, 77] and run.generation() == 1
+
+    marked = json.loads(lmres(run.cluster, "rollback", str(steps[0]), f"--checkpoints={files}", "--json"))
+    assert marked["set_aside_step"] > steps[1]
+    with running(tmp_path / "two", "spikes.py", "100000", policy=policy, **settings) as run:
+        nodes = run.cluster.form("a", "b")
+        assert nodes[0].wait_event("training_resumed")["step"] == steps[0] + 1
+        stopped_at = json.loads(lmres(run.cluster, "stop", "--wait", "--json"))["durable_step"]
+        assert [node.wait_exit() for node in nodes] == [77, 77]
+
+    last_step = str(max(stopped_at, marked["set_aside_step"]) + 10)
+    with running(tmp_path / "three", "spikes.py", last_step, policy=policy, **settings) as run:
+        nodes = run.cluster.form("a", "b")
+        assert nodes[0].wait_event("training_resumed")["step"] == stopped_at + 1, "the rollback happens only once"
+        run.assert_bitwise()
+    assert (marked["set_aside_step"], 1) in in_files(files)
+
+
+def test_replicas_write_a_checkpoint_on_request_and_record_their_history(tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    policy = f"checkpoint: {{interval_steps: 100000, durable: {{directory: {files}}}}}\n"
+    with training(tmp_path, "a", "b", nnodes="2:2", policy=policy, run_id="job") as run:
+        run.pid(0)
+        run.wait_steps(0, 20)
+        asked_at = run.notes(0)[-1]["step"]
+        step = json.loads(lmres(run.agents, "save", "--json"))["step"]
+        assert step >= asked_at
+        wait_until("the files of both replicas", lambda: len(list(files.glob(f"*/step-{step:012d}-*/*.json"))) == 2)
+        run.wait_steps(0, 5)
+        run.stop()
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+    status = json.loads(lmres(run.agents, "status", f"--checkpoints={files}", "--json"))
+    assert (status["state"], status["generation"], status["mode"]) == ("succeeded", 1, "quorum")

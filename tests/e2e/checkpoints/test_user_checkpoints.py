@@ -73,6 +73,6 @@ def test_a_job_that_is_preempted_waits_as_long_as_it_can(tmp_path: Path, is_in_t
             node.signal(signal.SIGTERM)
         if is_in_time:
             let_it_end(run, tmp_path)
-        assert [node.wait_exit() for node in run.cluster.nodes.values()] == [1, 1]
+        assert [node.wait_exit() for node in run.cluster.nodes.values()] == [143, 143]
         assert WAITS in writer.log and (tmp_path / "last").exists() == is_in_time
         run.cluster.assert_nothing_left()

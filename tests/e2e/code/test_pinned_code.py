@@ -169,7 +169,7 @@ def test_a_new_job_tells_noise_from_an_edit(tmp_path: Path) -> None:
             (shell.folder / "settings.py").write_text(text)
             job = shell.start(line)
             wait_until("a snapshot", lambda: shell.log.count("the run is protected") > number)  # noqa: B023
-            assert shell.run("lmres stop") == [0] and job.wait(WAIT_S) == 1
+            assert shell.run("lmres stop") == [0] and job.wait(WAIT_S) == 77
         _, _, unchanged, edited = shell.log.split("lmres run: run same")
         assert "no edit explains these differences from the earlier job: nonce" in unchanged
         assert "not exactly" not in unchanged

@@ -173,7 +173,7 @@ def test_a_run_without_restarts_waits_and_then_ends_with_exit_code_1(tmp_path: P
         assert node.wait_exit() == 1, run.logs()
 
 
-@pytest.mark.parametrize(("wait_s", "exit_code"), [(2, 76), (600, 1)], ids=["timeout", "sigterm"])
+@pytest.mark.parametrize(("wait_s", "exit_code"), [(2, 76), (600, 143)], ids=["timeout", "sigterm"])
 def test_a_wait_without_an_update_ends_with_a_checkpoint(tmp_path: Path, wait_s: int, exit_code: int) -> None:
     policy = (
         f"recovery: {{wait_for_update_s: {wait_s}, no_progress_limit: 1}}\n"
@@ -182,7 +182,7 @@ def test_a_wait_without_an_update_ends_with_a_checkpoint(tmp_path: Path, wait_s:
     with editable(tmp_path, BUG, nnodes="1:1", policy=policy) as run:
         (node,) = run.cluster.form("a")
         node.wait_event("waiting_for_update")
-        if exit_code == 1:
+        if exit_code == 143:
             node.signal(signal.SIGTERM)
         assert node.wait_exit() == exit_code, run.logs()
         (saved,) = node.events("checkpoint_saved")

@@ -134,7 +134,7 @@ def follow(guide: str, home: Path, python: Path, changes: Mapping[str, str]) -> 
         assert reader.events("resume_degraded") == []
 
         reader.paste()
-        assert reader.type("wait $! || echo $?") == "1\n", "the exit code after lmres stop"
+        assert reader.type("wait $! || echo $?") == "77\n", "the exit code after lmres stop"
         kept = max(reader.ask("checkpoints verify checkpoints")["steps"], key=lambda each: each["step"])
         assert kept["step"] > plan["recovery_step"]
         return reader.exported()

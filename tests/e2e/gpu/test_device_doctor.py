@@ -11,10 +11,12 @@ from pathlib import Path
 
 import psutil
 
+from lmres.policy.schema import parse_policy
 from tests.e2e.kit.cluster import wait_until
 from tests.support.repository import ROOT
 
 TIMEOUT_S = 500
+TRIALS = ("ddp", "fsdp2", "graph")
 PLANTED_FAILURES = """
 import os, sys
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -30,6 +32,13 @@ def raise_learning_rate(optimizer, args, kwargs):
 if os.environ["LMRES_GENERATION"] == "2":
     torch.empty(1 << 20, device="cuda")
     register_optimizer_step_pre_hook(raise_learning_rate)
+"""
+BREAKS_WHEN_WARM = """
+import os, pathlib
+
+policy = pathlib.Path(__file__).with_name("policy.yaml")
+if os.environ["LMRES_GENERATION"] == "2" and "workers.warm: false" not in policy.read_text():
+    raise RuntimeError("planted in a warm worker")
 """
 
 
@@ -58,7 +67,7 @@ def read_checks(process: subprocess.Popen[str]) -> dict[str, dict[str, str]]:
 
 
 def test_each_strategy_recovers(tmp_path: Path) -> None:
-    with doctor(tmp_path, "", "--total-state-gib=0.25", "--sharded-over=4") as process:
+    with doctor(tmp_path, "", "--total-state-gib=0.25", "--sharded-over=4", "--only", *TRIALS, "pinning") as process:
         checks = read_checks(process)
     assert process.returncode == 0
     for name in ("pinning", "worker_exit"):
@@ -71,19 +80,29 @@ def test_each_strategy_recovers(tmp_path: Path) -> None:
 
 
 def test_wrong_weights_extra_memory_and_a_crash_fail(tmp_path: Path) -> None:
-    with doctor(tmp_path, PLANTED_FAILURES) as process:
+    with doctor(tmp_path, PLANTED_FAILURES, "--only", *TRIALS) as process:
         checks = read_checks(process)
     assert process.returncode == 1
     failed = {name: check["found"] for name, check in checks.items() if check["status"] == "fail"}
-    assert set(failed) == {"ddp_resume", "ddp_memory", "fsdp2_resume", "graph_resume"}
+    assert set(failed) == {"ddp_resume", "ddp_memory", "fsdp2_resume", "graph_resume", "fallback_policy"}
     assert "final weights differ" in failed["ddp_resume"]
+    assert "also fails without" in failed["fallback_policy"]
     assert "baseline" in failed["fsdp2_resume"]
     assert "planted in the setup" in failed["fsdp2_resume"]
 
 
+def test_the_policy_that_avoids_a_failing_part_is_printed(tmp_path: Path) -> None:
+    with doctor(tmp_path, BREAKS_WHEN_WARM, "--only", "ddp") as process:
+        checks = read_checks(process)
+    assert process.returncode == 1 and "planted in a warm worker" in checks["ddp_resume"]["found"]
+    summary, _, policy = checks["fallback_policy"]["found"].partition("\n")
+    assert "passes without warm workers," in summary
+    assert parse_policy(policy, source="doctor") == parse_policy("schema_version: 1\nworkers: {warm: false}", source="")
+
+
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     def is_training() -> bool:
-        return any(" loss " in log.read_text() for log in tmp_path.glob("tmp/*/ddp-protected/trial/log.txt"))
+        return any(" loss " in log.read_text() for log in tmp_path.glob("tmp/*/ddp-protected-*/trial/log.txt"))
 
     with doctor(tmp_path) as process:
         wait_until("steps of the protected run", is_training, TIMEOUT_S)

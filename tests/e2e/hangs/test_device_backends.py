@@ -1,5 +1,6 @@
 """Faults in quiet steps get the same verdicts with each NCCL backend. The matrix runs them with the newest torch."""
 
+import os
 import re
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -14,6 +15,7 @@ from tests.e2e.kit.running import Run
 
 POLICY = "detection: {hang_timeout_s: 3, straggler: {windows: 1}}\nrecovery: {node_strikes: 2}\n"
 STEPS_PER_FAULT = 110
+CAN_CUT_LINKS = "REAL_GPUS" not in os.environ or "STUB_DIR" in os.environ
 
 
 def running(tmp_path: Path, kind: str, ranks: int, faults: list[str], **env: str) -> AbstractContextManager[Run]:
@@ -41,15 +43,18 @@ def next_plan(run: Run, generation: int) -> dict[str, Any]:
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "batched"])
 def test_a_hung_gpu_a_network_error_a_desync_and_a_dead_link(tmp_path: Path, kind: str) -> None:
     """After its hang, one more strike would quarantine the node of rank 1."""
-    faults = ["1:gpu:backward:none", "1:link_error:forward:none", "1:desync:metrics:none", "1:dead_link:forward:none"]
+    faults = ["1:gpu:backward:none", "1:desync:metrics:none"]
+    if CAN_CUT_LINKS:
+        faults += ["1:link_error:forward:none", "1:dead_link:forward:none"]
     with running(tmp_path, kind, 2, faults) as run:
         run.cluster.form("a", "b")
         assert_named(run, 1, 1)
-        assert re.search("NCCL|nccl|network", next_plan(run, 2)["reason"]), run.logs()
-        desync = next_plan(run, 3)
+        desync = next_plan(run, 2)
         assert desync["failure_class"] == "collective_desync" and "float32[3]" in desync["reason"], desync
-        dead_link = next_plan(run, 4)
-        assert dead_link["failure_class"] == "hang" and "the network or the backend" in dead_link["reason"], dead_link
+        if CAN_CUT_LINKS:
+            assert re.search("NCCL|nccl|network", next_plan(run, 3)["reason"]), run.logs()
+            plan = next_plan(run, 4)
+            assert plan["failure_class"] == "hang" and "the network or the backend" in plan["reason"], plan
         run.assert_bitwise()
         assert run.generation() == len(faults) + 1, run.logs()
         assert set(re.findall(r"calls of lmres in a collective: (\d+)", run.logs())) == {"0"}
@@ -77,6 +82,7 @@ def test_a_hung_gpu_is_named_if_nccls_events_are_restricted(tmp_path: Path, vari
 
 
 @pytest.mark.gpus(2)
+@pytest.mark.skipif(not CAN_CUT_LINKS, reason="cannot cut a real link")
 def test_a_network_error_blames_no_node_while_the_watchdog_sleeps(tmp_path: Path) -> None:
     """By default, ``ProcessGroupNCCL`` sleeps for a minute before it aborts, so the hang detector decides first."""
     env = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "15000", "LATEST_STEP": "100"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.kit.separate_hosts import separate_hosts
+from tests.e2e.kit.separate_hosts import NETWORKS, separate_hosts
 
 STATE_MIB = 48
 LINE = "lmres run --policy policy.yaml -- torchrun --nnodes=2 --node-rank={} --master-addr=host0 train.py {}"
@@ -54,6 +54,18 @@ def assert_state_came_over_the_fast_link(host):
     slow, fast = received(host)
     assert fast >= STATE_MIB << 20
     assert slow <= 0.05 * (STATE_MIB << 20)
+
+
+def test_state_stays_off_a_faster_public_network_that_the_job_does_not_use(tmp_path, monkeypatch):
+    """The slow network stands for a VPN. The other has addresses that are reserved for examples of public ones."""
+    monkeypatch.setitem(NETWORKS, "ib0", "203.0.113")
+    with site_with(tmp_path) as site:
+        site.env["GLOO_SOCKET_IFNAME"] = "eth0"
+        jobs = [start(add_host(site, f"host{rank}", 100), rank, 4, is_sharded=True) for rank in range(2)]
+        site.wait("copies of the state", lambda: all(received(job.host)[0] > 12 << 20 for job in jobs))
+        assert [received(job.host)[1] < 1 << 16 for job in jobs] == [True, True]
+        site.stop_program()
+        assert [job.wait_exit() for job in jobs] == [0, 0]
 
 
 def test_copies_and_a_standbys_fetch_use_the_fast_link(tmp_path):

@@ -1,11 +1,13 @@
 """Each host has its own checkpoint directory. A later job continues from the files, or says which ones it lacks."""
 
+import contextlib
 import re
 import signal
 
 from lmres.errors import ExitCode
 from tests.contract.gemini.files_kit import tree
 from tests.e2e.kit.separate_hosts import separate_hosts
+from tests.support.messages import mentions
 
 DIRECTORY = "/mnt/local/ck"
 
@@ -30,6 +32,12 @@ def preempt(jobs):
 
 def checkpoint_files(host):
     return {path: data for path, data in tree(host.path(DIRECTORY)).items() if not path.startswith(".")}
+
+
+def history_bytes(host):
+    with contextlib.suppress(FileNotFoundError):  # a newer version has replaced the file
+        return b"".join(path.read_bytes() for path in host.path(DIRECTORY).glob("*/.history/*"))
+    return b""
 
 
 def saved_steps(host):
@@ -114,3 +122,45 @@ def test_replicas_continue_with_their_earlier_node_ranks_and_refuse_others(tmp_p
         site.stop_program()
         assert [job.wait_exit() for job in jobs] == [0, 0]
         assert jobs[0].results() == jobs[1].results() != []
+
+
+def test_the_status_tells_of_a_lost_host_and_of_a_failed_last_checkpoint_and_the_history_outlives_both(tmp_path):
+    with separate_hosts(tmp_path) as site:
+        store, lost = site.add("store"), site.add("lost")
+        line = f"lmres run --id run --checkpoints {DIRECTORY} -- torchrun --nnodes=2 --rdzv-backend=c10d"
+        line += " --rdzv-endpoint=store:29400 --node-rank={} train.py"
+        jobs = [lost.run(line.format(0)), store.run(line.format(1))]
+        jobs[1].wait_for("the run is protected")
+        jobs[1].kill_worker()
+        site.wait("a history on the first decider", lambda: b"process_crash" in history_bytes(lost))
+        assert store.ask("readmit lost")["node_id"].startswith("lost-")
+        lost.power_off()
+
+        def waiting():
+            status = store.ask("status")
+            assert "run ends" not in status["reason"] and status["state"] in (
+                "running",
+                "recovering",
+                "waiting_for_standby",
+            )
+            return status if status["state"] == "waiting_for_standby" else None
+
+        assert re.search(r"has waited for \d+ s.*same lmres run command", site.wait("the wait", waiting)["advice"])
+        new = site.add("new")
+        jobs[0] = new.run(line.format(0))
+        site.wait("the recovery", lambda: site.events("recovery_completed", generation=3))
+        step = store.ask("save")["step"]
+        site.wait("a history on another host", lambda: b"node_lost" in history_bytes(new) + history_bytes(store))
+
+        jobs[1].wait_step(step + 5)
+        for host in (new, store):
+            host.sh(f"mount --bind {DIRECTORY} {DIRECTORY}; mount -o remount,bind,ro {DIRECTORY}")
+        stop = store.run("lmres stop --wait")
+        assert stop.wait_exit() == 1
+        text = " ".join(stop.log.split())
+        assert mentions(text, "was not written", f"checkpoint: step {step}", "Read-only", "set aside in /"), text
+        assert [job.wait_exit() for job in jobs] == [ExitCode.STOPPED] * 2
+
+        writer = new if b"node_lost" in history_bytes(new) else store
+        incidents = writer.ask(f"incidents --checkpoints {DIRECTORY}")["incidents"]
+        assert [each["failure_class"] for each in incidents[:2]] == ["process_crash", "node_lost"]

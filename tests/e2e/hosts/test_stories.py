@@ -69,7 +69,7 @@ def test_a_worker_is_killed_a_host_is_lost_and_the_job_is_preempted(tmp_path, la
 
         for job in jobs.values():
             job.send_signal(signal.SIGTERM)
-        assert [job.wait_exit() for job in jobs.values()] == [1, 1]
+        assert [job.wait_exit() for job in jobs.values()] == [143, 143]
         story.assert_no_other_recovery()
         last_step = max(job.steps()[-1] for job in jobs.values())
         for host in story.hosts:

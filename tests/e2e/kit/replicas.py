@@ -82,12 +82,26 @@ class Run(Notes):
 
         wait_until(f"a new worker in slot {slot}", new_steps)
 
-    def end(self, *lost: Node, shards: int = 1) -> None:
-        """Let the program end, and check what it has done."""
+    def lose_stalled_node(self, slot: int) -> tuple[Node, Node]:
+        """Kill the node of ``slot`` once its program stalls. Return it, and the node of slot 0."""
+        wait_until("the step in which the program stalls", (self._folder / "stalls").exists)
+        lost, first = (
+            next(node for node in self.agents.nodes.values() if node.events("generation_started", slot=wanted))
+            for wanted in (slot, 0)
+        )
+        lost.kill_node()
+        return lost, first
+
+    def finish(self, *lost: Node) -> None:
+        """Let the program end, and check that the agents of all other nodes succeed."""
         self.stop()
         for node in self.agents.nodes.values():
             if node not in lost:
                 assert node.wait_exit() == 0, node.log
+
+    def end(self, *lost: Node, shards: int = 1) -> None:
+        """Let the program end, and check what it has done."""
+        self.finish(*lost)
         self.agents.assert_nothing_left(within_s=15)
         self.check(int(self.agents.nnodes[0]) * self.agents.nproc, shards)
 

@@ -337,9 +337,13 @@ class Site:
         last_step, _ = results[0].split()
         assert results == [clean_result(int(last_step), ranks)] * ranks
 
+    def at_switch(self, *command: str) -> list[str]:
+        """Return what runs a command in the network namespace of the switch."""
+        return ["nsenter", f"--target={self._switch.pid}", "--net", *command]
+
     def configure_switch(self, *commands: str) -> None:
         """Run commands of ``ip`` in the network namespace of the switch."""
-        command = ["nsenter", f"--target={self._switch.pid}", "--net", "ip", "-batch", "-"]
+        command = self.at_switch("ip", "-batch", "-")
         subprocess.run(command, input="\n".join(commands), text=True, timeout=_COMMAND_S, check=True)
 
     def remove(self) -> None:

@@ -77,4 +77,4 @@ def test_an_elastic_job_trains_on_the_hosts_that_come_and_grows_and_shrinks(tmp_
         assert shell.events("generation_started")[-1]["resume_step"] > 0
         for process in staying:
             process.terminate()
-        assert [process.wait(WAIT_S) for process in staying] == [1, 1]
+        assert [process.wait(WAIT_S) for process in staying] == [143, 143]

@@ -192,7 +192,7 @@ def test_ctrl_c_reaches_the_program_as_a_keyboard_interrupt(tmp_path):
         run = shell.start(f"{PREFIX} torchrun --standalone train.py")
         shell.wait_protected()
         run.send_signal(signal.SIGINT)
-        assert run.wait(WAIT_S) == 1
+        assert run.wait(WAIT_S) == 77
         assert (tmp_path / "interrupted").exists()
 
 

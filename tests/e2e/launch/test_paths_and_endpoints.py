@@ -39,4 +39,4 @@ def test_agents_and_commands_meet_at_a_file(tmp_path: Path, capsys: pytest.Captu
         assert main(["status", "--json", *which]) == 0
         assert {node["node_id"] for node in json.loads(capsys.readouterr().out)["nodes"]} == {"a", "b"}
         assert main(["stop", *which]) == 0
-        assert [node.wait_exit() for node in nodes] == [1, 1]
+        assert [node.wait_exit() for node in nodes] == [77, 77]

@@ -132,7 +132,9 @@ def test_slurm_loses_its_first_node(tmp_path, program):
             nodes = shell.ask("status", cluster.hosts.named("h3", cluster.folder))["nodes"]
             assert {node["node_id"]: node["slot"] for node in nodes} == {"h1": 0, "h2": 1, "h3": None}
             assert "store etcd" in shell.log
-            assert "no secret" in shell.log, "nothing shows that the hosts share the local disk, so the run must warn"
+            assert "is not private" in shell.log, (
+                "nothing shows that the hosts share the local disk, so the run must warn"
+            )
             for pid in map(int, ip("netns", "pids", cluster.hosts.namespace("h1")).split()):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     if not psutil.Process(pid).name().startswith("slurm"):  # srun would wait for a lost daemon

@@ -135,7 +135,7 @@ def test_the_command_line_of_a_run(tmp_path: Path) -> None:
         drain_and_readmit(c)
         stopped = value_of(c, "stop", "--reason", "enough", "--wait", "60")
         assert stopped["changed"] and stopped["ended"]
-        assert [n.wait_exit() for n in nodes] == [1, 1, 1]
+        assert [n.wait_exit() for n in nodes] == [77, 77, 77]
         for command in (["status"], ["incidents"], ["drain", "a"], ["stop"]):
             text = lmres(c, *command, code=69)
             assert "no store" in text and text.count("\n") == 1

@@ -144,4 +144,4 @@ checkpoint: {{interval_steps: 1, durable: {{directory: {tmp_path}/files, interva
         wait_until("the same metrics at the collector", lambda: {("a", name) for name in names} <= received)
         for node in nodes:
             node.signal(signal.SIGTERM)
-        assert [node.wait_exit() for node in nodes[:2]] == [1, 1]
+        assert [node.wait_exit() for node in nodes[:2]] == [143, 143]

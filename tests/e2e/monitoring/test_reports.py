@@ -157,4 +157,4 @@ def test_a_standby_with_another_package_is_named_and_passed_over_and_a_stop_is_n
         assert view.restorable_step == view.status.step == last["recovery_step"] > 0
         assert [n.state.copies for n in view.status.nodes if n.node_id == "b"] == [0]
         assert stop.run_s > loss.run_s
-        assert first.wait_exit() == 1 and first.events("run_finished", outcome="failed", stopped=True)
+        assert first.wait_exit() == 77 and first.events("run_finished", outcome="failed", stopped=True)

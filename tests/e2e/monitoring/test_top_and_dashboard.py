@@ -15,6 +15,8 @@ from lmres.observer.client import Observer, RunAddress
 from lmres.observer.requests import stop_run
 from tests.e2e.kit.browser import browser
 from tests.e2e.kit.cluster import Cluster, cluster, wait_until
+from tests.e2e.kit.commands import value_of
+from tests.e2e.kit.running import running
 
 MAX_TABS = 60
 
@@ -37,6 +39,16 @@ def command(c: Cluster, log: Path, *argv: str) -> Iterator[subprocess.Popen[byte
         process.wait(10)
         os.close(ours)
         copier.wait(10)
+
+
+def address_in(log: Path) -> str:
+    wait_until("the dashboard's address", lambda: "Ctrl-C" in log.read_text())
+    return next(line for line in log.read_text().split() if line.startswith("http"))
+
+
+def wait_for_text(page: Any, selector: str, pattern: str) -> None:
+    script = "return document.querySelector(arguments[0])?.innerText ?? ''"
+    wait_until(f"{pattern!r} in {selector}", lambda: re.search(pattern, page.execute_script(script, selector)), 60)
 
 
 def tab_to(page: Any, name: str) -> None:
@@ -126,8 +138,7 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
         lost = max(node.wait_event("recovery_completed", generation=2)["steps_lost"] for node in nodes[:2])
         shown, log = tmp_path / "top", tmp_path / "dashboard"
         with command(c, shown, "top") as top, command(c, log, "dashboard", "--port", "0"):
-            wait_until("the address", lambda: "Ctrl-C" in log.read_text())
-            url = next(line for line in log.read_text().split() if line.startswith("http"))
+            url = address_in(log)
             look_late(page, url, lost)
             drain_with_the_keyboard(page, url)
             nodes[2].wait_event("training_resumed", generation=3, rank=1)
@@ -153,3 +164,81 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
             body, shown_as = page.find_element("tag name", "body"), state.value_of_css_property("color")
             assert state.text.endswith("stopped") and shown_as == body.value_of_css_property("color")
             assert "2 of 2" not in body.text
+
+
+def see_a_frozen_worker(page: Any, c: Cluster) -> None:
+    pid = c.nodes["a"].worker_pids(2)[0]
+    os.kill(pid, signal.SIGSTOP)
+    wait_for_text(page, "header", r"no step has ended for \d+ s")
+    status = value_of(c, "status")
+    assert (status["health"], status["generation"]) == ("warning", 2) and status["stalled_s"] >= 3
+    os.kill(pid, signal.SIGCONT)
+    wait_until("further steps", lambda: value_of(c, "status")["stalled_s"] is None)
+
+
+def click_twice(page: Any) -> None:
+    """The dialog sends one request for a double click. Readmitting an active node changes nothing."""
+    page.execute_script("""
+        window.posts = 0;
+        const send = window.fetch;
+        window.fetch = (path, options) => { window.posts += options.method === "POST"; return send(path, options); };
+        openDialog({kind: "readmit", node: "a"});
+        document.getElementById("ask-go").click();
+        document.getElementById("ask-go").click();
+    """)
+    wait_for_text(page, "#toast", "nothing to do")
+    assert page.execute_script("return window.posts") == 1
+
+
+def test_the_page_never_shows_old_figures_as_live_and_outlasts_its_server_and_its_job(tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    policy = f"checkpoint: {{durable: {{directory: {files}, interval_steps: 10}}}}\n"
+    settings = {"nnodes": "1:1", "policy": policy, "run_id": "job"}
+    with browser(tmp_path / "browser") as page:
+        with running(tmp_path / "one", "spikes.py", "100000", **settings) as run:
+            c = run.cluster
+            (node,) = c.form("a")
+            run.wait_step(15)
+            os.kill(node.worker_pids(1)[0], signal.SIGKILL)
+            node.wait_event("recovery_completed")
+            with command(c, tmp_path / "first", "dashboard", "--port", "0") as server:
+                url = address_in(tmp_path / "first")
+                page.get(url)
+                wait_for_text(page, "main", r"(?s)Step in files\s+\d.*process crash")
+                see_a_frozen_worker(page, c)
+                click_twice(page)
+                server.send_signal(signal.SIGSTOP)
+                wait_for_text(page, "h1", "no answer$")
+                assert colour(page) == "amber" and " s ago" not in page.find_element("tag name", "main").text
+                server.send_signal(signal.SIGCONT)
+                wait_for_text(page, "h1", "running")
+
+            port = url.split(":")[2].partition("/")[0]
+            with command(c, tmp_path / "second", "dashboard", "--port", port):
+                new_url = address_in(tmp_path / "second")
+                wait_for_text(page, "dialog[open]", "Token required")
+                page.find_element("name", "token").send_keys("cut…\ue007")
+                wait_for_text(page, "dialog[open]", "wrong token")
+                page.get(new_url)  # only the fragment differs, so the browser does not reload the page
+                wait_for_text(page, "h1", "running")
+                assert page.execute_script("return window.posts === 1 && !document.querySelector('dialog[open]')")
+
+                os.kill(c.store_pid(), signal.SIGKILL)
+                node.kill_node()
+                wait_for_text(page, "h1", "gone$")
+                assert value_of(c, "status", f"--checkpoints={files}")["state"] == "unknown"
+
+                with running(tmp_path / "two", "spikes.py", "100000", endpoint=c.endpoint, **settings) as second:
+                    (node,) = second.cluster.form("a")
+                    node.wait_event("training_resumed")
+                    wait_for_text(page, "h1", "running")
+                    wait_for_text(page, "main", "incident 1:2")
+                    assert [each["job"] for each in value_of(c, "incidents")["incidents"]] == [1]
+                    second.wait_steps(5)
+                    assert not value_of(c, "stop", "--wait")["problem"]
+                    assert node.wait_exit() == 77
+                    wait_for_text(page, "header", "(?s)stopped.*all files are written")
+
+        with command(c, tmp_path / "third", "dashboard", "--port", "0", f"--checkpoints={files}"):
+            page.get(address_in(tmp_path / "third"))
+            wait_for_text(page, "main", r"(?s)stopped.*Steps over time.*1:2.*process crash.*incident 1:2.* 20\d\d")

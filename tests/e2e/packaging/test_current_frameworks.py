@@ -2,6 +2,8 @@
 
 The first test installs them (``tests/requirements/frameworks_current.txt``, ``tests/environments.py``)."""
 
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 from tests import environments
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.kit import frameworks
+from tests.e2e.kit.replicas import training
 from tests.e2e.kit.torchft import assert_torchtitan_heals
 
 pytestmark = pytest.mark.timeout(2 * environments.INSTALL_S)
@@ -77,6 +80,18 @@ def test_megatron_skips_its_own_checkpoint(nursery: Nursery, tmp_path: Path, wor
 @pytest.mark.parametrize("algorithm", ["hsdp", "diloco"])
 def test_torchtitan_with_its_option_for_torchft(python: Path, tmp_path: Path, algorithm: str) -> None:
     assert_torchtitan_heals(tmp_path, algorithm, python)
+
+
+def test_torchtitan_validates_only_with_all_replicas(python: Path, tmp_path: Path) -> None:
+    imported = (*frameworks.BEFORE_IMPORTS, "torch._dynamo", *frameworks.IMPORTED["with_torchtitan.py"])
+    settings = {"python": str(python), "imported": imported, "env": {"OPTIONS": "--validate"}}
+    with training(tmp_path, "a", "b", program="state/quorum_torchtitan.py", **settings) as run:
+        os.kill(victim := run.pid(1), signal.SIGKILL)
+        run.wait_back(1, victim)
+        run.finish()
+    first, second = ({note["step"]: note["loss"] for note in run.notes(f"validation {rank}")} for rank in range(2))
+    assert first == second and list(first) == [1, *range(10, run.notes(0)[-1]["step"] + 1, 10)]
+    assert len(first) > 4
 
 
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:

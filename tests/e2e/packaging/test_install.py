@@ -73,7 +73,7 @@ def recover_from_a_kill(programs: Path, folder: Path, command: str, **env: str) 
         shell.wait_for("level exact")
         wait_until("the incident", lambda: shell.ask("incidents")["incidents"][0]["result"] == "recovered")
         shell.ask("stop")
-        assert started.wait(WAIT_S) == 1
+        assert started.wait(WAIT_S) == 77
 
 
 def follow_the_readme(programs: Path, folder: Path) -> None:

@@ -53,7 +53,7 @@ RUN_S = 3000
 
 
 @pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
-@pytest.mark.parametrize("name", environments.ENVIRONMENTS)
+@pytest.mark.parametrize("name", [name for name in environments.ENVIRONMENTS if name != "pinned_cuda"])
 def test_both_modes_and_torchfts_api_recover(tmp_path: Path, name: str) -> None:
     assert_pass_in(name, tmp_path, TESTS)
 
@@ -75,8 +75,15 @@ def test_the_simulated_device_with_the_default_nccl_backend(tmp_path: Path, topi
     )
 
 
-def assert_pass_in(name: str, folder: Path, tests: Sequence[str], *, check: str = "") -> None:
-    """``check``: Python code that must succeed in the environment first."""
+@pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
+@pytest.mark.parametrize("name", ["pinned_cuda", "newest"])
+@pytest.mark.parametrize("topic", ["recovery", "script", "doctor", "broken"])
+def test_the_cuda_build_on_the_stub(tmp_path: Path, topic: str, name: str) -> None:
+    assert_pass_in(name, tmp_path, ["stub/cases.py", f"-ktest_{topic}_"], on_stub=True)
+
+
+def assert_pass_in(name: str, folder: Path, tests: Sequence[str], *, check: str = "", on_stub: bool = False) -> None:
+    """``check``: Python code that must succeed in the environment first. ``on_stub``: see ``tests/stub``."""
     try:
         python = environments.build(name)
     except environments.Missing as error:
@@ -84,5 +91,7 @@ def assert_pass_in(name: str, folder: Path, tests: Sequence[str], *, check: str 
     subprocess.run([python, "-c", check], cwd=environments.ROOT, timeout=60, check=True)
     options = ("-p", "no:randomly", "-p", "no:cacheprovider", "--tb=short", f"--basetemp={folder}/t")
     command = [python, "-m", "pytest", *options, *(test if test.startswith("-") else f"tests/{test}" for test in tests)]
+    if on_stub:
+        command = [python, "-m", "tests.stub.library", *command]
     done = subprocess.run(command, cwd=environments.ROOT, capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]

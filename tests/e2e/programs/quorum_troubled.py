@@ -67,7 +67,7 @@ for step, batch in zip(itertools.count(1), torch.utils.data.DataLoader(Data())):
     parts = (p.to_local() if hasattr(p, "to_local") else p for p in model.parameters())
     digest = hashlib.sha256(b"".join(part.detach().numpy().tobytes() for part in parts)).hexdigest()[:12]
     notes.write(json.dumps({"time": time.time(), "step": step, "pid": os.getpid(), "digest": digest}) + "\n")
-    if has("skip"):
+    if has("skip") or (os.environ.get("ALWAYS_SKIPS") and rank == 1 and step % 12 == 0):
         continue
     told = torch.full((300 if has("shape") else 1,), int((out / "stop").exists()))
     dist.all_reduce(told, dist.ReduceOp.MAX)

@@ -409,7 +409,7 @@ def test_the_commands_show_and_stop_all_replicas(tmp_path: Path, capsys: pytest.
         assert mentions(other.log, "quorum.min_replicas", "c has 2", "has 1")
         assert main(["stop", "--wait", *where]) == 0
         for node in nodes:
-            assert node.wait_exit() == 1
+            assert node.wait_exit() == 77
             assert [len(node.events(name)) for name in ("agent_joined", "agent_left")] == [1, 1]
             assert node.events("run_finished", outcome="failed")
 
@@ -432,7 +432,7 @@ def test_an_older_state_is_used_if_the_newest_files_are_damaged(tmp_path: Path) 
         wait_until("files", lambda: len(list(states.glob("*/step-*/*.json"))) >= 4)
         for node in run.agents.nodes.values():
             node.signal(signal.SIGTERM)
-        assert [node.wait_exit() for node in run.agents.nodes.values()] == [1, 1]
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [143, 143]
     for folder in states.iterdir():
         newest = max(folder.glob("step-*/*.safetensors"))
         newest.write_bytes(bytes(newest.stat().st_size))

@@ -100,3 +100,12 @@ def test_a_replica_with_other_collectives_starts_again(tmp_path: Path, replicas:
         named = ("attributed", [(run.holder(victim).name, 1)]) if replicas > 2 else ("inconclusive", [])
         assert faults(run, first) == [("collective_desync", *named)]
         assert pids(run, 0) == {first} and len(pids(run, 2)) == replicas - 2
+
+
+def test_the_restarts_of_a_replica_that_always_skips_a_collective_end(tmp_path: Path) -> None:
+    """The other replica gains steps each time."""
+    with training(tmp_path, *"ab", program=PROGRAM, env={"ALWAYS_SKIPS": "1"}) as run:
+        for node in run.agents.nodes.values():
+            assert node.wait_exit(timeout_s=180) == 76
+            assert "differed from those of the others 3 times" in node.events("run_finished")[0]["reason"]
+        assert len(pids(run, 1)) == 3

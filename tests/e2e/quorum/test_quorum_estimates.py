@@ -9,33 +9,17 @@ import pytest
 from lmres.cli.main import main
 from tests.e2e.kit.cluster import Node, wait_until
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
-from tests.e2e.kit.replicas import Run, training
+from tests.e2e.kit.replicas import training
 from tests.e2e.kit.running import PROGRAMS
 
-WAIT = "quorum: {on_missing: wait}\ncheckpoint: {interval_steps: 4}\n"
+WAIT = "checkpoint: {interval_steps: 4}\n"
+ESTIMATE = "quorum: {on_missing: estimate}\n"
 
 
 def line_of(program: str, comment: str) -> str:
     """Return the name and the number of the line of a program that ends with this comment."""
     lines = (PROGRAMS / program).read_text().splitlines()
     return f"{program}:{next(number for number, line in enumerate(lines, 1) if line.endswith(f'# {comment}'))}"
-
-
-def lose_stalled_node(run: Run, folder: Path, slot: int) -> tuple[Node, Node]:
-    """Kill the node of ``slot`` in step 25. Return it, and the node of slot 0."""
-    wait_until("step 25", (folder / "notes" / "stalls").exists)
-    lost, first = (
-        next(node for node in run.agents.nodes.values() if node.events("generation_started", slot=wanted))
-        for wanted in (slot, 0)
-    )
-    lost.kill_node()
-    return lost, first
-
-
-def finish(run: Run, lost: Node) -> None:
-    run.stop()
-    for node in run.agents.nodes.values():
-        assert node is lost or node.wait_exit() == 0, node.log
 
 
 def estimates_in(node: Node) -> list[str]:
@@ -45,8 +29,8 @@ def estimates_in(node: Node) -> list[str]:
 def test_sums_without_a_replica_keep_their_scale_and_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with training(tmp_path, "a", "b", "c", nnodes="3:3", program="quorum_sums.py") as run:
-        lost, first = lose_stalled_node(run, tmp_path, 2)
+    with training(tmp_path, "a", "b", "c", nnodes="3:3", program="quorum_sums.py", policy=ESTIMATE) as run:
+        lost, first = run.lose_stalled_node(2)
         wait_until("two validations without the replica", lambda: run.notes(0)[45:])
         status = ["status", "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id]
         assert main([*status, "--json"]) == 0
@@ -54,7 +38,7 @@ def test_sums_without_a_replica_keep_their_scale_and_are_named(
         assert shown["steps_by_replicas"] == {"3": 24, "2": shown["step"] - 24}
         assert main(status) == 0
         assert "24 steps ran with 3 replicas" in capsys.readouterr().out
-        finish(run, lost)
+        run.finish(lost)
 
         notes = run.notes(0)
         assert [(note["tokens"], note["replicas"]) for note in notes[23:25]] == [(60, [3, 3]), (45, [2, 3])]
@@ -77,17 +61,18 @@ def test_sums_without_a_replica_keep_their_scale_and_are_named(
 
 
 def test_a_validation_waits_for_the_standby_but_the_steps_do_not(tmp_path: Path) -> None:
-    """The healthy nodes spend none of their restarts on that."""
-    with training(tmp_path, *"abcs", nnodes="3:4", program="quorum_sums.py", policy=WAIT, max_restarts=0) as run:
+    """After only one validation, the next is not foreseen. The healthy nodes spend none of their restarts on it."""
+    settings = {"policy": WAIT, "max_restarts": 0, "env": {"STALLS_IN": "15"}}
+    with training(tmp_path, *"abcs", nnodes="3:4", program="quorum_sums.py", **settings) as run:
         run.wait_standby()
-        lost, first = lose_stalled_node(run, tmp_path, 2)
+        lost, first = run.lose_stalled_node(2)
         wait_until("validations with the standby", lambda: any(note["step"] > 45 for note in run.notes(2)))
-        finish(run, lost)
+        run.finish(lost)
 
         notes = run.notes(0)
         validations = {note["step"]: note["validation"] for note in notes if "validation" in note}
         assert validations == {step: [14.5, 30] for step in range(10, notes[-1]["step"] + 1, 10)}
-        assert (notes[24]["pid"], notes[24]["replicas"]) == (notes[0]["pid"], [2, 3])
+        assert (notes[14]["pid"], notes[14]["replicas"]) == (notes[0]["pid"], [2, 3])
         validation = line_of("quorum_sums.py", "figure: validation")
         assert re.search(rf"{validation}\).* needs all replicas", first.log)
         assert len(estimates_in(first)) == 3 and validation not in "".join(estimates_in(first))
@@ -101,12 +86,12 @@ def test_a_validation_waits_for_the_standby_but_the_steps_do_not(tmp_path: Path)
 
 
 def test_a_stopped_run_counts_its_steps_too(tmp_path: Path) -> None:
-    with training(tmp_path, "a", "b", "c", nnodes="3:3", program="quorum_sums.py") as run:
-        _, first = lose_stalled_node(run, tmp_path, 2)
+    with training(tmp_path, "a", "b", "c", nnodes="3:3", program="quorum_sums.py", policy=ESTIMATE) as run:
+        _, first = run.lose_stalled_node(2)
         wait_until("steps without the replica", lambda: run.notes(0)[45:])
         assert main(["stop", "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id]) == 0
-        assert first.wait_exit() == 1
-        assert re.search(r"24 steps ran with 3 replicas, \d+ with 2", first.log.splitlines()[-1])
+        assert first.wait_exit() == 77
+        assert re.search(r"this agent ends .* 24 steps ran with 3 replicas, \d+ with 2", first.log)
 
 
 @pytest.mark.parametrize("on_missing", ["estimate", "wait"])
@@ -114,11 +99,11 @@ def test_a_stopped_run_counts_its_steps_too(tmp_path: Path) -> None:
 def test_the_metric_of_a_trainer_is_true_or_named(tmp_path: Path, trainer: str, on_missing: str) -> None:
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[f"with_{trainer}.py"])
     settings = {"python": str(PYTHON), "imported": imported, "env": {"TRAINER": trainer}}
-    names, policy = ("abs", WAIT) if on_missing == "wait" else ("ab", "")
+    names, policy = ("abs", WAIT) if on_missing == "wait" else ("ab", ESTIMATE)
     with training(tmp_path, *names, program="quorum_evaluating.py", policy=policy, **settings) as run:
-        lost, first = lose_stalled_node(run, tmp_path, 1)
+        lost, first = run.lose_stalled_node(1)
         wait_until("three evaluations after the loss", lambda: any(note["step"] >= 50 for note in run.notes(0)))
-        finish(run, lost)
+        run.finish(lost)
 
         metrics = {(note["step"], note["metric"]) for note in run.notes(0) if note["step"]}
         named = [line for line in estimates_in(first) if "evaluation_loop" in line and "in the evaluation" in line]

@@ -37,7 +37,7 @@ def test_a_job_that_is_ended_continues_from_its_files(tmp_path: Path) -> None:
         pids = run.pid(0), run.pid(1)
         for node in run.agents.nodes.values():
             node.signal(signal.SIGTERM)
-        assert [node.wait_exit() for node in run.agents.nodes.values()] == [1, 1]
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [143, 143]
         last = max(note["step"] for slot in (0, 1) for note in run.notes(slot))
     shutil.copytree(tmp_path / "first" / "notes", tmp_path / "next" / "notes")
     with training(tmp_path / "next", "a", "b", program=PROGRAM, policy=policy, run_id="again") as run:

@@ -53,7 +53,7 @@ def test_a_replica_with_shards_and_tensor_parallel_comes_back(tmp_path: Path) ->
 def test_shards_across_replicas_are_refused_before_the_first_step(tmp_path: Path) -> None:
     """The program has two shards, and a replica has one rank."""
     with training(tmp_path, "a", "b", program="quorum_hsdp.py", max_restarts=0) as run:
-        assert all(node.wait_exit() != 0 for node in run.agents.nodes.values())
+        assert all(node.wait_exit() == 64 for node in run.agents.nodes.values())
         assert any(mentions(node.log, "ProgramError", "quorum.replica_nodes") for node in run.agents.nodes.values())
         assert run.notes(0) == run.notes(1) == []
 

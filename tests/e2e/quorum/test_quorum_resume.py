@@ -116,7 +116,7 @@ def test_the_next_job_seeks_the_same_step_on_all_replicas(tmp_path: Path, files:
         pids = run.pid(0), wait_captured(run, 1, AGE)
         for node in run.agents.nodes.values():
             node.signal(signal.SIGTERM)
-        assert [node.wait_exit() for node in run.agents.nodes.values()] == [1, 1]
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [143, 143]
     first_ids = stored_timeline_ids(states)
     assert first_ids[0] == first_ids[1]
     for folder in sorted(states.iterdir())[files:]:

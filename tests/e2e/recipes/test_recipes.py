@@ -17,6 +17,7 @@ import pytest
 import yaml
 
 from lmres.system.user_secret import secret_dirs
+from tests.contract.store.etcd_members import etcd_binary
 from tests.e2e.kit.cluster import WITHOUT_TORCH, wait_until
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS, COLD, PYTHON
 from tests.e2e.kit.hosts import Hosts, hosts
@@ -66,14 +67,15 @@ def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0, **mor
     return job
 
 
-def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path) -> None:
+def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path, store_type: str = "tcp") -> None:
     """Start an agent without the secret beside the run whose store is on the host ``first``."""
     kept_secrets = filter(os.path.isdir, secret_dirs())  # the run's agents leave their user a copy there
     hide = "".join(f"mount -t tmpfs -o mode=700 none {shlex.quote(directory)} && " for directory in kept_secrets)
+    conf = f"state_dir={folder}/stranger,store_type={store_type}"
     command = [*net.prefix(next(name for name in net.names if name != first)), "unshare", "--mount"]
     command += ["sh", "-c", f'{hide}exec "$@"', "sh", sys.executable, "-m"]
     command += ["torch.distributed.run", "--nnodes=1:8", "--rdzv-backend=lm_resiliency", f"--rdzv-id={run}"]
-    command += [f"--rdzv-endpoint={net.address(first)}:29400", f"--rdzv-conf=state_dir={folder}/stranger"]
+    command += [f"--rdzv-endpoint={net.address(first)}:29400", f"--rdzv-conf={conf}"]
     done = subprocess.run([*command, "--no-python", "true"], capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == 64 and "was given no secret_file" in done.stderr, done.stderr
 
@@ -88,34 +90,53 @@ def secret_of_guide(folder: Path) -> dict[str, Path]:
 
 
 @contextmanager
-def two_pods(tmp_path: Path, nnodes: str) -> Iterator[Pods]:
-    """Scale the recipe's JobSet down to two pods with one worker each."""
+def few_pods(tmp_path: Path, nnodes: str, count: int = 2) -> Iterator[Pods]:
+    """Scale the recipe's JobSet down to this many pods with one worker each."""
     (jobset,) = yaml.safe_load_all((EXAMPLES / "kubernetes" / "jobset.yaml").read_text())
     (job,) = jobset["spec"]["replicatedJobs"]
     (container,) = job["template"]["spec"]["template"]["spec"]["containers"]
     container["env"] += [{"name": "STEP_S", "value": "0.1"}, {"name": "OMP_NUM_THREADS", "value": "1"}]
-    for old, new in (("=4:8", f"={nnodes}"), ("per-node=8", "per-node=1"), ("node-0-4", "node-0-1")):
+    for old, new in (("=4:8", f"={nnodes}"), ("per-node=8", "per-node=1")):
         container["args"] = [word.replace(old, new) for word in container["args"]]
+    if count < 3:  # as its comment says
+        last_pod = f"endpoint=train-node-0-{count - 1}.train:29400"
+        container["args"] = [re.sub("endpoint=.*", last_pod, word) for word in container["args"]]
     image = project(tmp_path / "image", "kubernetes")
     with (image / "policy.yaml").open("a") as policy:
         policy.write(FORKED)
     files = {"policy": image, "checkpoints": tmp_path / "checkpoints", **secret_of_guide(tmp_path / "secret")}
     files["checkpoints"].mkdir()
-    with hosts("h1", "h2") as net, Pods("train", job, net, image, files, tmp_path / "pods") as pods:
+    with hosts(*("h1", "h2", "h3")[:count]) as net, Pods("train", job, net, image, files, tmp_path / "pods") as pods:
         yield pods
 
 
 def test_the_first_pod_may_be_lost(tmp_path: Path) -> None:
-    with two_pods(tmp_path, "1:4") as pods:
+    with few_pods(tmp_path, "1:4") as pods:
         pods.start()
         wait_until("a copy on the standby", lambda: "in memory on 2 nodes" in pods.log(), START_S)
         pods.hosts.kill("h1")
         wait_until("an exact resume", lambda: "level exact" in (pods.folder / "1.log").read_text(), START_S)
 
 
+def test_three_pods_share_the_store(tmp_path: Path) -> None:
+    """The JobSet is suspended and resumed, and then loses its first pod."""
+    etcd_binary()
+    with few_pods(tmp_path, "2:4", 3) as pods:
+        pods.start()
+        wait_until("a copy", lambda: "in memory on 2 nodes" in pods.log() and "a standby" in pods.log(), START_S)
+        assert pods.delete(0, 1, 2) == [143] * 3, pods.log()
+        last = steps(pods.log())[-1]
+
+        pods.start()
+        wait_until("more steps", lambda: steps(pods.log())[10:] and "a standby" in pods.log(), START_S)
+        assert steps(pods.log())[0] == last + 1
+        pods.hosts.kill("h1")
+        wait_until("an exact resume", lambda: "level exact" in (pods.folder / "2.log").read_text(), START_S)
+
+
 def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
     """The pod with the store is evicted. Then the JobSet is suspended and resumed."""
-    with two_pods(tmp_path, "2:2") as pods:
+    with few_pods(tmp_path, "2:2") as pods:
         last = 0
         for deleted, code in (((1,), 75), ((0, 1), 143), ((0, 1), 143)):
             pods.start()
@@ -125,7 +146,7 @@ def test_pods_save_the_state_within_their_grace_period(tmp_path: Path) -> None:
             assert pods.delete(*deleted) == [code, code], pods.log()
             made = steps(pods.log())
             assert made[0] == last + 1, "no step is lost, and none is made again"
-            assert "no secret" not in pods.log()
+            assert "no secret" not in pods.log() and "is not private" not in pods.log()
             last = made[-1]
 
 
@@ -193,6 +214,7 @@ def ssh_servers(folder: Path, net: Hosts, place: Path, own: dict[str, Path]) -> 
 def test_slurm_requeues_a_job_that_can_continue(tmp_path: Path) -> None:
     """A worker is killed, so a standby takes over. Then comes the warning before the time limit: the job continues, but
     not on the host of that worker. A program that always fails is not requeued."""
+    etcd_binary()
     trains, fails = project(tmp_path / "trains", "slurm"), project(tmp_path / "fails", "slurm")
     policy = (trains / "policy.yaml").read_text()
     (trains / "policy.yaml").write_text(f"{policy}  node_strikes: 1\n{FORKED}")
@@ -201,13 +223,19 @@ def test_slurm_requeues_a_job_that_can_continue(tmp_path: Path) -> None:
     with slurm(tmp_path / "slurm", "h1", "h2", "h3", "h4") as cluster:
         job = submit(cluster, trains, "--nodes=3", standbys=1)
         hopeless = submit(cluster, fails, "--nodes=1")
+        seen: list[tuple[Path, str]] = []
 
         def log() -> str:
-            return (trains / "log").read_text(errors="replace") if (trains / "log").exists() else ""
+            """Return the lines of the script and of all nodes, in the order in which they were first seen."""
+            for path in (*trains.glob("log"), *trains.glob(f"train-{job}-h?.log")):
+                text = path.read_text(errors="replace").rpartition("\n")[0]
+                seen.extend((path, line) for line in text.splitlines()[sum(each == path for each, _ in seen) :])
+            return "".join(f"{line}\n" for _, line in seen)
 
         wait_until("three steps", lambda: steps(log())[2:], START_S)
         first = cluster.ask("squeue", "-h", "-j", job, "-o", "%B")
-        refuses_a_stranger(cluster.hosts, first, job, tmp_path)
+        assert "store etcd" in log()
+        refuses_a_stranger(cluster.hosts, first, job, tmp_path, "etcd")
         sick, pid = next(iter(workers(trains).items()))
         os.kill(pid, signal.SIGKILL)
         ended = trains / "ended" / job / "0" / sick
@@ -235,12 +263,14 @@ container=()
 for word; do
     case $word in
         --container-image=train.sqsh) container=({image}/enter) ;;
+        --container-name=lmres-[0-9]*) name=$word ;;
         --container-mounts="$PWD:$PWD" | --container-workdir="$PWD") ;;
         --*) options+=("$word") ;;
         *) break ;;
     esac
     shift
 done
+[[ ! $container || $name ]] || {{ echo "not requeued: this step would unpack the image again"; exit 1; }}
 exec {srun} "${{options[@]}}" "${{container[@]}}" "$@"
 """
 ENTER = """#!/bin/bash
@@ -305,11 +335,9 @@ def test_slurm_requeues_a_job_that_has_lost_its_first_node(tmp_path: Path, image
     folder = project(tmp_path / "project", "slurm")
     shutil.copy(PROGRAMS / "clock.py", folder / "train.py")
     (folder / "policy.yaml").write_text(f"schema_version: 1\n{WITHOUT_TORCH}")
-    script = (folder / "train.sbatch").read_text()
-    (folder / "train.sbatch").write_text(script.replace("store_type=tcp", "store_type=tcp,read_timeout=5"))
     with slurm(tmp_path / "slurm", "h1", "h2") as cluster:
         env = {"PATH": install_pyxis(tmp_path / "pyxis"), "CONTAINER_IMAGE": image} if image else {}
-        job = submit(cluster, folder, "--nodes=2", **env)
+        job = submit(cluster, folder, "--nodes=2", PET_RDZV_CONF="read_timeout=5", **env)
         wait_until("workers on both nodes", lambda: len(workers(folder)) == 2, START_S)
         cluster.hosts.cut("h1")
         cluster.hosts.kill("h1")

@@ -155,7 +155,7 @@ def test_slow_and_lossy_links(tmp_path: Path) -> None:
 
 
 def test_the_stores_host_is_lost(tmp_path: Path) -> None:
-    """The state is in files long before ``read_timeout``, since a scheduler may kill the job at any time."""
+    """After a failure, the state is in files long before ``read_timeout``: the job may be killed at any time."""
     files, env = tmp_path / "files", {"HOLD_AT": "15", **GLOO}
     policy = f"{POLICY}checkpoint: {{interval_steps: 1, durable: {{directory: {files}}}}}\n"
     with (
@@ -172,6 +172,9 @@ def test_the_stores_host_is_lost(tmp_path: Path) -> None:
         assert a.wait_event("plan_committed")["standby"] == ["h3"]
         run.wait_held()
         net.cut("h3")
+        for node in (a, b):
+            node.wait_event("training_without_store")
+        os.kill(b.worker_pids(1)[0], signal.SIGKILL)
         wait_until("files", lambda: any(key.step >= 13 for key in complete_checkpoints(scan(files, c.run_id).copies)))
         assert a.is_alive and b.is_alive
         assert [a.wait_exit(60), b.wait_exit(60)] == [75, 75]

@@ -138,7 +138,7 @@ def test_an_elastic_job_that_cannot_reshard_waits_for_the_saved_number_of_hosts(
         nodes = run.cluster.form(*"abc")
         run.wait_step(5)
         signal_all(nodes, signal.SIGTERM)
-        assert exits(run) == [1] * 3
+        assert exits(run) == [143] * 3
     saved = contents()
     with job("too few", "8") as run:
         for name in "ab":

@@ -46,13 +46,13 @@ def test_sigterm_is_a_notice(tmp_path: Path) -> None:
         plan = a.wait_event("plan_committed", 10, generation=2)
         assert (plan["action"], plan["failure_class"]) == ("replace", "drain")
         assert plan["active"] == {"0": "a", "1": "c"}
-        assert b.wait_exit(30) == 1  # torch's own end after a signal
+        assert b.wait_exit(30) == 143
         assert b.events("agent_left")[0]["reason"] == "SIGTERM received"
         assert not [e for n in (a, s) for e in n.events("fault_detected", failure_class="node_lost")]
         s.wait_event("training_resumed", generation=2)
         for node in (a, s):
             node.signal(signal.SIGTERM)
-        assert [a.wait_exit(30), s.wait_exit(30)] == [1, 1]
+        assert [a.wait_exit(30), s.wait_exit(30)] == [143, 143]
         assert any(mentions(line, "completed", "lost", "checkpoint.durable.directory") for line in a.log_lines())
         c.assert_nothing_left(within_s=15)
 

@@ -117,7 +117,7 @@ def test_a_recovery_and_the_next_job_continue_the_run_in_the_tracker(tmp_path, t
         wait_until("the recovery", lambda: run.cluster.all_events("recovery_completed"))
         for node in run.cluster.nodes.values():
             os.kill(node.process.pid, signal.SIGTERM)
-        assert codes(run) == [1, 1], run.logs()
+        assert codes(run) == [143, 143], run.logs()
     with job(tmp_path, "next", tracker, "longer", mode=mode, python=TRACKERS, env=env) as later:
         assert codes(later) == [0, 0] and later.printed(), later.logs()
     found = subprocess.check_output([TRACKERS, PROGRAMS / "tracked.py", tmp_path], env=os.environ | env, timeout=120)

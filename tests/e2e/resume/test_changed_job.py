@@ -25,7 +25,7 @@ def end(run: Run) -> int:
     run.wait_steps(3)
     (node,) = run.active()
     node.signal(signal.SIGTERM)
-    assert node.wait_exit() == 1, run.logs()
+    assert node.wait_exit() == 143, run.logs()
     return run.steps()
 
 

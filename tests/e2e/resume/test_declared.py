@@ -72,7 +72,7 @@ def test_a_killed_worker_a_nan_a_lost_host_and_a_preemption(tmp_path, monkeypatc
         a.kill_node()
         recovers(first, "node_lost", "sb")
         signal_all([b, s], signal.SIGTERM)
-        assert [b.wait_exit(), s.wait_exit()] == [1, 1] and not ends(first.folder)
+        assert [b.wait_exit(), s.wait_exit()] == [143, 143] and not ends(first.folder)
 
     with job(tmp_path / "next", tmp_path / "files", program) as second:
         nodes = second.begin("a", "b")

@@ -4,6 +4,7 @@ import contextlib
 import shlex
 import signal
 import sqlite3
+import uuid
 from pathlib import Path
 
 import pytest
@@ -113,6 +114,29 @@ def test_a_retried_setup_does_not_reset_the_link_to_the_best_model(tmp_path, cle
         assert shell.run(prefixed(shell, f"{PROGRAM} {shlex.quote(setup)}"), KILLS="25 45") == [0]
         assert [each["generation"] for each in shell.events("recovery_completed")] == [3, 4]
         assert outputs(shell) == clean
+
+
+SHARED_MEMORY = """
+from multiprocessing import resource_tracker, shared_memory
+os.system('rm -rf out; stat -c "the segment has %h links" /dev/shm/$SEGMENT; rm -f /dev/shm/$SEGMENT')
+segment = shared_memory.SharedMemory(os.environ["SEGMENT"], create=True, size=8)
+resource_tracker.unregister(segment._name, "shared_memory")
+"""
+
+
+def test_a_segment_of_shared_memory_is_no_output(tmp_path, clean):
+    name = f"lmres-test-{uuid.uuid4().hex}"
+    segment = Path("/dev/shm", name)
+    try:
+        with Shell(tmp_path / "run", is_forked=True) as shell:
+            assert shell.run(prefixed(shell, f"{PROGRAM} {shlex.quote(SHARED_MEMORY)}"), KILLS="25", SEGMENT=name) == [
+                0
+            ]
+            assert "the segment has 1 links" in shell.log, "a stash would have a second link"
+            assert list(segment.parent.glob(f"{name}*")) == [segment]
+            assert outputs(shell) == clean
+    finally:
+        segment.unlink(missing_ok=True)
 
 
 SCHEDULED = """

@@ -23,7 +23,7 @@ from tests.e2e.kit.prefixed import WAIT_S, Shell
 from tests.e2e.kit.running import PROGRAMS, running
 
 COMMAND = [sys.executable, "-m", "lmres.cli.main"]
-NO_SECRET = "this run has no secret"
+NOT_PRIVATE = "this run is not private"
 
 
 def run(*command, **env):
@@ -64,7 +64,7 @@ def test_a_second_user_is_refused_and_the_owner_is_not(tmp_path, launcher, mode)
         export = [*COMMAND, "checkpoints", "export", *where, f"--to={tmp_path}/copy", "--format=dcp"]
         assert run(*export)[0] == 0
         assert run(*COMMAND, "stop", "--discard", *where)[0] == 0
-        assert owner.wait(WAIT_S) == 1
+        assert owner.wait(WAIT_S) == 77
 
 
 @pytest.mark.parametrize("store", ["tcp", "etcd"])
@@ -110,7 +110,7 @@ def test_hosts_get_a_secret_if_they_share_a_directory(tmp_path, shared):
         assert run(*status, **home(tmp_path, "operator"))[0] == (0 if shared == "nothing" else ExitCode.NO_SUCH_RUN)
         tell_to_stop(made)
         assert [node.wait_exit() for node in (first, second)] == [0, 0]
-        assert (first.log + second.log).count(NO_SECRET) == (shared == "nothing")
+        assert (first.log + second.log).count(NOT_PRIVATE) == (shared == "nothing")
         made.assert_nothing_left(10)
 
 
@@ -157,7 +157,7 @@ def test_credentials_are_in_nothing_that_lmres_writes_and_may_change_between_job
             assert second.plan(1)["recovery_step"] >= 6
             incidents = lmres(first.cluster, "incidents", "--events", *(str(node.state_dir) for node in nodes))
         newest = max((tmp_path / "chosen").glob("*/step-*"))
-        assert {stat.S_IMODE(path.stat().st_mode) for path in (newest, *newest.iterdir())} == {0o755, 0o644}
+        assert {stat.S_IMODE(path.stat().st_mode) for path in (newest, *newest.iterdir())} == {0o700, 0o600}
     finally:
         os.umask(previous_umask)
 

@@ -39,7 +39,7 @@ def test_a_drain_a_preemption_and_a_lost_job_skip_no_document(tmp_path: Path) ->
         run.wait_steps(5)
         for node in (a, b, standby):
             node.signal(signal.SIGTERM)
-        assert [node.wait_exit(40) for node in (a, standby)] == [1, 1], run.logs()
+        assert [node.wait_exit(40) for node in (a, standby)] == [143, 143], run.logs()
         last = max(run.printed())
 
     with running(tmp_path / "two", PROGRAM, **settings(tmp_path)) as run:

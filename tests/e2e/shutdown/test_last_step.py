@@ -134,7 +134,7 @@ def test_a_stop_without_a_directory_sets_the_state_aside(tmp_path: Path, mode: s
         run.wait_step(3)
         where = ["--rdzv-endpoint", run.cluster.endpoint, "--rdzv-id", run.cluster.run_id]
         assert main(["stop", *where, *["--discard"] * discards]) == 0
-        assert codes(run) == [1, 1]
+        assert codes(run) == [77, 77]
         aside, log = run.cluster.all_events("checkpoint_set_aside"), run.cluster.nodes["a"].log
         if discards:
             assert not aside and mentions(log, "are lost")

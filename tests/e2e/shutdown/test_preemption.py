@@ -47,7 +47,7 @@ def ended(run: Run, how: Callable[[Run], None]) -> int:
     run.wait_steps(3)
     how(run)
     nodes = run.cluster.nodes.values()
-    assert [node.wait_exit(40) for node in nodes] == [1, 1], run.logs()
+    assert [node.wait_exit(40) for node in nodes] == [77 if how is by_the_operator else 143] * 2, run.logs()
     assert all(mentions(node.log, "all files", "--rdzv-id") for node in nodes)
     run.cluster.assert_nothing_left()
     return max(run.printed())
@@ -83,7 +83,7 @@ def test_a_state_that_the_checkpoint_directory_rejects_is_set_aside(tmp_path: Pa
         shutil.rmtree(files, ignore_errors=True)
         files.touch()  # no folder can be created below a file, not even by root
         how(run)
-        assert [node.wait_exit(40) for node in nodes] == [1, 1], run.logs()
+        assert [node.wait_exit(40) for node in nodes] == [77 if how is by_the_operator else 143] * 2, run.logs()
         last = max(run.printed())
         events = run.cluster.all_events("checkpoint_set_aside", step=last, problem="")
         assert sorted(rank for event in events for rank in event["ranks"]) == [0, 1], run.logs()
@@ -102,11 +102,11 @@ def test_one_of_three_is_preempted_and_comes_back(tmp_path: Path) -> None:
         _, b, _ = run.cluster.form("a", "b", "c")
         run.wait_step(3)
         b.signal(signal.SIGTERM)
-        assert b.wait_exit(40) == 1, run.logs()
+        assert b.wait_exit(40) == 143, run.logs()
         run.cluster.start("b")
         run.wait_generation(2)
         codes = [node.wait_exit() for node in run.cluster.nodes.values()]
-        assert codes == [0, 1, 0, 0], run.logs()
+        assert codes == [0, 143, 0, 0], run.logs()
         steps = run.printed()
         assert steps == sorted(set(steps)), "none was made twice"
 

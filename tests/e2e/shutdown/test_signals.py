@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from lmres.errors import exit_code_for_signal
 from tests.e2e.kit.cluster import signal_all, wait_until
 from tests.e2e.kit.running import Run, clean_end, ends, running
 
@@ -68,7 +69,7 @@ def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handle
         if handler != "none" and target != "agent":
             assert any(f"handles {number.name}" in node.log for node in run.cluster.nodes.values()), logs
     if is_told_to_end(number, target) and target == "all":
-        assert codes == [1, 1] and not ends(run.folder), logs
+        assert codes == [exit_code_for_signal(number.name)] * 2 and not ends(run.folder), logs
         with job(tmp_path, "next", mode, handler) as run:
             codes = [node.wait_exit() for node in run.cluster.form("a", "b")]
             made, logs = made + sorted(run.printed()), run.logs()

@@ -20,5 +20,5 @@ def test_the_handler_may_use_the_grace_period(
         (node,) = run.cluster.form("a")
         run.wait_step(5)
         node.signal(signal.SIGTERM)
-        assert node.wait_exit() == 1
+        assert node.wait_exit() == 143
         assert (tmp_path / "last.pt").exists() == is_saved, run.logs()

@@ -31,7 +31,7 @@ def job(shell: Shell, options: str = "", ending: signal.Signals | None = None, *
     if ending is not None:
         shell.wait_for("step 33\n")
         process.send_signal(ending)
-    assert process.wait(WAIT_S) == (0 if ending is None else 1)
+    assert process.wait(WAIT_S) == (0 if ending is None else 143)
     log = shell.log[start:]
     return [int(step) for step in re.findall(r"rank 0 step (\d+)", log)], log
 
@@ -45,6 +45,7 @@ def test_only_a_job_with_the_id_continues_after_sigterm_and_a_deadline(tmp_path:
         (directory,) = aside.iterdir()
         run_id = shell.run_ids()[0]
         assert str(directory) in log.splitlines()[-1] and f"--id={run_id}" in log.splitlines()[-1]
+        assert log.count(f"is set aside in {directory}") == 1
 
         unrelated, log = job(shell)
         assert unrelated[0] == 1 and str(directory) in log and saved_steps(aside) == [saved]
@@ -79,7 +80,7 @@ def test_ctrl_c_writes_no_files(tmp_path: Path) -> None:
         (node,) = run.cluster.form("a")
         run.wait_step(33)
         node.signal(signal.SIGINT)
-        assert node.wait_exit() == 1
+        assert node.wait_exit() == 77
         assert "are lost" in node.log and not saved_steps(tmp_path)
 
 
@@ -92,7 +93,7 @@ def test_all_replicas_set_their_last_step_aside(tmp_path: Path, ending: str) -> 
             run.wait_step(33)
             for node in nodes:
                 node.signal(signal.SIGTERM)
-        assert [node.wait_exit() for node in nodes] == [1 if ending == "signal" else 0] * 2
+        assert [node.wait_exit() for node in nodes] == [143 if ending == "signal" else 0] * 2
         written = run.cluster.all_events("checkpoint_set_aside")
         saved = written[0]["step"]
         assert [(event["step"], event["problem"]) for event in written] == [(saved, "")] * 2, run.logs()
@@ -113,6 +114,6 @@ def test_the_step_before_a_long_evaluation_is_saved(tmp_path: Path, mode: str, e
         else:
             for node in nodes:
                 node.signal(signal.SIGUSR1)
-        assert [node.wait_exit() for node in nodes] == [1, 1]
+        assert [node.wait_exit() for node in nodes] == [77 if ending == "stop" else 143] * 2
         saved = saved_steps(tmp_path / "files")[-1]
         assert 40 <= saved < 200 and run.steps() - saved in (0, 1), run.logs()

@@ -1,5 +1,6 @@
 """The store is an etcd cluster: one that exists, or one that the agents start."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -16,8 +17,8 @@ from tests.support.processes import gone
 
 ETCD = {"store_type": "etcd"}
 DELETE_ALL = """
-import http.client, sys
-member = http.client.HTTPConnection(sys.argv[1], 29400, timeout=20)
+import http.client, ssl, sys
+member = http.client.HTTPSConnection(sys.argv[1], 29400, timeout=20, context=ssl._create_unverified_context())
 member.request("POST", "/v3/kv/deleterange", '{"key": "AA==", "range_end": "AA=="}')
 print(member.getresponse().read())
 """
@@ -32,6 +33,9 @@ def test_an_existing_cluster_that_stays_away_ends_every_agent_with_75(tmp_path: 
         nodes = [c.start(name, conf=conf) for name in "ab"]
         workers = [node.worker_pids(1)[0] for node in nodes]
         member.kill()
+        for node in nodes:
+            node.wait_event("training_without_store")
+        psutil.Process(workers[0]).kill()
         assert [node.wait_exit() for node in nodes] == [75, 75]
         assert not any(map(psutil.pid_exists, workers))
 
@@ -62,11 +66,11 @@ def test_any_host_may_be_lost_and_then_another(tmp_path: Path) -> None:
                 member_log = c.nodes["h4"].state_dir / "etcd.log"
                 wait_until("the new member's records", lambda log=member_log: "holds the run's" in log.read_text())
             stranger = [*net.prefix("h4"), sys.executable, "-c", DELETE_ALL, net.address("h3")]
-            answer = subprocess.run(stranger, capture_output=True, text=True, timeout=60, check=True).stdout
-            assert "user name is empty" in answer
+            answer = subprocess.run(stranger, capture_output=True, text=True, timeout=60, check=False)
+            assert answer.returncode and re.search("SSL|Connection(Reset|Aborted)|BrokenPipe", answer.stderr), answer
             for node in c.living():
                 node.signal(signal.SIGTERM)
-            assert [c.nodes[name].wait_exit() for name in names] == [-9, -9, 1, 1]
+            assert [c.nodes[name].wait_exit() for name in names] == [-9, -9, 143, 143]
             c.assert_nothing_left(within_s=15)
 
 
@@ -100,7 +104,7 @@ def test_half_of_the_hosts_are_cut_off(tmp_path: Path) -> None:
             assert last < first, f"both sides trained for {last - first:.1f} s"
             for name in others:
                 c.nodes[name].signal(signal.SIGTERM)
-            assert [c.nodes[name].wait_exit() for name in others] == [1, 1]
+            assert [c.nodes[name].wait_exit() for name in others] == [143, 143]
 
 
 def test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced(tmp_path: Path) -> None:
@@ -109,13 +113,13 @@ def test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced(tmp_path: Pat
         endpoint = f"{net.address('store')}:29400"
         urls = [f"--{what}-client-urls=http://{endpoint}" for what in ("listen", "advertise")]
         command = [*net.prefix("store"), etcd_binary(), f"--data-dir={tmp_path / 'data'}", *urls]
-        with cluster(tmp_path / "run", endpoint=endpoint, nnodes="2:2", policy=WITHOUT_TORCH, program=program) as c:
+        with cluster(tmp_path / "run", endpoint=endpoint, nnodes="2:4", policy=WITHOUT_TORCH, program=program) as c:
             c.run("store", command)
             nodes = [c.start(name, prefix=net.prefix(name), conf=ETCD) for name in ("h1", "h2")]
             wait_until("both train", lambda: all(printed_at(node, 1) for node in nodes))
             workers = [node.worker_pids(1)[0] for node in nodes]
             net.cut("store")
-            # They can not know that nobody is there to replace them.
+            # Two more hosts may join, and these cannot know that nobody is there to replace them.
             wait_until("the workers are stopped", lambda: all(map(gone, workers)))
             net.mend("store")
             plan = nodes[0].wait_event("plan_committed", generation=2)

@@ -35,7 +35,7 @@ def test_a_store_frozen_for_20_seconds_is_forgiven(tmp_path: Path) -> None:
         assert s.process.poll() is None
 
 
-def test_a_store_frozen_for_good_ends_every_agent_with_75(tmp_path: Path) -> None:
+def test_a_store_frozen_for_good_ends_every_agent_with_75_after_a_failure(tmp_path: Path) -> None:
     conf = {"read_timeout": "6"}
     with cluster(tmp_path, env={"STEPS": "3000"}) as c:
         nodes = [c.start(n, conf=conf) for n in ("a", "b")]
@@ -45,6 +45,11 @@ def test_a_store_frozen_for_good_ends_every_agent_with_75(tmp_path: Path) -> Non
         nodes[2].wait_event("agent_parked")
         workers = [n.worker_pids(1)[0] for n in nodes[:2]]
         os.kill(c.store_pid(), signal.SIGSTOP)
+        for node in nodes:
+            node.wait_event("training_without_store")
+        time.sleep(7)  # longer than read_timeout
+        assert all(node.is_alive for node in nodes)
+        os.kill(workers[1], signal.SIGKILL)
         assert [n.wait_exit(60) for n in nodes] == [75, 75, 75]
         assert not any(Path(f"/proc/{pid}").exists() for pid in workers)
         for node in nodes:
@@ -77,7 +82,7 @@ def test_the_next_job_continues_where_the_first_host_was_lost(
         os.kill(store, signal.SIGKILL)
         for node in others if ending == "signal" else ():  # as a scheduler ends a job that has lost a node
             node.signal(signal.SIGTERM)
-        assert {node.wait_exit() for node in others} == {1 if ending == "signal" else 75}, run.logs()
+        assert {node.wait_exit() for node in others} == {143 if ending == "signal" else 75}, run.logs()
         run.cluster.assert_nothing_left(within_s=15)
         written = run.cluster.all_events("checkpoint_set_aside")
         assert {event["problem"] for event in written} == {""}, run.logs()

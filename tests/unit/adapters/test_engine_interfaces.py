@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import lmres
-from lmres.adapters.frameworks import builtin, checkpoints
+from lmres.adapters.frameworks import builtin
 from lmres.adapters.frameworks.interface import Framework
 from lmres.adapters.spi import registry
 from lmres.autoresume.program.engine import ProgramEngine
@@ -40,14 +40,12 @@ def test_only_the_engine_assigns_to_its_attributes():
 def test_what_an_own_adapter_was_offered(tmp_path):
     problems = []
     engine = new_engine(problems)
-    assert engine.outside() and not engine.skipping and not engine.is_lost(str(tmp_path))
+    assert engine.outside() and not engine.is_lost(str(tmp_path))
     with engine.ours:
         assert not engine.outside()
     engine.learned["key"] = 1
     engine.hooks.restored.append(print)
-    assert not (engine.is_returning or engine.may_jump or list(engine.roots) or list(engine.optimizers))
-    checkpoints.saved(engine, tmp_path)
-    assert checkpoints.to_begin_with(engine) is None
+    assert not (list(engine.roots) or list(engine.optimizers))
     Framework().keep(engine, "name", object())  # without protection it does nothing
     engine.phase = "live"
     engine.refuse("reason")

@@ -145,3 +145,21 @@ def test_a_request_may_read_but_not_change(tmp_path: Path) -> None:
     head = "assert ask('GET') == 204; ask('PUT'); ask('POST'); ask('DELETE')"
     refused = run(tmp_path, head, set_up=set_up, body="ask('POST'); assert seen == ['GET', 'POST'], seen")
     assert refused == [f"the request {method} /model" for method in ("PUT", "POST", "DELETE")]
+
+
+def test_a_resume_can_rewrite_more_files_than_may_be_open(tmp_path: Path) -> None:
+    set_up = """
+        import resource
+        resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
+        for number in range(300):
+            pathlib.Path(f"{number}.txt").write_text("old")
+    """
+    head = """
+        for number in range(300):
+            with open(f"{number}.txt", "w") as file:
+                file.write("new")
+        log = open("old.pt", "w")
+    """
+    body = "log.write(' and on'); log.close()"
+    assert run(tmp_path, head, set_up=set_up, body=body) == []
+    assert files(tmp_path) == OLD | {"old.pt": "old and on"} | {f"{number}.txt": "old" for number in range(300)}

@@ -9,6 +9,8 @@ from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.compare import VariableDifference
 from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
 from lmres.autoresume.variables.walk import walk
+from lmres.link.environment import KEY_FILES_VARIABLE
+from lmres.system.auth import make_secret
 
 OLD, NEW = "made-up-0123456789", "made-up-abcdefghij"
 
@@ -59,6 +61,28 @@ def test_a_named_credential_is_withheld_from_loop_state_too(monkeypatch, source,
     assert same.log == log
     restore_objects(data, {"program": (changed := named(NEW))})
     assert changed.log == [{"step": step} for step in range(rows)]
+
+
+@pytest.mark.parametrize("has_secret", [True, False])
+def test_a_credential_that_the_loop_assigns_is_encrypted(monkeypatch, tmp_path, has_secret):
+    def train(program):
+        program.access_token = NEW
+        program.headers = {(1, 2): None, "Authorization": "a long signed token " * 100}
+        program.log.append({"url": f"https://hub.invalid/?key={NEW}"})
+
+    make_secret(tmp_path / "of the run")
+    monkeypatch.setenv(KEY_FILES_VARIABLE, str(tmp_path / "of the run"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "first host"))
+    everything, data = stored(SimpleNamespace(access_token=None, log=[]), train)
+    assert NEW.encode() not in everything and b"signed token" not in everything
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "second host"))
+    if not has_secret:
+        monkeypatch.delenv(KEY_FILES_VARIABLE)
+    restore_objects(data, {"program": (restored := SimpleNamespace(access_token=OLD, log=[]))})
+    assert restored.headers.get("Authorization") == ("a long signed token " * 100 if has_secret else None)
+    assert restored.access_token == (NEW if has_secret else OLD)
+    assert restored.log == [{"url": f"https://hub.invalid/?key={NEW}"} if has_secret else {}]
 
 
 def test_paths_and_short_strings_are_stored_unless_they_are_named_credentials(tmp_path):

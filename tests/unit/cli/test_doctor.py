@@ -93,6 +93,16 @@ def test_a_container_in_a_slurm_job_may_have_no_slurm(monkeypatch: pytest.Monkey
     assert check_scheduler(None, {"SLURM_JOB_ID": "1"}).status == "skip"
 
 
+@pytest.mark.parametrize(("vault_bytes", "status"), [(None, "ok"), (1 << 20, "ok"), (1 << 50, "warn")])
+def test_a_killed_vault_must_exit_before_slurm_drains_its_node(monkeypatch, tmp_path, vault_bytes, status) -> None:
+    (tmp_path / "scontrol").write_text(f"#!/bin/sh\necho '{CONFIG}UnkillableStepTimeout   = 60 sec'\n")
+    (tmp_path / "scontrol").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    result = check_scheduler(None, {"SLURM_JOB_ID": "1"}, vault_bytes=vault_bytes)
+    assert result.status == status and mentions(result.found, "KillWait", "60 s", "UnkillableStepTimeout")
+    assert ("UnkillableStepTimeout" in result.advice) == (status == "warn")
+
+
 def test_hosts_with_another_version_are_named() -> None:
     assert describe_differences({"a": "1", "b": "1", "c": ""}) == ""
     assert describe_differences({"a": "1", "b": "2", "c": "1"}) == "1 on a, c; 2 on b"

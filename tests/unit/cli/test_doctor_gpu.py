@@ -8,10 +8,20 @@ from typing import Any
 
 import pytest
 
-from lmres.cli.doctor.gpu_checks import check_device_memory, check_gpus, check_overhead, check_pinning, check_resume
+from lmres.cli.doctor.gpu_checks import (
+    check_device_memory,
+    check_gpus,
+    check_overhead,
+    check_pinning,
+    check_resume,
+    rate_assumptions,
+)
+from lmres.cli.doctor.gpu_fallback import OPTIONAL_PARTS, find_passing_policy
 from lmres.cli.main import main
 from lmres.drill.gpu import trial
-from lmres.drill.gpu.reports import FinalState, Gpu, Machine, Timing, parse_reports
+from lmres.drill.gpu.assumptions.table import ASSUMPTIONS
+from lmres.drill.gpu.reports import Checked, FinalState, Gpu, Machine, Timing, parse_reports
+from lmres.policy.schema import parse_policy
 
 GIB = 1 << 30
 EVENTS = [
@@ -102,3 +112,41 @@ def test_the_exit_is_rated_at_the_size_of_the_job(job_gib: int | None, status: s
     result = check_pinning(times, job_gib and job_gib * GIB)["worker_exit"]
     assert result.status == status and words in result.found
     assert check_pinning(replace(times, failed_chunks=1), None)["pinning"].status == "warn"
+
+
+@pytest.mark.parametrize(
+    ("culprits", "off"),
+    [*(({part}, [part]) for part in OPTIONAL_PARTS), ({"warm workers", "detection"}, list(OPTIONAL_PARTS))],
+    ids=[*OPTIONAL_PARTS, "two parts"],
+)
+def test_the_fallback_policy_turns_off_what_fails(culprits: set[str], off: list[str]) -> None:
+    result = find_passing_policy(culprits.issubset)
+    summary, _, policy = result.found.partition("\n")
+    assert result.status == "warn" and f"without {', '.join(off)}, which" in summary
+    assert parse_policy(f"{policy}\n{trial.NO_HEALTH_CHECKS}", source="") != parse_policy(
+        trial.DEFAULT_POLICY + trial.NO_HEALTH_CHECKS, source=""
+    )
+
+
+def test_a_failure_that_does_not_recur_is_blamed_on_no_part() -> None:
+    assert "with the default policy" in find_passing_policy(lambda parts: True).found
+
+
+def test_only_broken_assumptions_fail_and_each_has_its_name() -> None:
+    first, second, third, *_ = ASSUMPTIONS
+    results = rate_assumptions(
+        [
+            Checked(name=first, status="holds"),
+            Checked(name=second, status="broken", detail="it has waited"),
+            Checked(name=third, status="unchecked", detail="needs 2 GPUs"),
+        ]
+    )
+    assert {name: result.status for name, result in results.items()} == {"assumptions": "warn", second: "fail"}
+    assert "1 of 3" in results["assumptions"].found and f"(needs 2 GPUs): {third}" in results["assumptions"].found
+    assert "it has waited" in results[second].found and ASSUMPTIONS[second].consequence in results[second].advice
+
+
+@pytest.mark.parametrize("arguments", [["--gpu", "--only", "dpp"], ["--only", "ddp"]], ids=str)
+def test_a_wrong_selection_is_refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["doctor", *arguments]) == 64
+    assert "--only" in capsys.readouterr().err

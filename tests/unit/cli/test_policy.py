@@ -61,9 +61,8 @@ def test_check_says_what_agents_refuse(tmp_path: Path, capsys: Captured) -> None
     path.write_text("schema_version: 1\nmode: quorum\nquorum: {algorithm: diloco, world: dynamic}\n")
     assert main(["policy", "check", str(path)]) == 64
     assert mentions(capsys.readouterr().err, "refuse", "quorum.algorithm", "'diloco'")
-    path.write_text("schema_version: 1\nmode: quorum\nquorum: {on_missing: wait, world: dynamic}\n")
-    assert main(["policy", "check", str(path)]) == 64
-    assert mentions(capsys.readouterr().err, "refuse", "quorum.on_missing", "num_participants")
+    path.write_text("schema_version: 1\nmode: quorum\nquorum: {world: dynamic}\n")
+    assert main(["policy", "check", str(path)]) == 0
 
 
 def test_other_errors_are_one_json_value_too(bad: str, capsys: Captured) -> None:
@@ -164,3 +163,50 @@ def test_the_checks_of_this_host_find_something() -> None:
         assert check().status in {"ok", "warn"}
     assert host.check_endpoint(None).status == "skip"
     assert host.check_endpoint("127.0.0.1:0").status == "fail"
+
+
+YAML, TOML = "schema_version: 1\n", "schema_version = 1\n"
+ODD_POLICIES = {
+    "surrogate.yaml": (YAML + 'checkpoint.durable.directory: "a\\ud800b"\n', "line 2", "lone surrogate"),
+    "surrogate_key.yaml": (YAML + '"\\udcff": 1\n', "line 2", "lone surrogate"),
+    "surrogate.toml": (TOML + 'checkpoint.disk_folder = "a\\ud800b"\n', "line 2", "not TOML"),
+    "variable.yaml": (YAML + "checkpoint.durable.directory: $ODD/ck\n", "directory", "not valid UTF-8"),
+    "dotted.toml": (TOML + "a." * 15_000 + "a = 1\n", "line 2", "15000 dots", "at most 128"),
+    "dotted.yaml": (YAML + "? " + "checkpoint." * 15_000 + "a\n: 1\n", "line 2", "unknown field"),
+    "nested.toml": (TOML + "interval = " + ("[\n{" + "a." * 100 + "a = ") * 50 + "1" + "}]" * 50, "too deeply nested"),
+    "keys.yaml": (YAML + "".join(f"key_{i}: 1\n" for i in range(9000)), "more than 500 keys", "unknown"),
+    "fewer_keys.yaml": (YAML + "".join(f"key_{i}: 1\n" for i in range(400)), "400 problems", "key_0: unknown"),
+    "keys.toml": (TOML + "".join(f"key_{i} = 1\n" for i in range(9000)), "characters", "at most 65536"),
+}
+
+
+@pytest.mark.parametrize("name", ODD_POLICIES)
+def test_an_odd_or_oversized_policy_is_refused_with_its_cause(
+    name: str, tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text, *causes = ODD_POLICIES[name]
+    monkeypatch.setenv("ODD", "/data/\udcff")
+    (tmp_path / name).write_text(text)
+    assert main(["policy", "check", str(tmp_path / name)]) == 64
+    message = capsys.readouterr().err
+    assert mentions(message, *causes) and len(message) < 10_000
+
+
+@pytest.mark.parametrize("directory", ["/data/josé", "/data/run #1", "/data/a: 'b'", "/data/\U0001f680", "1e3", None])
+def test_one_field_is_shown_as_a_script_needs_it(directory: str | None, tmp_path: Path, capsys: Captured) -> None:
+    policy = tmp_path / "policy.json"
+    policy.write_text(json.dumps({"schema_version": 1, "checkpoint.durable.directory": directory}))
+    assert main(["policy", "show", str(policy), "--field", "checkpoint.durable.directory"]) == 0
+    assert capsys.readouterr().out == f"{directory or ''}\n"
+    assert main(["policy", "show", "--field", "checkpoint.replica"]) == 64
+    assert "checkpoint.replicas" in capsys.readouterr().err
+
+
+def test_explain_finds_a_value_by_its_setting(capsys: Captured) -> None:
+    assert main(["explain", "declared"]) == 0
+    assert "workers.resume (policy field)" in capsys.readouterr().out
+
+
+def test_a_bad_id_is_reported_under_the_option_that_was_given(capsys: Captured) -> None:
+    assert main(["run", "--id", "a\tb", "--", "true"]) == 64
+    assert capsys.readouterr().err.startswith("lmres: --id: ")

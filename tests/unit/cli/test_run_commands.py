@@ -317,7 +317,7 @@ def test_a_run_that_was_stopped() -> None:
     assert run.status().stop_requested == "enough"
     run.settle()
     value = run.status()
-    assert value.state == "stopped" and "enough" in value.reason and value.plan.exit_code == 1
+    assert value.state == "stopped" and "enough" in value.reason and value.plan.exit_code == 77
 
 
 def test_all_done_has_succeeded() -> None:
@@ -504,6 +504,29 @@ def test_events_of_an_earlier_run_with_the_same_id(tmp_path: Path) -> None:
     folder = write_events(tmp_path / "a", [*told_by(old, "a", 100.0), *told_by(new, "a", 500.0)])
     _, events = choose_run(read_events([folder])[0], None)
     assert incidents_of_events(events) == []
+
+
+def test_the_events_of_several_jobs_show_the_incidents_of_all(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lines = []
+    for number, failures in enumerate((2, 1, 0, 1)):
+        job = Run("a", "b")
+        job.plan(replace(job.first_plan(("a", "b"), ()), plan_id=f"g1-job{number}"))
+        for _ in range(failures):
+            job.fail()
+            job.settle()
+        lines += told_by(job, "a", 100.0 * number)
+    folder = str(write_events(tmp_path / "a", lines))
+
+    def listed(*argv: str) -> list[tuple[int | None, int]]:
+        assert main(["incidents", *argv, "--json", "--events", folder]) == 0
+        return [(each["job"], each["id"]) for each in json.loads(capsys.readouterr().out)["incidents"]]
+
+    assert listed() == [(1, 2), (1, 3), (2, 2), (None, 2)]
+    assert [listed(name) for name in ("2", "2:2", "last")] == [[(None, 2)], [(2, 2)], [(None, 2)]]
+    assert main(["incidents", "3", "--events", folder]) == 64
+    assert "valid ids: 1:2, 1:3, 2:2, 2, last" in capsys.readouterr().err
 
 
 def test_a_fault_without_a_plan_in_the_events(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from lmres.scout.hangs.places import MAX_PLACES
         messages.FilesKeptOpen(frozenset({1, 2})),
         messages.ReplicasReconciled(messages.Participation(sender=1)),
         messages.CollectiveEstimated("train.py:28", "sum", 30, 2, 3),
+        messages.NeedsAllReplicas("train.py:40"),
         messages.StepCallSites(frozenset(range(2**32 - MAX_PLACES, 2**32))),
         messages.Release(),
     ],

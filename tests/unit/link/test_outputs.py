@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -214,6 +215,22 @@ os._exit(0)"""
     rows = [x for (x,) in database.execute("select x from t")]
     database.close()
     assert rows == ([1, 2, 3, 4] if setup == "add a row" else [1, 2, 4]) and not outcome.problems
+
+
+def test_a_search_for_the_programs_own_files_enters_no_other_folder() -> None:
+    sh("mkdir -p out/deep venv/lib runs/mine/deep runs/other")
+    sh("touch log out/deep/a runs/mine/deep/a venv/lib/a runs/other/a")
+    found = search.written_since(make_record("out runs runs/mine"), BEGAN_S, enters_shared=False)
+    names = sorted(os.path.relpath(path) for path, _ in found if Path(path).is_file())
+    assert names == ["log", "out/deep/a", "runs/mine/deep/a"]
+
+
+def test_a_search_is_repeated_only_for_a_record_that_may_find_more() -> None:
+    sh("mkdir out logs")
+    searched = make_record("out")
+    assert searched.covers(make_record(""))
+    for change in ({"paths": make_record("logs").paths}, {"began_s": 1}, {"loop_began_s": 1}, {"launched_s": 1}):
+        assert not searched.covers(replace(searched, **change)), change
 
 
 def test_a_dataset_is_neither_linked_nor_read_through(monkeypatch: pytest.MonkeyPatch) -> None:

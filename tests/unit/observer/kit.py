@@ -14,6 +14,7 @@ from lmres.cli.status import render_status
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import choose_run, incidents_of_events, parse_event
 from lmres.observer.incidents import incidents_of_run
+from lmres.observer.jobs import JobRecord
 from lmres.observer.requests import HoldResult, hold_node
 from lmres.observer.run import run_policy
 from lmres.observer.status import LeaseAge, RunStatus, build_status
@@ -33,6 +34,8 @@ from lmres.rendezvous.protocol.records import (
     Gone,
     GroupFormed,
     Lease,
+    LossCurve,
+    LossPoint,
     Member,
     Ready,
     Recovered,
@@ -202,6 +205,19 @@ def write_events(folder: Path, lines: list[dict[str, Any]], tail: bytes = b"") -
     text = "".join(json.dumps(line) + "\n" for line in lines)
     (folder / "events.jsonl").write_bytes(text.encode() + tail)
     return folder
+
+
+def job_record(token: str = "t", *, failures: int = 0, first_step: int = 0, start_s: float = 100.0) -> JobRecord:
+    """Return the record of a job that has trained ten steps in a minute, and has not ended."""
+    run = Run("a", "b")
+    run.plan(replace(run.first_plan(("a", "b"), ()), time=start_s, recovery_step=first_step))
+    losses = LossCurve(points=(LossPoint(1, first_step + 1, 2.0), LossPoint(1, first_step + 10, 1.0)))
+    run.renews("a", step=first_step + 10, clock_s=start_s + 60, losses=losses)
+    for number in range(1, failures + 1):
+        run.fail(replace(CRASH, step=12 * number, node_id="ab"[number % 2], incarnation=f"{'ab'[number % 2]}1"))
+        run.plan(replace(run.settle(), time=start_s + number))
+    address = {"run_id": "demo", "endpoint": "h:1", "store_type": "tcp"}
+    return JobRecord(**address, token=token, status=run.status(), incidents=tuple(run.incidents()))
 
 
 class Protected(Run):

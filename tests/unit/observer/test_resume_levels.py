@@ -42,7 +42,6 @@ def test_the_keys_of_the_forecast_stay_and_the_record_of_an_older_agent_is_ignor
     key = KEYS.record_key(ResumeWarning(generation=1, node_id="a", warning="")).replace("unsought", "way-back")
     run.put(key, Ready(generation=1, node_id="a", incarnation="a1", address="", master_port=1, restarts_left=1))
     status = run.status()
-    assert (status.way_back.now_steps, status.way_back.now_s, status.way_back.is_measured) == (0, 0.0, False)
     assert not status.unreadable
 
 

@@ -52,14 +52,18 @@ WRITTEN = {"recovery_step": 14, "writers": {"0": "a", "1": "c"}}
 
 def test_a_stopped_run_has_not_failed_and_shows_the_step_in_files():
     run = stopped(**WRITTEN)
+    for node in "ac":
+        view, _ = in_top(run)
+        assert (view.state, view.health, view.ended, view.restorable_step) == ("stopping", "warning", False, 5)
+        run.write(SaveResult(generation=3, node_id=node, incarnation=f"{node}1", step=14, origin=1))
     view, lines = in_top(run)
+    assert "all files are written" in view.status.reason
     assert (view.status.state, view.health, view.ended, view.restorable_step) == ("stopped", "stopped", True, 14)
     assert "stopped" in lines[0][0] and not re.search("red|yellow", lines[0][1])
     text = "\n".join([run.text(), *(line for line, _ in lines)])
     assert "restorable  14" in text and "restorable 14" in text and "failed" not in text and "2 of 2" not in text
     assert [node.state.copies for node in view.status.nodes] == [0] * 3
     for node in "ac":
-        run.write(SaveResult(generation=3, node_id=node, incarnation=f"{node}1", step=14, origin=1))
         run.write(Gone(node_id=node, incarnation=f"{node}1", how="left", reason="over", by=node))
     assert (run.status().health, run.status().restorable_step, run.status().step) == ("stopped", 14, 14)
 
@@ -80,7 +84,8 @@ def test_the_stop_has_its_own_time():
     ],
 )
 def test_a_last_state_that_is_not_written_is_not_restorable(fault):
-    status = fault(stopped(**WRITTEN)).status()
+    run = stopped(**WRITTEN).write(SaveResult(generation=3, node_id="a", incarnation="a1", step=14, origin=1))
+    status = fault(run).status()
     assert (status.state, status.health, status.restorable_step) == ("stopped", "warning", 5)
     assert status.warnings[0].startswith("c: failed to write the final checkpoint")
 

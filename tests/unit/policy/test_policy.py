@@ -19,7 +19,7 @@ from lmres.policy.schema import (
     policy_to_dict,
     policy_to_yaml,
 )
-from lmres.policy.strict_yaml import Section
+from lmres.policy.section import Section
 from tests.support.messages import mentions
 
 CONTRACT = """

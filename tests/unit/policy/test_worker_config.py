@@ -122,3 +122,11 @@ def test_doctor_allows_for_a_heartbeat_from_the_command_line(tmp_path: Path) -> 
     of_run = options("lm_resiliency_heartbeat_timeout_ms=900").effective_policy(policy)
     found = [check_same_policy(each, file).status for each in (policy, of_run, replace(of_run, mode="quorum"))]
     assert found == ["ok", "warn", "fail"]
+
+
+@pytest.mark.parametrize("conf", ["checkpoints=/files", "report_only=1", "elastic_min_nodes=1"])
+def test_doctor_allows_for_the_options_of_the_command(tmp_path: Path, conf: str) -> None:
+    file = str(saved(tmp_path, "schema_version = 1"))
+    of_run = options(conf).effective_policy(load_policy(file))
+    assert of_run != load_policy(file)
+    assert [check_same_policy(each, file).status for each in (of_run, replace(of_run, mode="quorum"))] == ["ok", "fail"]

@@ -1,6 +1,7 @@
 """What ``lmres run`` chooses, as its ``--dry-run`` prints it, and what it refuses."""
 
 import os
+import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
@@ -153,16 +154,17 @@ def test_the_store_host_is_held_back_unless_the_command_gives_it_a_rank(typed):
 
 
 @pytest.mark.parametrize("manifest", ["jobset.yaml", "trainer.yaml"])
-def test_the_kubernetes_recipes_put_the_store_on_the_last_pod(typed, manifest):
+def test_the_kubernetes_recipes_share_the_store_between_three_pods(typed, manifest):
     found = manifests(manifest)
     jobset = found.get("JobSet") or found["TrainingRuntime"]["spec"]["template"]
     (container,) = jobset["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]["containers"]
     line = shlex.join(word for word in container["args"] if not word.startswith("--policy"))
-    variables = "JOB_COMPLETION_INDEX=0"
+    variables = "JOB_COMPLETION_INDEX=0 ETCD=1"
     if manifest == "trainer.yaml":
         variables += " PET_NNODES=5 PET_NODE_RANK=0 PET_MASTER_ADDR=train-node-0-0.train PET_MASTER_PORT=29500"
     _, command, _ = typed(variables, line)
-    assert "--nnodes=4:8" in command and "endpoint=train-node-0-4.train:" in command and "is_host" not in command
+    assert "--nnodes=4:8" in command and "store_type=etcd" in command and "is_host" not in command
+    assert re.findall(r"train-node-0-(\d)\.train:", command) == ["0", "1", "2"]
 
 
 def test_a_generated_rendezvous_id_does_not_name_the_training(typed):
@@ -205,6 +207,7 @@ def test_the_words_of_a_worker_stay_its_own(typed):
         ("CLUSTER_SPEC=[]", WORKER, "expected JSON with the keys"),
         (f"{SRUN} SLURM_STEP_NODELIST=g[1-", WORKER, "expected a host list such as"),
         ("LMRES_GENERATION=1", WORKER, "already running under lmres"),
+        ("", f"--checkpoints /a,b {WORKER}", "splits its settings at every comma"),
     ],
 )
 def test_what_is_refused(typed, variables, line, message):

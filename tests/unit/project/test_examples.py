@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import pytest
 
 from lmres.policy.load import load_policy
 from lmres.system.container import leave_exit_code
+from tests.stored.kit import PRESENT, unpack
 from tests.support.kubernetes_kit import POD_ENDS, PodEnd, manifests
 from tests.support.repository import EXAMPLES
 
@@ -32,6 +34,10 @@ def pod_and_job(jobset: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]
 def test_manifests_have_only_fields_that_exist(name: str) -> None:
     for kind, found in manifests(name).items():
         jsonschema.validate(found, {**SCHEMAS, "$ref": f"#/{kind}"})
+
+
+def test_the_runtime_is_applied_before_the_job_that_refers_to_it() -> None:
+    assert list(manifests("trainer.yaml")) == ["TrainingRuntime", "TrainJob"]
 
 
 def test_both_manifests_start_the_same_pods() -> None:
@@ -90,15 +96,35 @@ def test_a_jobset_ends_when_its_restarts_save_no_new_step(tmp_path: Path) -> Non
     pod, job = pod_and_job(jobset_of("jobset.yaml"))
     (container,) = pod["initContainers"]
     command = [*container["command"], container["args"][0].replace("/checkpoints", str(tmp_path))]
+    tools = tmp_path / "bin"  # none that links, renames or edits a file, which Mountpoint for S3 cannot do
+    tools.mkdir()
+    for name in ("sh", "cksum", "tr"):
+        (tools / name).symlink_to(shutil.which(name) or name)
 
     def start(attempt: int) -> int:
-        env = {"PATH": os.environ["PATH"], "JOBSET": "train", "ATTEMPT": str(attempt)}
+        env = {"PATH": str(tools), "JOBSET": "train", "ATTEMPT": str(attempt)}
         return subprocess.run(command, env=env, timeout=60, check=False).returncode
 
     assert [start(attempt) for attempt in (0, 0, 1, 2, 3, 4)] == [0] * 6
     (tmp_path / "train" / "step-0000000100").mkdir(parents=True)
     assert [start(attempt) for attempt in range(5, 11)] == [0, 0, 0, 0, 0, 76]
+    assert {(mark.is_symlink(), mark.stat().st_size) for mark in tmp_path.glob(".started-*")} == {(False, 0)}
     assert job_reaction(job, PodEnd(76, False, ""), container["name"]) == "PodFailurePolicy"
+
+
+@pytest.mark.parametrize("name", ["josé", "run #1"])
+def test_slurm_sees_the_saved_steps_in_any_directory(name: str, tmp_path: Path) -> None:
+    (function,) = re.findall(r"^saved_steps\(\) .*?^\)$", SBATCH.read_text(), re.M | re.S)
+    script = f'with_lmres() {{ while [[ $1 == --* ]]; do shift; done; "$@"; }}\n{function}\nsaved_steps'
+    (tmp_path / "policy.yaml").write_text(f'schema_version: 1\ncheckpoint.durable.directory: "{tmp_path / name}"\n')
+    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+    def digest() -> bytes:
+        return subprocess.run(["bash", "-c", script], cwd=tmp_path, env=env, capture_output=True, timeout=60).stdout  # noqa: PLW1510
+
+    before = digest()
+    (unpack(PRESENT, tmp_path) / "durable").rename(tmp_path / name)
+    assert digest() != before != b""
 
 
 def test_slurm_stops_requeueing_jobs_that_save_no_new_step(tmp_path: Path) -> None:
@@ -117,6 +143,19 @@ def test_slurm_stops_requeueing_jobs_that_save_no_new_step(tmp_path: Path) -> No
     assert said[:4] == ["requeued\n"] * 4 and "not requeued: 3 jobs in a row have saved no new step" in said[4]
 
 
+@pytest.mark.parametrize(
+    ("code", "warned", "expected"),
+    [(143, "yes", "^requeued"), (143, "", "^not .*preempted"), (77, "yes", "^not .*stopped"), (1, "", "^not .*failed")],
+)
+def test_slurm_tells_a_preemption_a_stop_and_a_failure_apart(tmp_path, code, warned, expected) -> None:
+    functions = re.findall(r"^(?:ended\(\) .*?$|finish\(\) .*?^})", SBATCH.read_text(), re.M | re.S)
+    job = f'scontrol() {{ :; }}; mkdir "$ENDED"; echo {code} >"$ENDED/a"; finish'
+    env = os.environ | {"ENDED": f"{tmp_path}/0", "warned": warned, "SLURM_JOB_ID": "1"}
+    command = ["bash", "-c", "\n".join([*functions, job])]
+    done = subprocess.run(command, env=env, capture_output=True, timeout=60, check=False)
+    assert done.returncode == 1 and re.search(expected, done.stdout.decode()), done
+
+
 def test_a_deleted_pod_does_not_end_the_run() -> None:
     pod, job = pod_and_job(jobset_of("jobset.yaml"))
     code = leave_exit_code({each["name"]: each.get("value", "") for each in pod["containers"][0]["env"]})
@@ -125,6 +164,9 @@ def test_a_deleted_pod_does_not_end_the_run() -> None:
 
 def test_the_pods_of_lost_hosts_are_found() -> None:
     template = jobset_of("jobset.yaml")["replicatedJobs"][0]["template"]["spec"]["template"]
+    network = manifests("network-policy.yaml")["NetworkPolicy"]["spec"]
+    own_pods = {"matchLabels": template["metadata"]["labels"]}
+    assert network["podSelector"] == own_pods and network["ingress"] == [{"from": [{"podSelector": own_pods}]}]
     remover = manifests("lost-pods.yaml")["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
     (container,) = remover["spec"]["containers"]
     key, value = next(each["value"] for each in container["env"] if each["name"] == "SELECTOR").split("=")
@@ -146,6 +188,8 @@ def test_the_image_fits_the_pods() -> None:
     pod, _ = pod_and_job(jobset_of("jobset.yaml"))
     assert said["USER"] == "{runAsUser}:{runAsGroup}".format(**pod["securityContext"])
     assert json.loads(said["ENTRYPOINT"]) == pod["containers"][0]["command"]
+    assert any(" etcd-server " in line for line in lines if "apt-get install" in line)
+    assert any(line.startswith("ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64") for line in lines), "GKE's driver"
 
 
 def test_nccl_gets_what_it_needs_for_rdma() -> None:

@@ -26,6 +26,11 @@ NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",
     "own.pt",
+    "README.txt",
+    "doctor.txt",
+    "versions.txt",
+    "gpus.txt",
+    "STATE_DIR/agent.log",
     "secrets.yaml",
     "conf/a.yaml",
     "config.json",

@@ -1,4 +1,4 @@
-"""The JSON keys that released versions have offered are still there. Each table has the keys by their place."""
+"""The JSON output has the keys on which scripts rely. Each table has the keys by their place."""
 
 import json
 from dataclasses import fields, replace
@@ -31,7 +31,7 @@ STATUS = {
     "nodes.state": "memory_bytes memory_limit_bytes safe_step copies copies_wanted durable_step verified_step "
     "interval_steps overhead bytes_per_s problem state_bytes copies_bytes buffers lacks shortage "
     "safe_after_s lag_s lag_steps",
-    "way_back": "level generation total_s steps_lost reason now_steps now_s is_measured",
+    "way_back": "level generation total_s steps_lost reason",
     "findings": "failure_class node_id rank detail reaction",
     "refused": "node_id host reason",
     "unreadable": "key problem",

@@ -43,7 +43,10 @@ PLAN = Plan(
 RECORDS: tuple[Any, ...] = (
     records.Signalled(generation=1, node_id="a", incarnation="a.1", number=1, name="SIGTERM"),
     records.SignalDelivery(revision=7),
+    records.SaveRequest(number=1, reason="before maintenance"),
+    records.SaveOrder(number=1, generation=2, step=7),
     records.FirstDeciders(node_ids=("a", "b")),
+    records.Restoration(id="r", token="t", step=7, node_ids=("a", "b"), replaces_workers=True, is_settled=True),
     records.LocalDirectory(problem="a does not see the files of b"),
     records.Roster(revision=9, others=(("s", "s.1"),), rows=(records.RosterRow(3, "10.0.0.1", 1, "", ("", 2, None)),)),
     PairCheck(node_id="s", by="a", token="t", ring=("s", "a"), results={"s": PairResult(seconds=0.5)}),

@@ -20,7 +20,7 @@ from tests.support.samples import config_of, member_of
 
 INTERVAL, TIMEOUT = 500, 3000
 KEYS = RunKeys(run="unit")
-IN_LEASE = ("clock_s", "step", "warm", "keeping", "paces")
+IN_LEASE = ("clock_s", "step", "warm", "keeping", "paces", "timeout_ms")
 FACTS = ("banned", "faults", "recovered", "paused", "health", "hang_report", "parted", "stepped")
 
 

@@ -122,7 +122,7 @@ def test_a_job_that_is_preempted_writes_the_step_at_which_all_ranks_pause(engine
     )
     saves(b)
     let(b, a, ms=500)
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [143, 143]
     assert all("all files" in n.outcome.end.reason for n in (a, b) if n.outcome is not None and n.outcome.end)
 
 
@@ -134,7 +134,7 @@ def test_no_agent_waits_longer_than_its_own_grace_period(engine: StoreEngine) ->
     let(a, b, ms=20_000)
     assert ends(a, b) == [None, None]
     let(a, b, ms=1_500)
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [143, 143]
     assert mentions(outcome(a).end.reason, "b", "not finished")  # type: ignore[union-attr]
 
 
@@ -158,7 +158,7 @@ def test_vaults_that_do_not_report_cost_only_their_share_of_the_time(engine: Sto
     assert head(a).action == "start"
     let(a, b, ms=3_000)
     assert head(a).action == "stop" and mentions(head(a).reason, "a, b", "not report")
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [143, 143]
 
 
 def test_after_an_outage_of_the_store_the_vaults_are_still_asked(engine: StoreEngine) -> None:
@@ -198,7 +198,7 @@ def test_a_node_that_is_preempted_gives_its_slot_to_a_standby(engine: StoreEngin
     let_tell((a, b, c), ms=1_500)
     assert head(a).active_map() == {"0": "a", "1": "c"}
     let(b, ms=250)
-    assert ends(a, b, c) == [None, 1, None]
+    assert ends(a, b, c) == [None, 143, None]
 
 
 def test_without_a_standby_a_node_saves_its_state_before_it_leaves(engine: StoreEngine) -> None:
@@ -214,7 +214,7 @@ def test_without_a_standby_a_node_saves_its_state_before_it_leaves(engine: Store
     assert ends(a, b) == [None, None]
     saves(b)
     let(b, a, ms=250)
-    assert ends(a, b) == [None, 1]
+    assert ends(a, b) == [None, 143]
 
 
 @pytest.mark.parametrize("registered", [True, False])
@@ -223,7 +223,7 @@ def test_an_agent_without_a_slot_just_ends(engine: StoreEngine, registered: bool
     late = c if registered else Node(engine, "d", min_nodes=2, max_nodes=4, checkpointing=FILES)
     told(late)
     let(late, ms=250)
-    assert ends(a, b, late) == [None, None, 1]
+    assert ends(a, b, late) == [None, None, 143]
 
 
 def test_after_ctrl_c_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
@@ -231,7 +231,7 @@ def test_after_ctrl_c_without_a_directory_no_agent_waits(engine: StoreEngine) ->
     for node in (a, b):
         node.see(notice=Notice(reason="SIGINT received", at_ms=node.now_ms, within_ms=GRACE_MS))
     let(a, b, a, ms=500)
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [77, 77]
     assert mentions(head(a).reason, "8 completed steps", "lost") and "checkpoint.durable.directory" in head(a).reason
 
 
@@ -245,7 +245,7 @@ def test_after_the_operators_stop_there_is_plenty_of_time(engine: StoreEngine) -
     saves(a)
     saves(b)
     let(a, b, a, ms=500)
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [77, 77]
 
 
 def test_a_second_signal_ends_the_agent_at_once(engine: StoreEngine) -> None:
@@ -301,7 +301,7 @@ def test_the_exit_code_is_that_of_a_signal_if_the_others_are_told_too(engine: St
     told(b)
     let(b, a, b, ms=500)
     write_step_9(nodes)
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [143, 143]
     assert all(n.outcome and n.outcome.end and n.outcome.end.by_signal for n in nodes)
 
 
@@ -341,7 +341,7 @@ def test_the_operators_stop_is_not_turned_into_a_new_start(engine: StoreEngine) 
     told(a)
     let(a, b, ms=500)
     write_step_9(nodes)
-    assert ends(a, b) == [1, 1]
+    assert ends(a, b) == [77, 77]
     assert not any(n.outcome and n.outcome.end and n.outcome.end.by_signal for n in nodes)
 
 

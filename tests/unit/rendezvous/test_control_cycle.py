@@ -7,7 +7,16 @@ import pytest
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.control_cycle import LeaveRun, StopWorkers
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
-from lmres.rendezvous.protocol.records import Evidence, Gone, Member, NodeOverride, Ready, RunConfig, StopRequest
+from lmres.rendezvous.protocol.records import (
+    Evidence,
+    Gone,
+    Member,
+    NodeOverride,
+    Ready,
+    RunConfig,
+    StopRequest,
+    VaultSummary,
+)
 from lmres.store.api import DeletePrefix, Range, Txn
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
@@ -91,6 +100,20 @@ def test_a_silent_node_is_lost_after_the_timeout_and_its_workers_get_no_time_to_
     assert b.agent.me.incarnation == "b.2"
 
 
+@pytest.mark.parametrize("standbys", [(), ("c",)])
+def test_a_node_that_fell_silent_just_before_the_first_safe_snapshot_is_not_awaited(
+    engine: StoreEngine, standbys: tuple[str, ...]
+) -> None:
+    a, b, *others = running(engine, "a", "b", standbys=standbys)
+    let(a.see(timeout_ms=600_000), b.see(timeout_ms=600_000), *others, ms=2 * INTERVAL)
+    let(a, *others, ms=2 * TIMEOUT)
+    assert KEYS.key(Gone, "b") not in stored(engine)
+
+    safe = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=2, copies=2, copies_wanted=2)
+    let(a.see(timeout_ms=None, keeping=safe), *others, ms=3 * INTERVAL)
+    assert KEYS.key(Gone, "b") in stored(engine)
+
+
 def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) -> None:
     """It reads all records in one answer. Here, 300 ranks lose their connections in each generation."""
     a, b = running(engine, "a", "b")
@@ -109,7 +132,7 @@ def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) 
             node.starts()
     assert head(a).generation == 13
     read = engine.apply(Txn(success=(Range(prefix=KEYS.ctl), Range(prefix=KEYS.reg), Range(prefix=KEYS.reports))))
-    assert len(wire.encode_frame(wire.Reply(id=1, ok=read))) <= wire.MAX_FRAME_BYTES
+    assert len(wire.encode_body(wire.Reply(id=1, ok=read))) <= wire.MAX_BODY_BYTES
     kept = {e.generation for _, e in a.agent.view.scan(Evidence)}
     assert 12 in kept, "that of the last failure"
 
@@ -355,7 +378,7 @@ def test_a_new_run_on_old_records(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.key(StopRequest), StopRequest(reason="enough"))
     let(a, b, ms=500)
-    assert a.outcome.end.exit_code == 1
+    assert a.outcome.end.exit_code == 77
     c = Node(engine, "c", min_nodes=2, max_nodes=3)
     d = Node(engine, "d", min_nodes=2, max_nodes=3)
     let(c, d, ms=TIMEOUT + 3000)
@@ -372,9 +395,9 @@ def test_a_finished_run_refuses_new_agents_while_old_ones_live(engine: StoreEngi
     b.cut(1)  # a heartbeat of one that does not know yet
     d.round(after_ms=INTERVAL)
     assert d.outcome.end is not None
-    assert d.outcome.end.exit_code == 1
+    assert d.outcome.end.exit_code == 77
     assert "already ended" in d.outcome.end.reason
-    assert c.round().end.exit_code == 1
+    assert c.round().end.exit_code == 77
 
 
 def test_agents_notice_that_the_store_has_lost_its_records() -> None:

@@ -180,7 +180,7 @@ def test_readmission_older_than_the_quarantine_does_not_count() -> None:
 def test_stop_request_wins_over_a_failure() -> None:
     story = started(standbys="c").goes("a").operator_stops()
     plan = story.commits()
-    assert (plan.action, plan.exit_code) == ("stop", 1)
+    assert (plan.action, plan.exit_code) == ("stop", 77)
 
 
 def test_the_same_records_give_the_same_plan_id() -> None:

@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from lmres.errors import StoreClosed, StoreLost, StoreRefused, StoreUnavailable
+from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
 from lmres.rendezvous.agent import driver
 from lmres.rendezvous.agent.driver import (
-    CLOSED_TIMEOUT_S,
     LEAVE_TIMEOUT_S,
     MAX_JOIN_RETRY_S,
     REFUSED_TIMEOUT_S,
@@ -17,11 +16,12 @@ from lmres.rendezvous.agent.driver import (
     CycleDriver,
     LeaseFence,
 )
-from lmres.rendezvous.protocol.control_cycle import CycleInputs, LeaveRun
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome, LeaveRun
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.store.api import Txn, TxnResult
 
 LIMIT_S = 660.0
+OUTCOME = CycleOutcome(status="running", waiting_for="", next_cycle_ms=300)
 
 
 class Host:
@@ -39,6 +39,7 @@ class Host:
         self.timeouts_ms: list[int] = []
         self.settings = SimpleNamespace(config=SimpleNamespace(is_large=True))
         self.cache = SimpleNamespace(registered=True)
+        self.restorer = SimpleNamespace(remembered=None)
         monkeypatch.setattr(driver.time, "monotonic", lambda: self.now_s)
         self.driver = CycleDriver(
             agent=self,  # type: ignore[arg-type]
@@ -55,7 +56,7 @@ class Host:
 
     def run_cycle(self, _inputs: CycleInputs) -> Any:
         yield Txn()
-        return "outcome"
+        return OUTCOME
 
     def transact(self, _txn: Txn, *, timeout_ms: int) -> TxnResult:
         self.now_s += 1
@@ -78,7 +79,7 @@ def test_the_workers_of_a_host_that_is_cut_off_are_stopped_long_before_it_gives_
 def test_a_short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, [StoreUnavailable("silent")] * 30)
     outcome, inputs = host.driver.run_cycle()
-    assert (outcome, host.tries) == ("outcome", 31)
+    assert (outcome, host.tries) == (OUTCOME, 31)
     assert inputs.now_ms == 130_000, "each try gets the newest facts"
     assert len(host.pauses) == 30 and max(host.pauses) <= 0.3
 
@@ -118,18 +119,31 @@ def test_a_store_that_is_lost(
     assert lasts_s <= host.now_s - 100 <= lasts_s + 1
 
 
-def test_silence_after_a_closed_connection_is_a_lost_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    host = Host(monkeypatch, [StoreClosed("closed"), *[StoreUnavailable("silent")] * 1000])
+def test_a_host_that_reboots_may_refuse_connections_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(monkeypatch, [StoreRefused("closed")] * 300)
+    assert replace(host.driver, expects_new_store=lambda: True).run_cycle()[0] == OUTCOME
+
+
+def test_the_time_limit_counts_from_when_the_group_was_last_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(monkeypatch, [StoreUnavailable("silent")] * 3000)
     with pytest.raises(StoreLost):
-        host.driver.run_cycle()
-    assert host.tries <= CLOSED_TIMEOUT_S + 1
+        replace(host.driver, complete_s=lambda: min(host.now_s, 2000.0)).run_cycle()
+    assert host.now_s == 2000 + LIMIT_S
+
+
+def test_an_agent_exits_in_time_after_a_signal_without_a_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    notice = Notice(reason="SIGTERM", at_ms=100_000, within_ms=25_000)
+    host = Host(monkeypatch, [StoreUnavailable("silent")] * 100, notice=notice)
+    with pytest.raises(StoreLost):
+        replace(host.driver, complete_s=lambda: host.now_s).run_cycle()
+    assert host.now_s < 125
 
 
 def test_an_outage_of_nine_minutes_is_survived_and_the_state_is_secured_early(monkeypatch: pytest.MonkeyPatch) -> None:
     silence = [StoreUnavailable("silent")] * 270
-    host = Host(monkeypatch, [*silence, StoreClosed("the network was back for a moment"), *silence])
+    host = Host(monkeypatch, [*silence, StoreUnavailable("the network was back for a moment"), *silence])
     tries: list[int] = []
-    assert replace(host.driver, on_long_outage=lambda _: tries.append(host.tries)).run_cycle()[0] == "outcome"
+    assert replace(host.driver, on_long_outage=lambda _: tries.append(host.tries)).run_cycle()[0] == OUTCOME
     assert tries[0] == 21
 
 
@@ -150,9 +164,9 @@ def test_an_agent_that_was_suspended_in_a_request_tries_again(monkeypatch: pytes
         return answer(txn, timeout_ms=timeout_ms)
 
     monkeypatch.setattr(host, "transact", suspended)
-    assert host.driver.run_cycle()[0] == "outcome"
+    assert host.driver.run_cycle()[0] == OUTCOME
 
 
 def test_a_port_that_refuses_only_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, [StoreRefused("closed"), StoreUnavailable("silent")] * 15)
-    assert host.driver.run_cycle()[0] == "outcome"
+    assert host.driver.run_cycle()[0] == OUTCOME

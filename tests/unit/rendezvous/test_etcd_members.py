@@ -42,6 +42,7 @@ def test_peer_ports_are_free_of_other_endpoints() -> None:
     assert [address.peer_port for address in PLANNED] == [101, 101, 101]
     one_host = member_addresses([("h", 100), ("h", 101), ("h", 102), ("i", 101)])
     assert [address.peer_port for address in one_host] == [103, 104, 105, 102]
+    assert [address.gate_port for address in one_host] == [201, 202, 203, 202]
     with pytest.raises(ConfigError, match=r"port.*65535"):
         member_addresses([("h", 65535)])
 

@@ -573,8 +573,8 @@ def test_all_agents_can_read_the_reports_of_all_nodes_of_a_large_run(monkeypatch
     monkeypatch.setattr(PageView, "groups", groups)
     scene.go(5_000)
     assert scene.hang_report.alarm and all(len(w.groups) == len(groups) for w in scene.hang_report.workers)
-    record = wire.encode_frame(hang_monitor.encode(scene.hang_report))
-    assert len(record) * nodes <= wire.MAX_FRAME_BYTES
+    record = wire.encode_body(hang_monitor.encode(scene.hang_report))
+    assert len(record) * nodes <= wire.MAX_BODY_BYTES
 
 
 @pytest.mark.parametrize("hosts", [32, 128, 256])

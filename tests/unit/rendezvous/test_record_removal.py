@@ -189,10 +189,10 @@ def test_long_details_are_removed_sooner(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_a_removal_that_the_store_does_not_answer_waits_for_the_next_generation() -> None:
-    """A store process of 0.2.0 closes the connection. A control cycle that kept retrying would end the agent."""
+    """The store closes the connection at each removal. A control cycle that kept retrying would end the agent."""
     unanswered: list[Txn] = []
 
-    class OldStore(StoreEngine):
+    class ClosingStore(StoreEngine):
         def apply(self, txn: Txn) -> TxnResult:
             if any(isinstance(op, Delete) for op in txn.success):
                 unanswered.append(txn)
@@ -207,7 +207,7 @@ def test_a_removal_that_the_store_does_not_answer_waits_for_the_next_generation(
                     return super().round()
             return super().round()
 
-    engine = OldStore()
+    engine = ClosingStore()
     a, b = (Retrying(engine, name, **CONFIG) for name in "ab")
     let(a, b, ms=1500)
     a.starts()

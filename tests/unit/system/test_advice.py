@@ -42,7 +42,10 @@ def test_advice_for_a_host_with_an_unknown_command_line_names_the_variable_and_t
 
 SOURCE = Path(advice.__file__).parents[1]
 RENAMED_OPTIONS = re.compile(r"--rdzv-(id|conf)|--local-addr|checkpoint\.durable\.directory")
-WITH_FIXED_NAMES = ("cli/", "drill/", "export/", "observer/client", "observer/events", "policy/", "system/option_names")
+WITH_FIXED_NAMES = (
+    *("cli/", "drill/", "export/", "observer/archive", "observer/client", "observer/events"),
+    *("policy/", "system/option_names"),
+)
 """Commands that have these options themselves, and the fields of the policy file."""
 
 

@@ -90,7 +90,7 @@ def test_in_a_process_namespace(first: list[str], script: str, expected: str) ->
 
 def test_the_variables() -> None:
     assert [store_ends_with_agent({STORE_VARIABLE: value}) for value in "01"] == [False, True]
-    assert (leave_exit_code({}), leave_exit_code({LEAVE_VARIABLE: "143"})) == (1, 143)
+    assert (leave_exit_code({}), leave_exit_code({LEAVE_VARIABLE: "143"})) == (None, 143)
     with pytest.raises(ConfigError, match=STORE_VARIABLE):
         store_ends_with_agent({STORE_VARIABLE: "perhaps"})
 

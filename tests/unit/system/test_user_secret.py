@@ -106,7 +106,8 @@ def test_a_secret_that_others_could_read_admits_nobody_to_the_next_run(tmp_path)
         ("host0:1", {}, 2, "", None, True),
         ("host0:1", {"store_type": "etcd"}, 2, "files", "files", False),
         ("host0:1", {"store_type": "etcd"}, 2, "home", "home", False),
-        ("host0:1", {"store_type": "etcd"}, 2, "", None, False),
+        ("host0:1", {"store_type": "etcd"}, 2, "", None, True),
+        ("host0:1", {"store_type": "etcd", "etcd_user": "me", "etcd_password_file": "/p"}, 2, "", None, False),
         ("localhost:1", {"secret_file": "None"}, 1, "home", None, False),
     ],
 )

@@ -28,7 +28,7 @@ from lmres.adapters.interpose.builtin_wrapper import ScandirResult
 from lmres.autoresume.program.outputs import path_calls
 from lmres.autoresume.program.outputs.path_calls import PROCEED, Access, PathCall
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, digest
-from lmres.link.outputs.open_files import open_for_writing
+from lmres.link.outputs.open_files import is_shared_memory, open_for_writing
 from lmres.system.linux import mtime_barrier
 
 _ZEROS = bytes(1 << 20)
@@ -138,7 +138,7 @@ def _create_again(call: PathCall) -> Any:
         return PROCEED
 
     descriptor: int = call.run_with_mode(lambda flags: flags & ~os.O_EXCL)
-    if call.path.startswith(path_calls.SHARED_MEMORY_FOLDER):  # another rank may have mapped it, so it keeps its size
+    if is_shared_memory(call.path):  # another rank may have mapped it, so it keeps its size
         size = os.fstat(descriptor).st_size
         for offset in range(0, size, len(_ZEROS)):
             os.pwrite(descriptor, _ZEROS[: size - offset], offset)

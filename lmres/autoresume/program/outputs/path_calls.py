@@ -18,8 +18,8 @@ from typing import Any
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.builtin_wrapper import BuiltinWrapper
 from lmres.adapters.runtime.call_stack import module_of
+from lmres.link.outputs.open_files import SHARED_MEMORY_FOLDER
 
-SHARED_MEMORY_FOLDER = "/dev/shm"
 PROCEED = object()
 """The answer of a ``PathListener`` that leaves a call to the original function."""
 
@@ -46,6 +46,8 @@ _OS_FUNCTIONS = {
     "replace": (Access.WRITE, 1),
 }
 """For each function of ``os``, its access and the position of its path."""
+_TEXT_PATHS = (str, pathlib.PurePath)
+_READ_MODES = ("r", "rb", "rt")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,14 @@ class PathCall:
 
 
 class PathListener:
-    """Answers or observes the calls. It must ask ``is_program_call`` before it acts on one."""
+    """Answers or observes the calls. It must ask ``is_program_call`` before it acts on one.
+
+    Attributes:
+        watched_names: If not None, the listener only wants a read if that fails, or if the last component of its path
+            is one of these. Describing a call takes longer than reading a small file.
+    """
+
+    watched_names: set[str] | None = None
 
     def answer(self, call: PathCall) -> object:
         """Return the result of the call, or ``PROCEED``."""
@@ -95,16 +104,25 @@ class _Interceptor(BuiltinWrapper):
         super().__init__(original)
         self._function = function
         self._listener = listener
+        self._is_open = function == "io.open"
+        self._may_be_unwatched = function in ("io.open", "stat", "lstat")
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        call = _describe(self._function, self.__wrapped__, args, kwargs)
+        names = self._listener.watched_names
+        is_unwatched = False
+        if names is not None and self._may_be_unwatched and args and isinstance(args[0], _TEXT_PATHS):
+            mode = args[1] if self._is_open and len(args) > 1 else kwargs.get("mode", "r")
+            is_unwatched = mode in _READ_MODES and os.fspath(args[0]).rpartition("/")[2] not in names
+        call = None if is_unwatched else _describe(self._function, self.__wrapped__, args, kwargs)
         try:
             if call is not None and (answer := self._listener.answer(call)) is not PROCEED:
                 return answer
             result = self.__wrapped__(*args, **kwargs)
         except Exception as error:
-            if call is not None and isinstance(error, FileNotFoundError):
-                self._listener.observe(call, has_succeeded=False)
+            if isinstance(error, FileNotFoundError):
+                call = call or _describe(self._function, self.__wrapped__, args, kwargs)
+                if call is not None:
+                    self._listener.observe(call, has_succeeded=False)
             if error.__traceback__ is not None:  # since Python 3.11, the traceback then lacks this frame
                 error.__traceback__ = error.__traceback__.tb_next
             raise

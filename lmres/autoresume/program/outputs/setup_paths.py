@@ -123,6 +123,7 @@ class SetupRecorder(path_calls.PathListener):
         self._misses: Counter[str] = Counter()
         """The lookups of this process, for each path that is still missing."""
         self._paths_per_folder: Counter[str] = Counter()
+        self.watched_names: set[str] = {"", ".", ".."}  # these may stand for any name
 
     def start(self, record: SetupRecord, journal: Path | None = None) -> None:
         """Start recording. Call it after the other patches of file functions, so that it sees the program's view."""
@@ -144,7 +145,8 @@ class SetupRecorder(path_calls.PathListener):
             self.on_stop.pop()()
 
     def answer(self, call: PathCall) -> object:
-        if call.access in (Access.WRITE, Access.CREATE) and len(self.written) < MAX_WRITTEN_PATHS:
+        writes_file = call.access in (Access.WRITE, Access.CREATE) and call.function != "shm_open"
+        if writes_file and len(self.written) < MAX_WRITTEN_PATHS:
             folder = call.path if call.function == "mkdir" else call.path.rpartition("/")[0]
             if (folder, call.function) not in self.written and path_calls.is_program_call(_CACHING_PACKAGES):
                 self.written[folder, call.function] = call.path
@@ -162,6 +164,7 @@ class SetupRecorder(path_calls.PathListener):
         if not has_succeeded:
             if is_lookup and (key in record.misses or self._add(record, path, f"missing {key}")):
                 self._misses[path] += 1
+                self.watched_names.add(path.rpartition("/")[2])
             return
 
         if (misses := self._misses.pop(path, 0)) and record.misses[key] is None:

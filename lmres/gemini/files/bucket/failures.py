@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from lmres.gemini.files.storage_path import Url
+from lmres.system.credentials import redact
 from lmres.system.storage_url import SERVICES
 
 FailureKind = Literal[
@@ -38,7 +39,6 @@ _STATUSES: dict[int, FailureKind] = {
 }
 _CREDENTIAL_ERRORS = re.compile("Credential|Authentication|ProfileNotFound|RefreshError|SSO|TokenRetrieval|ConfigParse")
 _NETWORK_ERRORS = re.compile("Timeout|Connect|ServiceRequest|ServiceResponse|HTTPClient|Transport|Proxy|SSL|gaierror")
-_SECRET_NAME = re.compile("SECRET|TOKEN|PASSWORD|_KEY|CONNECTION_STRING")
 
 
 class StoreFailure(OSError):
@@ -116,14 +116,9 @@ def classify_error(error: BaseException, *, may_be_absent: bool = True) -> Failu
 
 
 def redact_secrets(text: str) -> str:
-    """Return a message's first line without URL queries, credentials and the values of secret variables."""
-    for name, value in os.environ.items():
-        if len(value) >= 8 and _SECRET_NAME.search(name):
-            text = text.replace(value, f"${name}")
-    first_line, _, _ = text.strip().partition("\n")
-    text = re.sub(r"(?<=//)[^/\s]*@|\?[^\s'\"]+", "", first_line)
-    text = re.sub(r"(?i)\b((?:sig|signature|credential|token|accountkey)=|bearer )[^\s'\"]+", r"\1...", text)
-    return text[:240].rstrip(". ")
+    """Return the beginning of a message's first line, without credentials."""
+    first_line, _, _ = redact(text).strip().partition("\n")
+    return first_line[:240].rstrip(". ")
 
 
 def _summarize(error: BaseException) -> str:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
 from lmres.gemini.files.bucket.client import ABORT_TIMEOUT_S, request_timeout_s
-from lmres.gemini.files.bucket.multipart import MultipartClient
+from lmres.gemini.files.bucket.multipart import MultipartClient, PartReceipt
 from lmres.gemini.files.storage_path import Url
 
 if TYPE_CHECKING:
@@ -56,8 +56,8 @@ class GcsClient(MultipartClient):
         match = re.search(rb"<UploadId>([^<]+)", body)
         return match[1].decode() if match else None
 
-    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
-        """Upload one part with a PUT request, and return its ETag.
+    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> PartReceipt:
+        """Upload one part with a PUT request.
 
         Args:
             url: The destination object.
@@ -67,10 +67,13 @@ class GcsClient(MultipartClient):
         """
         query = urlencode({"partNumber": number, "uploadId": upload_id})
         headers, _ = self._xml_request("PUT", url, query, request_timeout_s(len(data)), data)
-        return headers.get("ETag", "")
+        return {"ETag": headers.get("ETag", "")}
 
-    def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
-        parts = "".join(f"<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>" for number, tag in etags)
+    def _complete_upload(self, url: Url, upload_id: str, receipts: Sequence[tuple[int, PartReceipt]]) -> None:
+        parts = "".join(
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{receipt['ETag']}</ETag></Part>"
+            for number, receipt in receipts
+        )
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
         # Completing an upload can take minutes.
         self._xml_request("POST", url, urlencode({"uploadId": upload_id}), 10 * request_timeout_s(), body.encode())

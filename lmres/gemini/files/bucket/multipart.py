@@ -10,7 +10,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from lmres.gemini.files.bucket.client import BucketClient, FillCallback, part_bytes
 from lmres.gemini.files.bucket.parallel import run_in_parallel
@@ -23,6 +23,9 @@ MAX_IN_FLIGHT = 64
 FAST_PART_S = 4.0
 _MEMORY_SHARE = 1 / 16
 _COPIES_PER_PART = 3  # how often each part is held in memory, including the backend's copies
+
+PartReceipt = Mapping[str, str]
+"""What the service needs to accept an uploaded part when the upload is completed: ``ETag``, and maybe a checksum."""
 
 
 class PartWindow:
@@ -67,8 +70,8 @@ class MultipartClient(BucketClient, ABC):
         """Start a multipart upload and return its id, or return None to fall back to a sequential upload."""
 
     @abstractmethod
-    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
-        """Upload one part, and return its ETag.
+    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> PartReceipt:
+        """Upload one part.
 
         Args:
             url: The destination object.
@@ -78,8 +81,8 @@ class MultipartClient(BucketClient, ABC):
         """
 
     @abstractmethod
-    def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
-        """Assemble the object from the parts with the given numbers and ETags."""
+    def _complete_upload(self, url: Url, upload_id: str, receipts: Sequence[tuple[int, PartReceipt]]) -> None:
+        """Assemble the object from the parts with the given numbers and receipts."""
 
     @abstractmethod
     def _abort_upload(self, url: Url, upload_id: str) -> None:
@@ -101,7 +104,7 @@ class MultipartClient(BucketClient, ABC):
             fill: Supplies the contents in order, to one thread at a time.
         """
         upload_id = self._create_upload(url)
-        etags = dict[int, str]()
+        receipts = dict[int, PartReceipt]()
         if upload_id is None:
             super().upload_parts(url, length, part_size, fill)
             return
@@ -121,13 +124,13 @@ class MultipartClient(BucketClient, ABC):
             number, data = part
             start_s = time.monotonic()
             try:
-                etags[number] = self._upload_part(url, upload_id, number, data)
+                receipts[number] = self._upload_part(url, upload_id, number, data)
             finally:
-                self.window.release(was_fast=number in etags and time.monotonic() - start_s < FAST_PART_S)
+                self.window.release(was_fast=number in receipts and time.monotonic() - start_s < FAST_PART_S)
 
         try:
             run_in_parallel(send, read_parts(), self.window.max_size)
-            self._complete_upload(url, upload_id, sorted(etags.items()))
+            self._complete_upload(url, upload_id, sorted(receipts.items()))
         except BaseException:
             self._abort_or_defer(url, upload_id)
             raise

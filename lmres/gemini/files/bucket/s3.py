@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from lmres.gemini.files.bucket.client import ABORT_TIMEOUT_S, BucketEntry, request_timeout_s
 from lmres.gemini.files.bucket.failures import StoreFailure
-from lmres.gemini.files.bucket.multipart import MAX_IN_FLIGHT, MultipartClient
+from lmres.gemini.files.bucket.multipart import MAX_IN_FLIGHT, MultipartClient, PartReceipt
 from lmres.gemini.files.storage_path import Url
 
 if TYPE_CHECKING:
@@ -31,6 +31,11 @@ class S3Client(MultipartClient):
     """A client that calls the S3 API directly to list, upload and delete objects."""
 
     reports_http_status = True
+    _checksum_field = ""
+    """The checksum that the user's options ask for. Each part's must be repeated when an upload is completed.
+
+    botocore also adds a checksum unasked. That one is not repeated, because the upload was created without it.
+    """
 
     def options(self, configured: dict[str, Any]) -> dict[str, object]:
         no_retries = {"total_max_attempts": 1}  # ``request`` handles the retries
@@ -40,6 +45,8 @@ class S3Client(MultipartClient):
     def _connect(self) -> AbstractFileSystem:
         fs = super()._connect()
         fs.retries = 1
+        if algorithm := fs.s3_additional_kwargs.get("ChecksumAlgorithm"):
+            self._checksum_field = f"Checksum{algorithm.upper()}"
         return fs
 
     def _call_s3(
@@ -103,8 +110,8 @@ class S3Client(MultipartClient):
     def _create_upload(self, url: Url) -> str:
         return str(self._call_s3("create_multipart_upload", url, Key=self._key(url))["UploadId"])
 
-    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
-        """Upload one part with ``UploadPart``, and return its ETag.
+    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> PartReceipt:
+        """Upload one part with ``UploadPart``.
 
         Args:
             url: The destination object.
@@ -113,10 +120,11 @@ class S3Client(MultipartClient):
             data: The contents of the part.
         """
         send = partial(self._call_s3, "upload_part", url, Key=self._key(url), UploadId=upload_id)
-        return str(send(PartNumber=number, Body=data, within_s=request_timeout_s(len(data)))["ETag"])
+        response = send(PartNumber=number, Body=data, within_s=request_timeout_s(len(data)))
+        return {name: response[name] for name in ("ETag", self._checksum_field) if name in response}
 
-    def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
-        part_list = {"Parts": [{"PartNumber": number, "ETag": tag} for number, tag in etags]}
+    def _complete_upload(self, url: Url, upload_id: str, receipts: Sequence[tuple[int, PartReceipt]]) -> None:
+        part_list = {"Parts": [{"PartNumber": number, **receipt} for number, receipt in receipts]}
         complete = partial(self._call_s3, "complete_multipart_upload", url, Key=self._key(url), UploadId=upload_id)
         complete(MultipartUpload=part_list, within_s=10 * request_timeout_s())  # this can take minutes
 

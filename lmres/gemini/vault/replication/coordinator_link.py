@@ -175,6 +175,12 @@ class CoordinatorLink:
         elif message.generation >= self._generation and len(self._early_reports) < _MAX_EARLY_REPORTS:
             self._early_reports[node_id] = (message, channel)
 
+    def request_checkpoint(self, step: int) -> None:
+        """Have the local coordinator, if there is one, persist its first safe key from ``step`` on."""
+        if self.local is not None:
+            self.local.checkpoints.requested_step = step
+            self._send_report()  # the coordinator decides only in response to reports
+
     def unsubscribe(self, channel: VaultChannel) -> None:
         self._subscribers.pop(channel, None)
 

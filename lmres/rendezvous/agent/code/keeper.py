@@ -10,6 +10,7 @@ A node that cannot get the version reports itself as unhealthy, and starts no wo
 import contextlib
 import logging
 import math
+import queue
 import random
 import re
 import shutil
@@ -44,6 +45,8 @@ SUMMARY_INTERVAL_S = 2.0
 _DELAY_PER_NODE_S = 0.01
 _CLOSE_TIMEOUT_S = 2.0
 _RECENT_CHANGE_S = 3.0
+_REPUBLISH_TIMEOUT_S = 15.0
+"""How long a node that is new to a version waits for the other nodes to put it into a new store."""
 _FAILURES = (StoreError, OSError, ValueError, zlib.error, msgspec.MsgspecError)
 
 
@@ -93,6 +96,9 @@ class CodeKeeper:
         self._launch_plan: Plan | None = None
         self._wake_agent = context.wake
         self._checked_generation = 0
+        self._republished_by_s = 0.0
+        self._new_stores: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        """One entry for each replacement of the store that is not yet handled: whether to publish the versions."""
         self._problem: str | None = None
         """Why this node cannot run the job's version. Empty once that is resolved, and None if it never happened."""
 
@@ -138,6 +144,12 @@ class CodeKeeper:
         if is_new:
             self._wake.set()
 
+    def on_store_replaced(self, *, must_publish: bool) -> None:
+        """Note that the versions are gone from the store. ``must_publish`` puts them back at once. Never blocks."""
+        self._republished_by_s = time.monotonic() + _REPUBLISH_TIMEOUT_S
+        self._new_stores.put(must_publish)
+        self._wake.set()
+
     # -- eligibility ---------------------------------------------------------------------------------------------------
 
     def with_health(self, reports: tuple[object, ...]) -> tuple[object, ...]:
@@ -180,6 +192,8 @@ class CodeKeeper:
             version = self._version(plan.code_version)
             if self._comes_from_others(version, plan):
                 version.adopt(self._disk)
+                if not version.is_in_store and time.monotonic() < self._republished_by_s:
+                    return
                 missing = version.missing
         except StoreUnavailable:
             return
@@ -208,7 +222,7 @@ class CodeKeeper:
         if problem:
             log.error(
                 "this node cannot train, because %s. Restore the files on this host, or switch the job to the edited "
-                "files with lmres update. Only a run with a secret sends files between hosts",
+                "files with lmres update. Only a private run sends files between hosts",
                 problem,
             )
         else:
@@ -232,7 +246,7 @@ class CodeKeeper:
             if self._is_trusted():
                 command = commands.with_arguments(command, plan.code_version.arguments, local_rank)
             elif plan.code_version.arguments is not None:
-                self._log_once("arguments", "ignoring the new arguments in the plan, because this run has no secret")
+                self._log_once("arguments", "ignoring the new arguments in the plan, because this run is not private")
 
             if self._is_enabled and self._prepared_generation != plan.generation:
                 self._prepared_generation = plan.generation
@@ -353,7 +367,7 @@ class CodeKeeper:
         if update.arguments is None:
             return ""
         if not self._is_trusted():
-            return "new arguments need a run with a secret; edit a file instead"
+            return "new arguments need a private run; set secret_file, or edit a file instead"
         if commands.arguments_start(self._command) is None:
             return "the arguments are part of a shell's -c text, where they cannot be replaced; edit a file instead"
         return ""
@@ -367,6 +381,7 @@ class CodeKeeper:
             self._wake.clear()
             # The control thread reports an unavailable store, and the next tick tries again.
             with self._lock, self._logging_failures(), contextlib.suppress(StoreUnavailable):
+                self._follow_to_new_store()
                 role = self._role
                 if role is None and self._problem:
                     self._check_before_joining()
@@ -388,6 +403,20 @@ class CodeKeeper:
                         summary_at_s = time.monotonic() + SUMMARY_INTERVAL_S
                         self._publish_summary(version, role.plan.code_version.number)
                 self._prune(role)
+
+    def _follow_to_new_store(self) -> None:
+        while not self._new_stores.empty():
+            must_publish = self._new_stores.get()
+            self._summary = None
+            for version in self._versions.values():
+                version.forget_store()
+            try:
+                for version in self._versions.values():
+                    if must_publish and version.files.entries:
+                        version.publish()
+            except StoreUnavailable:
+                self._new_stores.put(must_publish)
+                raise
 
     def _follow_as_standby(self, role: _Role) -> None:
         self._summary = None

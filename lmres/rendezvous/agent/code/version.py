@@ -104,6 +104,12 @@ class NodeVersion:
     def has_unpublished_changes(self) -> bool:
         return self.is_own and self.files.revision != self._published_revision
 
+    def forget_store(self) -> None:
+        """Treat the version as unpublished, because a new store has replaced the one that had it."""
+        self._manifest_revision = 0
+        self._published_revision = 0
+        self._adopted_revision = 0
+
     def _poll_manifest(self) -> None:
         stored = self._shared.get_if_newer(self._manifest_key, self._manifest_revision)
         if stored is not None:

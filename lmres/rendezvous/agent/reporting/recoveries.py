@@ -155,13 +155,20 @@ class RecoveryReporter:
         with self._lock:
             attempt = self._attempt
             timestamps = self._timestamps
-            if attempt is None or timestamps is None or timestamps.started_ms is None:
+            if attempt is None:
                 return
-            if timestamps.first_step_ms is not None:
-                self._complete(attempt, timestamps)
-            elif self._may_miss_steps:
-                self._report_level(attempt)
-            self._timestamps = None
+            if timestamps is not None and timestamps.started_ms is not None:
+                if timestamps.first_step_ms is not None:
+                    self._complete(attempt, timestamps)
+                elif self._may_miss_steps:
+                    self._report_level(attempt)
+                self._timestamps = None
+            if self._owes_outcome:
+                self._owes_outcome = False
+                log.info(
+                    "the comparison in generation %d has ended with its workers: nothing has differed so far",
+                    attempt.plan.generation,
+                )
 
     def on_group_formed(self, generation: int) -> None:
         """Record the time at which the main thread joined this generation's worker group."""

@@ -23,9 +23,11 @@ from lmres.rendezvous.agent.reporting.protection import ProtectionReporter, Resu
 from lmres.rendezvous.agent.reporting.recoveries import RecoveryReporter
 from lmres.rendezvous.agent.reporting.updates import UpdateReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome, PendingEvent
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome
+from lmres.rendezvous.protocol.events import PendingEvent
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner.preemption import has_stopped_itself, slow_write_warning, was_stopped
+from lmres.rendezvous.protocol.planner.vacancies import spare_count
 from lmres.rendezvous.protocol.quorum_history import count_final_steps
 from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.view import StoredRecord
@@ -59,6 +61,11 @@ _ESTIMATE_METHODS = {
     "gather": "the entry of a missing replica is a copy of a live one's",
 }
 _FAILED_CHECK_PREFIXES = ("the replay failed", "its state cannot be digested")
+_NO_STANDBY_FOR_EVALUATION = (
+    "this evaluation or gather needs all replicas, and the run has no standby. If a node is lost, it waits for a new"
+    " one, and after join_timeout the run saves its state and ends. To go on with estimated figures instead, set"
+    " quorum.on_missing: estimate"
+)
 _NO_RANK = -1
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
@@ -312,7 +319,7 @@ class AgentReporter:
         self.recoveries.finish_attempt()
         outcome = "succeeded" if agent_exit.exit_code == 0 else "failed"
         view = self._agent.view
-        stopped = was_stopped(view, agent_exit.exit_code)
+        stopped = was_stopped(agent_exit.exit_code)
         fields: dict[str, object] = {"outcome": outcome, "reason": agent_exit.reason, "stopped": stopped}
         if counts := count_final_steps(view):
             fields["steps_by_replicas"] = {str(live): steps for live, steps in counts.steps_by_replicas.items()}
@@ -339,7 +346,7 @@ class AgentReporter:
                 parts = ["first_cause", "progress"]
                 emit("protection_armed", generation, adapter="python", parts=parts, reason="attached", rank=rank)
             case messages.SnapshotTaken():
-                emit("checkpoint_captured", generation, **asdict(message), rank=rank, trust="unverified")
+                emit("checkpoint_captured", generation, **asdict(message), rank=rank)
             case messages.StateRestored():
                 emit("checkpoint_restored", generation, **asdict(message), rank=rank)
             case messages.ProtectionStatus(armed=True, adapter=adapter, reason=reason):
@@ -367,6 +374,9 @@ class AgentReporter:
             case messages.CollectiveEstimated() if self.is_first_time(("estimate", message.source, message.result)):
                 emit("collective_estimated", generation, **asdict(message), rank=rank)
                 log.warning("%s", sanitize_text(self._describe_estimate(message)))
+            case messages.NeedsAllReplicas() if self.is_first_time("needs all replicas"):
+                if not spare_count(self._agent.view):
+                    log.warning("%s: %s", sanitize_text(message.source), _NO_STANDBY_FOR_EVALUATION)
             case messages.LogLine():
                 level = _LOG_LEVELS.get(message.level, logging.ERROR)
                 log.log(level, "rank %d: %s", rank, sanitize_text(message.text), extra=extra)

@@ -34,13 +34,13 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from lmres.errors import NotTrusted, RecordError
-from lmres.rendezvous.agent.peer_monitor import MAX_FRAME_BYTES
+from lmres.gemini.files import mount
+from lmres.rendezvous.agent.peer_monitor import request_from_peer
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.plan import sanitize_text
 from lmres.system.addresses import current_addresses
 from lmres.system.auth import Secret
-from lmres.system.framing import FrameReader, frame
-from lmres.system.handshake import PEERS, perform_handshake
+from lmres.system.framing import frame
 from lmres.system.networks import is_own
 from lmres.system.sockets import run_in_daemon_thread
 
@@ -226,7 +226,7 @@ class SiteProbe:
             request = _Visit(run=self._run, host=self.host, better_address=reach.better_address, marker=marker)
             try:
                 with self._connect(address, partner.port) as sock:
-                    reply = self._request(sock, request, _VisitReply)
+                    reply = request_from_peer(sock, self._secret, request, _VisitReply)
             except (OSError, NotTrusted, RecordError) as error:
                 return Reach(host=reach.host, attempts={address: Attempt(error=_describe(error), is_open=True)})
 
@@ -286,7 +286,7 @@ class SiteProbe:
             sock.settimeout(CONNECT_TIMEOUT_S)
             start_s = self._clock()
             try:
-                pong = self._request(sock, _Ping(run=self._run, to=host.node_id), _Pong)
+                pong = request_from_peer(sock, self._secret, _Ping(run=self._run, to=host.node_id), _Pong)
             except (OSError, NotTrusted, RecordError) as error:
                 return Attempt(error=_describe(error), is_open=not isinstance(error, NotTrusted | RecordError))
         end_s = self._clock()
@@ -303,17 +303,6 @@ class SiteProbe:
         sock.settimeout(REPLY_TIMEOUT_S)
         return sock
 
-    def _request(self, sock: socket.socket, request: object, reply_type: type[T]) -> T:
-        perform_handshake(sock, PEERS, self._secret, timeout_s=sock.gettimeout() or REPLY_TIMEOUT_S)
-        sock.sendall(frame(encode(request).encode()))
-        frames = FrameReader(MAX_FRAME_BYTES)
-        while (body := frames.next()) is None:
-            data = sock.recv(frames.missing_bytes)
-            if not data:
-                raise ConnectionError("the connection was closed")
-            frames.feed(data)
-        return decode(reply_type, bytes(body).decode(errors="replace"))
-
     @contextlib.contextmanager
     def _marker(self) -> Iterator[tuple[str, str | None]]:
         """Keep a marker in the checkpoint directory. Yield its name, or else the reason if it cannot be written."""
@@ -324,7 +313,7 @@ class SiteProbe:
         path = Path(self._directory, _MARKER_PREFIX + name)
 
         def write() -> None:
-            path.parent.mkdir(parents=True, exist_ok=True)
+            mount.make_folder(path.parent)
             path.touch()
 
         def remove(_: object) -> None:

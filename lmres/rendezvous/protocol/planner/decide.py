@@ -30,7 +30,7 @@ from dataclasses import replace
 
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import blame, preemption, signals, trials, update_wait, vacancies
+from lmres.rendezvous.protocol.planner import blame, preemption, saves, signals, trials, update_wait, vacancies
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.final_files import plan_final_checkpoint, success_record
 from lmres.rendezvous.protocol.planner.recovery import recover
@@ -41,7 +41,6 @@ from lmres.rendezvous.protocol.planner.start import decide_start
 from lmres.rendezvous.protocol.planner.update_outcomes import decide_update_wait
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.view import StoreView
-from lmres.system.deprecation import deprecate
 from lmres.system.formatting import pluralize
 
 _NO_CHECKPOINTING = Checkpointing()
@@ -124,12 +123,4 @@ def _decide_generation(rules: RecoveryRules, newest: Plan) -> Decision:
 
     if wait := signals.deliver(rules, newest):
         return wait
-    return recover(rules, newest, frozenset(done))
-
-
-# Deprecated names that earlier releases exported.
-Observed = ClockObservations
-Rules = RecoveryRules
-
-
-deprecate(__name__, "Commit", "Decision", "Observed", "Rules", "Wait", "decide")
+    return saves.with_requested_save(rules, newest, recover(rules, newest, frozenset(done)))

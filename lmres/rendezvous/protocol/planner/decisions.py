@@ -93,8 +93,8 @@ class Wait:
         pause: Whether the workers must pause at ``pausing.target_step``.
         pause_at: A future step at which the workers must pause.
         extra_steps: The number of steps that the workers run between capturing the requested step and pausing.
-        record: A record to write. It declines a restart, begins a growth attempt, releases deferred signals, accepts
-            an update, or begins the wait for one.
+        record: A record to write. It declines a restart, begins a growth attempt, releases deferred signals, orders
+            a checkpoint, accepts an update, or begins the wait for one.
         abandoned: The ``SlotChanges.signature`` of an optional replacement that would lose too many steps, according to
             the inventories of all nodes.
         may_exit: Preempted nodes that may exit now.
@@ -118,6 +118,7 @@ class Wait:
         | records.GrowthDeclined
         | records.RollbackDeclined
         | records.Growth
+        | records.SaveOrder
         | records.SignalDelivery
         | records.UpdateDeclined
         | records.UpdateAccepted

@@ -215,7 +215,8 @@ def _check_progress_limits(
     Returns:
         The reason and the exit code for stopping the run, or None if it may restart.
     """
-    if fallback.is_call_error(cause):
+    is_replica = rules.view.group is not None
+    if fallback.is_call_error(cause) or (is_replica and fallback.is_unsupported(cause)):
         return fallback.full_headline(cause), ExitCode.BAD_CONFIGURATION
     limit = rules.policy.no_progress_limit
     if outage is not None:
@@ -225,6 +226,8 @@ def _check_progress_limits(
 
     if streak is not None and fallback.has_no_progress(cause, streak, limit=limit):
         reason = f"the same failure occurred {pluralize(streak.count, 'time')} in a row without a new step"
+    elif is_replica and fallback.is_desync(cause) and low_progress_count + 1 >= max(2, limit):
+        reason = f"the replica's collectives differed from those of the others {low_progress_count + 1} times in a row"
     elif low_progress_count >= limit * fallback.LOW_PROGRESS_LIMIT_FACTOR:
         reason = f"{low_progress_count} restarts in a row each advanced training by only a step or two"
     else:

@@ -373,6 +373,15 @@ def is_quorum_restart(newest: Plan, cause: Cause | None) -> bool:
     return _has_raised(cause, _STATE_LOST) and not _has_raised(newest.cause, _STATE_LOST)
 
 
+def is_desync(cause: Cause | None) -> bool:
+    return cause is not None and cause.failure_class == "collective_desync"
+
+
+def is_unsupported(cause: Cause) -> bool:
+    """Return whether a worker in quorum mode has refused the program, as it would in every attempt."""
+    return _has_raised(cause, _CONFIG_ERROR) or _has_raised(cause, _PROGRAM_ERROR)
+
+
 def is_call_error(cause: Cause | None) -> bool:
     """Return whether the program omits or misuses the calls of its session, as every attempt would."""
     return _has_raised(cause, _CALL_ERROR)
@@ -418,6 +427,8 @@ def next_low_progress_count(newest: Plan, cause: Cause | None) -> int:
 
     A failure at the same step leaves the count unchanged, because the failure streak covers it.
     """
+    if newest.group is not None and is_desync(cause) and is_desync(newest.cause):
+        return (newest.crawls or 0) + 1  # the steps that the other replicas have gained are no progress of this one
     if newest.cause is None or newest.cause.step is None:
         return 0
     if cause is None or cause.step is None or is_external(cause):

@@ -9,7 +9,7 @@ from lmres.rendezvous.protocol.planner import fallback, vacancies
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
 from lmres.rendezvous.protocol.view import StoreView
 
-_NO_EFFECT_ON_RESULTS = "RDMA ports"
+_NO_EFFECT_ON_RESULTS = ("RDMA ports", "NVLinks")
 _MAX_NAMED = 3
 
 

@@ -60,6 +60,7 @@ INTERRUPT_REASON = "SIGINT received"
 DUPLICATE_SIGNAL_MS = 1_000
 """A second signal within this time is ignored, because launchers may forward a signal that the agent already got."""
 _MAX_PROBLEMS = 32
+_WILL_BE_WRITTEN = " will be written to "
 
 
 # -- one agent's signals ----------------------------------------------------------------------------------------------
@@ -84,6 +85,10 @@ class Notice:
     @property
     def deadline_ms(self) -> int:
         return self.at_ms + self.within_ms
+
+    @property
+    def exit_code(self) -> ExitCode:
+        return ExitCode.STOPPED if self.reason == INTERRUPT_REASON else ExitCode.PREEMPTED
 
     def is_expired(self, now_ms: int) -> bool:
         """Return whether the agent must exit now, even if the shutdown is incomplete."""
@@ -209,11 +214,9 @@ def has_notice(view: StoreView, plan: Plan) -> bool:
     return any(view.preemption_notice(n.node_id) for n in plan.active)
 
 
-def was_stopped(view: StoreView, exit_code: int | None) -> bool:
-    """Return whether an operator or a scheduler stopped the run, which gives the same exit code as a failure."""
-    newest = view.newest_plan()
-    was_requested = view.stop_request() is not None or was_preempted(view)
-    return was_requested and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
+def was_stopped(exit_code: int | None) -> bool:
+    """Return whether an operator or a scheduler has stopped a run that ended with this exit code."""
+    return exit_code in (ExitCode.STOPPED, ExitCode.PREEMPTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +236,7 @@ class Shutdown:
     nodes: tuple[str, ...] = ()
     stops_run: bool = False
     is_undecided: bool = False
-    exit_code: ExitCode = ExitCode.TRAINING_FAILED
+    exit_code: ExitCode = ExitCode.PREEMPTED
     sets_aside: bool = True
 
     def keeps_state(self, checkpointing: Checkpointing) -> bool:
@@ -257,14 +260,15 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
     stop = view.stop_request()
     if stop is not None and stop.store_host:
         if all(view.preemption_notice(m.node_id) for m in view.live_members()):
-            sets_aside = not _is_interrupted(view, [m.node_id for m in view.live_members()])
-            return Shutdown(f"the job was asked to terminate, and {stop.reason}", stops_run=True, sets_aside=sets_aside)
+            shutdown = Shutdown(f"the job was asked to terminate, and {stop.reason}", stops_run=True)
+            return _apply_interrupt(shutdown, view, [m.node_id for m in view.live_members()])
         if phase == "gather" and view.preemption_notice(stop.store_host) is not None:
             return Shutdown(f"{stop.reason}; waiting to see whether the whole job is terminating", is_undecided=True)
         reason = f"{stop.reason}, so the job must be restarted"
         return Shutdown(reason, stops_run=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
     if stop is not None:
-        return Shutdown(f"stopped by the operator: {stop.reason}", stops_run=True, sets_aside=not stop.discard)
+        reason = f"stopped by the operator: {stop.reason}"
+        return Shutdown(reason, stops_run=True, exit_code=ExitCode.STOPPED, sets_aside=not stop.discard)
 
     nodes = preempted_nodes(view, newest)
     if not nodes:
@@ -278,7 +282,7 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
         return None
     if all(n.node_id in preempted for n in newest.active if view.is_live(n.node_id, n.incarnation)):
         reason = f"the job was asked to terminate ({details})"
-        return Shutdown(reason, nodes=nodes, stops_run=True, sets_aside=not _is_interrupted(view, nodes))
+        return _apply_interrupt(Shutdown(reason, nodes=nodes, stops_run=True), view, nodes)
     if not others_wait:
         return Shutdown(
             f"{details}; no standby is available and recovery.on_no_standby is fail", nodes=nodes, stops_run=True
@@ -286,11 +290,12 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
     return Shutdown(details, nodes=nodes)
 
 
-def _is_interrupted(view: StoreView, node_ids: Iterable[str]) -> bool:
-    """Return whether all these nodes leave because of Ctrl-C."""
-    return all(
-        notice is not None and notice.reason == INTERRUPT_REASON for notice in map(view.preemption_notice, node_ids)
-    )
+def _apply_interrupt(shutdown: Shutdown, view: StoreView, node_ids: Iterable[str]) -> Shutdown:
+    """Make the shutdown a requested stop that sets nothing aside, if all these nodes leave because of Ctrl-C."""
+    notices = map(view.preemption_notice, node_ids)
+    if all(notice is not None and notice.reason == INTERRUPT_REASON for notice in notices):
+        return replace(shutdown, exit_code=ExitCode.STOPPED, sets_aside=False)
+    return shutdown
 
 
 # -- the stop plan ----------------------------------------------------------------------------------------------------
@@ -340,7 +345,7 @@ def with_checkpoint(
     sharing = choose_shared_part_writers(inventories, key, writers)
     return replace(
         plan,
-        reason=f"{plan.reason}; the state of step {key.step}{progress} will be written to {directory}",
+        reason=f"{plan.reason}; the state of step {key.step}{progress}{_WILL_BE_WRITTEN}{directory}",
         recovery_step=key.step,
         recovery_origin=key.origin,
         trust=state.trust,
@@ -451,6 +456,13 @@ def summarize_saves(view: StoreView, newest: Plan) -> SaveSummary:
         unfinished=format_names([n for n in writers if n not in saved]),
         has_written=any(not result.problem for result in saved.values()),
     )
+
+
+def with_checkpoint_result(view: StoreView, newest: Plan, reason: str) -> str:
+    """Complete the reason for a run's end, which announces the final checkpoint, with the result of that write."""
+    summary = view.get(SaveSummary) or summarize_saves(view, newest)
+    verb = " was to be written to " if summary.problems or summary.unfinished else " has been written to "
+    return reason.replace(_WILL_BE_WRITTEN, verb) + describe_checkpoint_result(view, newest)
 
 
 def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:

@@ -63,6 +63,12 @@ class RunRules(RecoveryRules):
     def is_pause_overdue(self) -> bool:
         return all(self.observations_for(n).pause_overdue for n in training_groups(self.view))
 
+    @property
+    def awaits_all_groups(self) -> bool:
+        """Whether the training groups wait for the missing ones."""
+        started = self.view.get(TrainingStarted)
+        return started is not None and started.awaits_all
+
     def for_group(self, group: int) -> GroupRules:
         """Return the planner's inputs restricted to one replica group."""
         view = group_view(self.view, group)
@@ -261,7 +267,7 @@ class GroupRules(RecoveryRules):
         started = run_view.get(TrainingStarted) or TrainingStarted(has_begun=False)
         is_awaited = self.group in started.groups or not started.groups
         begins_together = quorum.world == "fixed" and not started.has_begun and is_awaited
-        others_train = complete_groups >= quorum.min_replicas and not begins_together
+        others_train = complete_groups >= quorum.min_replicas and not (begins_together or self.run.awaits_all_groups)
         if isinstance(decision, Wait) and decision.for_standby and others_train:
             reason = decision.reason.replace(STANDBY_WAIT, f"{STANDBY_WAIT}, while the other replicas continue")
             return replace(decision, reason=reason, for_standby=False)

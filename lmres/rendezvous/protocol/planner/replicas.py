@@ -9,7 +9,8 @@
 - After a drain or a preemption, a group leaves even without a standby, provided that ``min_replicas`` other groups are
   training. So does a straggler's group, which would slow down all groups, unless it contains rank 0: that may be the
   only rank that saves the program's results.
-- A slot may stay empty. The wait for a standby times out only while training cannot continue without that slot.
+- A slot may stay empty. The wait for a standby times out only while training cannot continue without that slot, as
+  before an evaluation.
 - If a group fails permanently, its faulty node is dismissed. The run stops if too few other groups are training, or if
   the failure affects them too. Mismatched collectives, for example, are a bug that the remaining groups may share.
 - One group that completes the program is enough for success, and a group that rejoins afterwards does not train. If the
@@ -41,6 +42,7 @@ from lmres.rendezvous.protocol.planner import (
     preemption,
     replica_updates,
     restarts,
+    saves,
     signals,
     update_wait,
     updates,
@@ -155,6 +157,8 @@ def _decide_running(run: RunRules, newest: Plan) -> Decisions:
     recovery = _recover(run, newest)
     request = updates.pending_update(view)
     if request is None:
+        if training_groups(view) and not any(isinstance(decision, Commit) for decision in recovery.values()):
+            recovery[None] = saves.with_requested_save(run, newest, recovery[None])
         return recovery
     return replica_updates.update(run, newest, request, recovery)
 
@@ -282,7 +286,8 @@ def _decide_finish(run: RunRules, newest: Plan) -> Decisions | None:
         )
         if 0 in missed_end:
             return fail_run(run, f"{reason}. That includes rank 0, so the job must be restarted")
-    return _succeed(run, newest, completed, reason, final_step)
+    restored_step = max(newest_plan(views[n]).recovery_step for n in ended)  # no step may have been left to run
+    return _succeed(run, newest, completed, reason, final_step or restored_step)
 
 
 def _restart_together(run: RunRules, groups: list[int], reason: str) -> Decisions:
@@ -333,6 +338,7 @@ def _recover(run: RunRules, newest: Plan) -> Decisions:
             is_refused = newest_plan(views[group]).is_new_job and is_state_mismatch(decision.plan.cause)
             # A fix could not start without rank 0, so all groups wait for it.
             awaits_fix = group == 0 and run.quorum.world == "fixed" and update_wait.starts_wait(run, decision)
+            ends_all |= run.awaits_all_groups and decision.plan.exit_code == ExitCode.INFRASTRUCTURE_LOST
             if ends_all or is_refused or awaits_fix or len(run.for_group(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 shutdown = preemption.Shutdown(reason=f"replica {group} failed", stops_run=True, exit_code=code)

@@ -290,7 +290,7 @@ def rollback_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkp
     if newest.generations:
         return (
             "in mode: quorum each replica keeps its own snapshots, so the replicas cannot roll back together;"
-            " stop the job, move the checkpoint directories of the newer steps away, and restart the job"
+            " stop the job, run lmres rollback STEP --checkpoints DIR, and restart the job"
         )
     if not checkpointing.enabled:
         return "no snapshots are taken: no policy is given, or it sets checkpoint.enabled: false"

@@ -386,8 +386,9 @@ def handle_no_standby(
         wait = rules.wait_for_inventories(rules.observed.silent)
         if wait is not None:
             return wait
+    expects_state = steps_made > 0 and not rules.has_state_elsewhere
     return Commit(
-        plan=with_state_preserved(rules, newest, plan, case.state, steps_made, is_requested=steps_made > 0),
+        plan=with_state_preserved(rules, newest, plan, case.state, steps_made, is_requested=expects_state),
         settle=settle,
         failure=f"{cause.headline()}; {details}" if cause is not None else details,
         is_out_of_restarts=is_out_of_restarts,

@@ -17,7 +17,7 @@ def decide_start(rules: RecoveryRules) -> Decision:
     if (stop := rules.view.stop_request()) is not None:
         if stop.store_host:
             return startup_failure(f"the run did not start: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
-        return startup_failure(f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED)
+        return startup_failure(f"stopped by the operator before it started: {stop.reason}", ExitCode.STOPPED)
 
     selection = select_initial_nodes(rules)
     if isinstance(selection, Wait):

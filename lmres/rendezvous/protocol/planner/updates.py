@@ -27,8 +27,8 @@ MAX_SEEK_MS = 600_000
 MAX_ARGUMENTS = 256
 MAX_ARGUMENT_CHARS = 16_384
 UNTRUSTED_ARGUMENTS = (
-    "new arguments can make the program run any code, so they require a run with a secret; edit a configuration file"
-    " instead, or start the next job with a secret (see lmres secret)"
+    "new arguments can make the program run any code, so they require a private run; edit a configuration file"
+    " instead, or start the next job with a secret_file (see lmres secret)"
 )
 
 

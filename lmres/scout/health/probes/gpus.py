@@ -20,7 +20,7 @@ from typing import Any
 
 from lmres.scout.health.kernel_log import PciAddress
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.rules import GpuSample
+from lmres.scout.health.rules import GpuSample, describe_nvlinks
 
 MAX_LINKS = 36
 
@@ -33,6 +33,10 @@ _UNSUPPORTED_CODES = frozenset({2, 3, 6, 13, 21, 22, 25, 26})
 ARGUMENT_VERSION_MISMATCH, DEPRECATED."""
 _REQUIRED_QUERIES = frozenset({"name", "temperature", "memory errors"})
 _RECOVERY_ACTION_FIELD = 230
+_SM_CLOCK = 1
+_XID_EVENTS = 0x8
+_MAX_XIDS = 256
+"""The most Xids that one call reads from one GPU."""
 
 
 class BrokenDriver(CannotRead):
@@ -70,6 +74,7 @@ class NvmlReader:
         if all_gpus_hidden(environ):  # a broken driver is irrelevant to a job without GPUs
             raise CannotRead("no NVIDIA device is visible")
         self._nvml = nvml if nvml is not None else _import_pynvml()
+        self._event_sets: dict[int, Any] = {}
         self._supported_queries: set[tuple[int, str]] = set()
         try:
             self._nvml.nvmlInit()
@@ -92,6 +97,22 @@ class NvmlReader:
             raise CannotRead(f"GPU {devices[0].index} cannot be read: {devices[0].read_error}")
         return devices
 
+    def new_xids(self) -> list[tuple[int, int]]:
+        """Return the GPU index and the number of each Xid since the previous call. This needs no privileges."""
+        nvml = self._nvml
+        xids = []
+        for index in self._visible:
+            # An error ends the events, or the GPU has none. ``read`` reports a broken device.
+            with contextlib.suppress(nvml.NVMLError):
+                if index not in self._event_sets:
+                    self._event_sets[index] = nvml.nvmlEventSetCreate()
+                    device = nvml.nvmlDeviceGetHandleByIndex(index)
+                    nvml.nvmlDeviceRegisterEvents(device, _XID_EVENTS, self._event_sets[index])
+                for _ in range(_MAX_XIDS):
+                    event = nvml.nvmlEventSetWait(self._event_sets[index], 0)
+                    xids.append((index, event.eventData))
+        return xids
+
     def memory(self) -> dict[int, GpuMemory]:
         """Return the memory usage of each visible GPU that reports it, by GPU index."""
         nvml = self._nvml
@@ -109,6 +130,10 @@ class NvmlReader:
         return usage
 
     def close(self) -> None:
+        with contextlib.suppress(self._nvml.NVMLError):
+            while self._event_sets:
+                _, event_set = self._event_sets.popitem()
+                self._nvml.nvmlEventSetFree(event_set)
         with contextlib.suppress(self._nvml.NVMLError):
             self._nvml.nvmlShutdown()
 
@@ -194,6 +219,11 @@ class NvmlReader:
 
         ecc_counter = (nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC)
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
+        clock_events = query("clock events", "nvmlDeviceGetCurrentClocksEventReasons")
+        if clock_events is None:  # older drivers have only the former name
+            clock_events = query("clock events", "nvmlDeviceGetCurrentClocksThrottleReasons")
+        clock_mhz = query("clock", "nvmlDeviceGetClockInfo", _SM_CLOCK)
+        max_clock_mhz = query("maximum clock", "nvmlDeviceGetMaxClockInfo", _SM_CLOCK)
         links = range(MAX_LINKS)
         return GpuSample(
             index=index,
@@ -204,10 +234,21 @@ class NvmlReader:
             recovery_action=recovery_action,
             celsius=query("temperature", "nvmlDeviceGetTemperature", nvml.NVML_TEMPERATURE_GPU),
             slowdown_celsius=query("slow-down temperature", "nvmlDeviceGetTemperatureThreshold", slowdown),
+            clock_events=clock_events or 0,
+            clock_share=clock_mhz / max_clock_mhz if clock_mhz and max_clock_mhz else 0.0,
             links_up=tuple(link for link in links if query(f"NVLink {link}", "nvmlDeviceGetNvLinkState", link)),
             unreadable_links=tuple(link for link in links if f"NVLink {link}" in unread),
             read_error=next((f"{label}: {reason}" for label, reason in unread.items()), ""),
         )
+
+
+def read_nvlinks() -> str:
+    """Describe the NVLinks of the visible GPUs, for comparing hosts."""
+    try:
+        with contextlib.closing(NvmlReader()) as gpus:
+            return describe_nvlinks(gpus.read())
+    except CannotRead:
+        return describe_nvlinks(())
 
 
 def _decode(value: str | bytes) -> str:

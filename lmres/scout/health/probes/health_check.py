@@ -43,6 +43,8 @@ class CheckContext:
     """Default timeout of a blocking check."""
     gpu_addresses: frozenset[PciAddress] | None = None
     """PCI addresses of this job's GPUs, or None if unknown. Set by the GPU check, read by the kernel log check."""
+    reads_kernel_log: bool = False
+    """Whether the kernel log check has access to the log. If not, the GPU check gets the Xids from NVML."""
 
 
 class HealthCheck(ABC):

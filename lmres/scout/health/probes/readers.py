@@ -16,6 +16,7 @@ import psutil
 from lmres.scout.health import rdma
 from lmres.scout.health.rules import CpuSample, DiskSample, HostMemorySample, NetworkSample
 from lmres.system import cgroups
+from lmres.system.nccl_selector import is_selected
 
 CPUS = Path("/sys/devices/system/cpu")
 NETWORKS = Path("/sys/class/net")
@@ -108,7 +109,7 @@ def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.env
     selector = environ.get("NCCL_IB_HCA", "")
     for folder in sorted(devices.glob("*/ports/*")):
         name = f"{folder.parent.parent.name}:{folder.name}"
-        if rdma.is_selected(selector, name):
+        if is_selected(selector, name):
             ports.append(_read_port(folder, name, is_configured=bool(selector)))
     return tuple(ports)
 

@@ -29,6 +29,7 @@ from lmres.scout.health.pairs import PairCheck, PairResult, diagnose_host, is_su
 from lmres.scout.health.probes import pair_process, readers
 from lmres.scout.health.probes.run import CheckedHost
 from lmres.scout.health.rules import one_line
+from lmres.system.nccl_selector import is_selected
 
 log = logging.getLogger("lmres")
 
@@ -310,9 +311,9 @@ def _gloo_interface(address: str) -> dict[str, str]:
         return {}
 
     interfaces = [(name, ip) for name, ip in readers.interface_addresses() if name != "lo" or ip == address]
-    candidates = [name for name, ip in interfaces if ip == address and rdma.is_selected(nccl_ifname, name)]
+    candidates = [name for name, ip in interfaces if ip == address and is_selected(nccl_ifname, name)]
     if nccl_ifname:
-        candidates += [name for name, _ in interfaces if rdma.is_selected(nccl_ifname, name)]
+        candidates += [name for name, _ in interfaces if is_selected(nccl_ifname, name)]
     if not candidates:
         return {}
     return {"GLOO_SOCKET_IFNAME": candidates[0]}

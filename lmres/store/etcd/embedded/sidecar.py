@@ -6,27 +6,33 @@ kernel also kills the member. The data directory is deleted on exit, because a r
 Some schedulers send SIGTERM to every process in a job. The agents still need the store at that point, but etcd cannot
 ignore the signal. The sidecar therefore restarts a member that was terminated by a signal, and reuses its data, which
 survives the process being killed.
+
+The sidecar also holds the member's certificates, and runs its gate (see ``gates``).
 """
 
+import asyncio
+import contextlib
 import ctypes
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
 from lmres.errors import StoreError
 from lmres.store.address import EtcdAccess
-from lmres.store.etcd.http import EtcdAuth, MemberConnection
+from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.messages import RangeReply, decode, newest_key_request
-from lmres.system.auth import read_secret
+from lmres.store.tcp.server import ServerOptions, StoreServer
+from lmres.system.auth import Secret, read_secret
 from lmres.system.daemon import init_daemon, log, trim_log
 from lmres.system.linux import PR_SET_PDEATHSIG
 from lmres.system.sockets import Deadline
@@ -126,20 +132,24 @@ class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
         command: The etcd command line.
         data: The member's data directory.
         host: The address at which the sidecar connects to the member.
+        advertised_host: The host in the member's URLs.
         port: The member's client port.
         prefix: The key prefix of the run's records.
         secret_file: The path of the run's secret, if it has one.
         lifetime: Decides when the member stops.
+        gate: The file descriptor of the gate's listening socket and its settings, if the member has a gate.
     """
 
     agent: int
     command: tuple[str, ...]
     data: str
     host: str
+    advertised_host: str
     port: int
     prefix: str
     secret_file: str | None
     lifetime: MemberLifetime
+    gate: tuple[int, ServerOptions] | None = None
 
 
 def main(argv: list[str]) -> None:
@@ -156,29 +166,67 @@ def main(argv: list[str]) -> None:
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely receives the same signal
         signal.signal(signum, lambda signum, _: signals.append(signum))
 
+    if settings.gate is not None:
+        _start_gate(*settings.gate)
+    secret = read_secret(settings.secret_file)
     shutil.rmtree(settings.data, ignore_errors=True)
     try:
-        for _ in range(_MAX_STARTS):
-            was_killed = _run_member(settings, signals)
-            if settings.lifetime.stop_reason or not was_killed:
-                break
+        with _tls_flags(secret, settings.advertised_host) as tls:
+            for _ in range(_MAX_STARTS):
+                was_killed = _run_member(settings, secret, tls, signals)
+                if settings.lifetime.stop_reason or not was_killed:
+                    break
     finally:
         shutil.rmtree(settings.data, ignore_errors=True)
         claim.close()
 
 
-def _run_member(settings: SidecarSettings, signals: list[int]) -> bool:
+def _start_gate(listener_fd: int, options: ServerOptions) -> None:
+    """Hand out the run's secret for as long as this process lives."""
+    server = StoreServer(options)
+    server.lifetime.on_connect("sidecar")
+    threading.Thread(target=asyncio.run, args=(server.serve(socket.socket(fileno=listener_fd)),), daemon=True).start()
+
+
+class _TlsFlags(NamedTuple):
+    """etcd's command line flags for TLS, and the descriptors of the files that they name."""
+
+    flags: Sequence[str] = ()
+    fds: Sequence[int] = ()
+
+
+@contextlib.contextmanager
+def _tls_flags(secret: Secret | None, host: str) -> Iterator[_TlsFlags]:
+    """Yield the flags with which the member serves only those clients and members that know the secret, if any."""
+    if secret is None:
+        yield _TlsFlags()
+        return
+    from lmres.store.etcd.certificates import issue_certificate, memory_file  # slow to import, and agents import this
+
+    authority, identity = issue_certificate(secret, host)
+    with memory_file(authority) as (authority_fd, authority_path), memory_file(identity) as (own_fd, own_path):
+        flags = (
+            "client-cert-auth",
+            f"trusted-ca-file={authority_path}",
+            f"cert-file={own_path}",
+            f"key-file={own_path}",
+        )
+        yield _TlsFlags([f"--{side}{flag}" for side in ("", "peer-") for flag in flags], (authority_fd, own_fd))
+
+
+def _run_member(settings: SidecarSettings, secret: Secret | None, tls: _TlsFlags, signals: list[int]) -> bool:
     """Run the etcd process until it exits or should stop. Return whether a signal ended it."""
     prctl = ctypes.CDLL(None).prctl
     member = subprocess.Popen(
-        settings.command,
+        (*settings.command, *tls.flags),
+        pass_fds=tls.fds,
         stdin=subprocess.DEVNULL,
         env=member_environment(os.environ),
-        preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (no threads here)
+        preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (takes no lock)
     )
 
     try:
-        reason = _monitor_member(member, settings, signals)
+        reason = _monitor_member(member, settings, secret, signals)
         log(f"stopping the etcd member: {reason}")
         was_killed = member.returncode is not None and member.returncode < 0
         return bool(signals) or was_killed
@@ -209,10 +257,11 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return environment
 
 
-def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
+def _monitor_member(
+    member: subprocess.Popen[bytes], settings: SidecarSettings, secret: Secret | None, signals: list[int]
+) -> str:
     """Poll the member until it exits or should stop, and return the reason."""
-    auth = EtcdAuth(EtcdAccess(), read_secret(settings.secret_file))
-    connection = MemberConnection(settings.host, settings.port, EtcdAccess())
+    connection = MemberConnection(settings.host, settings.port, EtcdAccess(), secret)
     never_closed = threading.Event()
     lifetime = settings.lifetime
     last_poll_s = time.monotonic()
@@ -228,9 +277,9 @@ def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, 
 
         newest_revision = None
         deadline = Deadline(_REQUEST_TIMEOUT_MS)
-        get_connection = partial(connection.ensure_open, deadline, never_closed)
         try:
-            reply = auth.post(get_connection, "kv/range", newest_key_request(settings.prefix), deadline)
+            connection.ensure_open(deadline, never_closed)
+            reply = connection.post("/v3/kv/range", newest_key_request(settings.prefix), deadline)
             newest_revision = max((kv.mod_revision for kv in decode(reply, RangeReply).kvs), default=0)
         except StoreError:
             connection.close()

@@ -17,17 +17,25 @@ import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
+from lmres.errors import (
+    ConfigError,
+    LmresError,
+    StoreDenied,
+    StoreError,
+    StoreProtocolError,
+    StoreRefused,
+    StoreUnavailable,
+)
 from lmres.store.address import EtcdAccess, join_host_port
 from lmres.store.api import MAX_TXN_BYTES
 from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.embedded.gates import Gates
 from lmres.store.etcd.embedded.sidecar import MemberLifetime, SidecarSettings
-from lmres.store.etcd.http import EtcdAuth, MemberConnection, enable_auth
+from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.members import (
     ClusterMember,
     MemberAddress,
@@ -41,7 +49,7 @@ from lmres.store.etcd.members import (
 )
 from lmres.store.etcd.messages import AlreadyExists, MembersReply, decode
 from lmres.system import oom_score
-from lmres.system.addresses import current_addresses, is_local_endpoint, parse_address
+from lmres.system.addresses import is_local_host, parse_address
 from lmres.system.advice import option_names
 from lmres.system.auth import Secret
 from lmres.system.backoff import RestartBackoff
@@ -60,6 +68,8 @@ UNREACHABLE_TIMEOUT_S = 10.0
 
 A member whose process has exited is replaced immediately, because its data is gone.
 """
+UNPROTECTED_WARNING_S = 20.0
+"""How long the cluster may be unable to lose a member before that is logged. A replacement takes less."""
 SPARE_PORT_PAIRS = 16
 """The number of client and peer port pairs to try when replacing another host's member."""
 WARN_AFTER_FAILURES = 10
@@ -87,7 +97,8 @@ class MemberSupervisor:
         state_dir: The directory for the member's data and log.
         idle_timeout_s: If no agent sends a heartbeat for this long, all agents are assumed to have exited.
         has_heartbeats: Whether the store's clients send heartbeats. See ``MemberLifetime``.
-        secret: If set, the cluster only serves clients that know this secret.
+        secret: If set, the cluster only serves clients and members that know this secret.
+        gates: If set, a member at an endpoint hands out the secret.
     """
 
     store: EtcdStore
@@ -99,11 +110,11 @@ class MemberSupervisor:
     idle_timeout_s: float
     has_heartbeats: bool = True
     secret: Secret | None = None
+    gates: Gates | None = None
 
     def __post_init__(self) -> None:
-        self._auth = EtcdAuth(EtcdAccess(), self.secret)
-        self._pending_secret = self.secret  # cleared once authentication is enabled in the cluster
-        self._planned_addresses = member_addresses(self.store.address.endpoints)
+        self._scheme = "http" if self.secret is None else "https"
+        self._planned_addresses = member_addresses(self.store.address.endpoints, self._scheme)
         self._sidecar: subprocess.Popen[bytes] | None = None
         self._retry = RestartBackoff()
         self._replaced_name = ""
@@ -113,6 +124,9 @@ class MemberSupervisor:
         """
         self._host_address: str | None = None
         self._unreachable_since: dict[int, float] = {}
+        self._protected_s = time.monotonic()
+        """When the cluster could last lose a member."""
+        self._has_warned = False
         self._stop_event = threading.Event()
 
     def start(self, address: str) -> None:
@@ -125,11 +139,14 @@ class MemberSupervisor:
         if members is not None and not is_embedded_cluster(members):
             return
         self._host_address = address
+        self._protected_s = time.monotonic()
         threading.Thread(target=self._run, name="lmres-etcd", daemon=True).start()
 
     def stop(self) -> None:
         """Stop polling. A member that is already running on this host stops by itself when the run ends."""
         self._stop_event.set()
+        if self.gates is not None:
+            self.gates.close()
 
     def _run(self) -> None:
         interval_s = max(MIN_POLL_INTERVAL_S, self.max_nodes / MAX_POLLS_PER_S)
@@ -159,26 +176,44 @@ class MemberSupervisor:
         members = self._list_members()
         if members is not None:
             self.store.update_members(members)
-            if is_running and self._pending_secret is not None:
-                enable_auth(self._send, self._pending_secret)
-                self._pending_secret = None
         elif self._host_address is not None:
             return  # the cluster is unreachable, and a new cluster would not have the run's records
-
-        if is_running or self.is_host is False or time.monotonic() * 1000 < self._retry.due_ms:
-            return
 
         lost_ids = []
         if members is not None:
             lost_ids = [member.id for member in members if self._probe_lost(member)]
-            if is_cluster_complete(members, self._planned_addresses) and not lost_ids:
+            if self._host_address is not None and is_embedded_cluster(members):
+                with contextlib.suppress(StoreUnavailable):  # the next poll tries again
+                    self.store.mark_cluster(timeout_ms=QUERY_TIMEOUT_MS)
+                self._report_protection([each for each in members if each.client_urls and each.id not in lost_ids])
+            is_complete = is_cluster_complete(members, self._planned_addresses) and not lost_ids
+            if is_complete or shutil.which(self.etcd_binary or "etcd") is None:  # other hosts may have etcd
                 return
-        self._fill_vacancy(members, lost_ids)
+        if not is_running and self.is_host is not False and time.monotonic() * 1000 >= self._retry.due_ms:
+            self._fill_vacancy(members, lost_ids)
+
+    def _report_protection(self, working: Sequence[ClusterMember]) -> None:
+        """Log when a cluster that could lose a member no longer can, and when it can again."""
+        size = len(self._planned_addresses)
+        if size < 3 or len(working) - 1 > size // 2:
+            if self._has_warned:
+                log.info("the etcd cluster has %d members again, and survives the loss of a host", len(working))
+            self._protected_s = time.monotonic()
+            self._has_warned = False
+        elif not self._has_warned and time.monotonic() - self._protected_s >= UNPROTECTED_WARNING_S:
+            self._has_warned = True
+            log.warning(
+                "the etcd cluster has only %d of its %d members, so the store does not survive the loss of %s. Start "
+                "the job's command on another host that has etcd",
+                len(working),
+                size,
+                " or ".join(sorted({host for member in working for host in member.hosts})),
+            )
 
     def _fill_vacancy(self, members: Sequence[ClusterMember] | None, lost_ids: Sequence[int]) -> None:
         """Claim an address on this host, and start a member there if the cluster needs one."""
         with contextlib.ExitStack() as claims:
-            local_addresses = [address for address in self._planned_addresses if _is_local_host(address.host)]
+            local_addresses = [address for address in self._planned_addresses if is_local_host(address.host)]
             claimed = _claim_free_address(local_addresses, claims)
             needs_spare = claimed is None
             if needs_spare and self._host_address is not None and members and not has_local_member(members, lost_ids):
@@ -202,7 +237,8 @@ class MemberSupervisor:
         """Return the addresses at which this host may replace the member of another host."""
         first_port = self._planned_addresses[0].port
         end_port = min(first_port + 2 * SPARE_PORT_PAIRS, 65_535)
-        return [MemberAddress(host=host, port=port, peer_port=port + 1) for port in range(first_port, end_port, 2)]
+        ports = range(first_port, end_port, 2)
+        return [MemberAddress(host=host, port=port, peer_port=port + 1, scheme=self._scheme) for port in ports]
 
     # -- requests to the cluster --------------------------------------------------------------------------------------
 
@@ -227,10 +263,11 @@ class MemberSupervisor:
             attempt_timeout_ms = int(deadline.remaining_s() * 1000 / (len(endpoints) - index))
             attempt_deadline = Deadline(max(1, attempt_timeout_ms))
             try:
-                with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
+                with contextlib.closing(MemberConnection(host, port, EtcdAccess(), self.secret)) as connection:
                     list_reply = self._post(connection, MEMBER_LIST_PATH, b"{}", attempt_deadline)
                     cluster_id = decode(list_reply, MembersReply).header.cluster_id
-                    if self.store.cluster_id not in ("", cluster_id):
+                    is_other = self.store.cluster_id not in ("", cluster_id)
+                    if is_other or self.store.lacks_mark(connection, attempt_deadline):
                         # This run lost the host, and another run's etcd now uses the port.
                         raise StoreUnavailable(f"etcd at {host} port {port} now belongs to another cluster")
                     if path == MEMBER_LIST_PATH:
@@ -243,28 +280,29 @@ class MemberSupervisor:
         raise StoreUnavailable(last_error)
 
     def _post(self, connection: MemberConnection, path: str, body: bytes, deadline: Deadline) -> bytes:
-        """Send an authenticated request to one member and return the response body.
+        """Send a request to one member and return the response body.
 
         Args:
             connection: The connection to the member. It is opened if necessary.
             path: The gateway path below ``/v3/``.
             body: The JSON request body.
-            deadline: The deadline for connecting, authenticating and receiving the response.
+            deadline: The deadline for connecting and receiving the response.
         """
-        return self._auth.post(partial(connection.ensure_open, deadline, self._stop_event), path, body, deadline)
+        return connection.ensure_open(deadline, self._stop_event).post(f"/v3/{path}", body, deadline)
 
     def _probe_lost(self, member: ClusterMember) -> bool:
         """Probe a member, and return whether it has exited or has been unreachable for ``UNREACHABLE_TIMEOUT_S``."""
         now_s = time.monotonic()
         for host, port in member.endpoints:
             try:
-                with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
-                    reply = self._post(connection, MEMBER_LIST_PATH, b"{}", Deadline(QUERY_TIMEOUT_MS // 2))
-                if decode(reply, MembersReply).header.member_id != member.id:
-                    return True
+                with contextlib.closing(MemberConnection(host, port, EtcdAccess(), self.secret)) as connection:
+                    deadline = Deadline(QUERY_TIMEOUT_MS // 2)
+                    header = decode(self._post(connection, MEMBER_LIST_PATH, b"{}", deadline), MembersReply).header
+                    if header.member_id != member.id or self.store.lacks_mark(connection, deadline):
+                        return True
                 self._unreachable_since.pop(member.id, None)
                 return False
-            except (StoreRefused, StoreProtocolError):  # the port is closed, or another service uses it
+            except (StoreRefused, StoreProtocolError, StoreDenied):  # the port is closed, or another service has it
                 return True
             except StoreUnavailable:
                 pass
@@ -335,9 +373,9 @@ class MemberSupervisor:
         flags = {
             "name": address.name,
             "data-dir": data_dir,
-            "listen-client-urls": f"http://{join_host_port(listen_host, address.port)}",
+            "listen-client-urls": f"{address.scheme}://{join_host_port(listen_host, address.port)}",
             "advertise-client-urls": address.client_url,
-            "listen-peer-urls": f"http://{join_host_port(listen_host, address.peer_port)}",
+            "listen-peer-urls": f"{address.scheme}://{join_host_port(listen_host, address.peer_port)}",
             "initial-advertise-peer-urls": address.peer_url,
             "initial-cluster": format_initial_cluster(address, members),
             "initial-cluster-state": "new" if action.is_initial_member else "existing",
@@ -351,8 +389,7 @@ class MemberSupervisor:
             "auto-compaction-retention": "1m",
             "snapshot-count": 10_000,
             "quota-backend-bytes": 8 << 30,
-            "bcrypt-cost": 4,  # the password is long and random, so it does not need a slow hash
-            "max-request-bytes": MAX_TXN_BYTES + (1 << 20),
+            "max-request-bytes": MAX_TXN_BYTES * 4 // 3 + (1 << 20),  # sealed values are longer
             "logger": "zap",
             "log-level": "warn",
             "log-outputs": "stderr",
@@ -361,26 +398,32 @@ class MemberSupervisor:
 
         silent_ms = round(self.idle_timeout_s * 1000)
         cut_off_ms = round(self.read_timeout_s * 1000) + silent_ms
+        gate = None if self.gates is None else self.gates.open_gate(address)
         settings = SidecarSettings(
             agent=os.getpid(),
             command=(*command, *arguments),
             data=str(data_dir),
             host=connect_host,
+            advertised_host=address.host,
             port=address.port,
             prefix=f"{store_address.etcd.prefix}/",
             secret_file=store_address.secret_file,
             lifetime=MemberLifetime(
                 founds=is_new_cluster, silent_ms=silent_ms, cut_off_ms=cut_off_ms, has_heartbeats=self.has_heartbeats
             ),
+            gate=None if gate is None else (gate.listener.fileno(), gate.options),
         )
-        return start_detached(
-            "lmres.store.etcd.embedded.sidecar",
-            [str(claim.fileno()), msgspec.json.encode(settings).decode()],
-            libraries=[msgspec],
-            listener=claim,
-            log_path=self.state_dir / LOG_FILE_NAME,
-            oom_score=oom_score.CRITICAL_SCORE,
-        )
+        with contextlib.nullcontext() if gate is None else gate.listener:
+            return start_detached(
+                "lmres.store.etcd.embedded.sidecar",
+                [str(claim.fileno()), msgspec.json.encode(settings).decode()],
+                libraries=[msgspec],
+                listener=claim,
+                log_path=self.state_dir / LOG_FILE_NAME,
+                oom_score=oom_score.CRITICAL_SCORE,
+                inherit_sys_path=True,  # for cryptography and its dependencies
+                other_fds=() if gate is None else (gate.listener.fileno(),),
+            )
 
 
 def _find_etcd_command(path: str | None) -> tuple[str, ...]:
@@ -405,9 +448,12 @@ def _find_etcd_command(path: str | None) -> tuple[str, ...]:
         match = re.search(r"etcd Version: (\d+\.\d+)", result.stdout)
         if result.returncode == 0 and match is not None:
             version = match[1]
-            if tuple(map(int, version.split("."))) < MIN_VERSION:
+            release = tuple(map(int, version.split(".")))
+            if release < MIN_VERSION:
                 raise ConfigError(f"etcd_binary: found etcd {version} at {executable}; 3.4 or newer is needed")
-            return command
+            # A member with several networks may connect from an address that is not in its certificate.
+            stage = "experimental-" if release < (3, 6) else ""
+            return (*command, f"--{stage}peer-skip-client-san-verification")
 
     output = result.stderr or result.stdout
     raise ConfigError(f"etcd_binary: {executable} is not etcd: --version printed {output[:200]!r}")
@@ -419,11 +465,7 @@ def has_local_member(members: Sequence[ClusterMember], lost_ids: Sequence[int]) 
     If one host ran two members, losing that host could cost the cluster its majority.
     """
     live_members = (member for member in members if member.id not in lost_ids)
-    return any(_is_local_host(host) for member in live_members for host in member.hosts)
-
-
-def _is_local_host(host: str) -> bool:
-    return is_local_endpoint(current_addresses(host), override=None)
+    return any(is_local_host(host) for member in live_members for host in member.hosts)
 
 
 def _claim_free_address(

@@ -28,7 +28,7 @@ class NotingTrainer(version.PacedTrainer):
         told = torch.tensor([int((out / name).exists()) for name in ("stop", "save")])
         dist.all_reduce(told, dist.ReduceOp.MAX)
         self.is_told_to_stop, saves = told.tolist()
-        self.checkpointer.interval = 1 if saves else 10**6
+        owner.checkpointer.interval = 1 if saves else 10**6
 
     def should_continue_training(self):
         return not self.is_told_to_stop
@@ -37,6 +37,14 @@ class NotingTrainer(version.PacedTrainer):
 options = ["--replicas=2", "--no-cuda-graphs", "--steps=100000", f"--folder={out / 'outputs'}"]
 trainer = version.build(parse([*options, *os.environ["OPTIONS"].split()]))
 trainer.__class__ = NotingTrainer
+
+
+def note_validation(loss, step, **_):
+    with (out / f"validation {dist.get_rank()}.jsonl").open("a") as notes:
+        notes.write(json.dumps({"step": step, "loss": float(loss)}) + "\n")
+
+
+trainer.metrics_processor.log_validation = note_validation
 trainer.train()
 trainer.close()
 dist.destroy_process_group()

@@ -5,6 +5,7 @@ Each rank prints ``STEP N EPOCH RATE ROW ...`` for each step, where N is the pro
 
 import argparse
 import math
+import random
 
 import torch
 import torch.distributed as dist
@@ -14,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 ROWS, BATCH, EPOCHS, RATE = 200, 4, 3, 0.1
 
 options = argparse.ArgumentParser()
-options.add_argument("loop", choices=["epochs", "steps", "counted", "slices"])
+options.add_argument("loop", choices=["epochs", "steps", "counted", "slices", "lists"])
 options.add_argument("schedule", choices=["cosine", "lambda", "cycle", "formula", "fraction"])
 options.add_argument("--total", type=int, help="instead of the steps of all epochs")
 args = options.parse_args()
@@ -96,6 +97,19 @@ def by_slices():
             step += 1
 
 
-{"epochs": by_epochs, "steps": by_steps, "counted": by_count, "slices": by_slices}[args.loop]()
+def by_lists():
+    """Each rank also counts the rows that it has trained on."""
+    step = own_rows = 0
+    for epoch in range(EPOCHS):
+        mine = random.Random(epoch).sample(range(ROWS), ROWS)[rank::world]
+        for first in range(0, len(mine), BATCH):
+            train(step, epoch, torch.tensor(mine[first : first + BATCH]))
+            own_rows += sum(mine[first : first + BATCH])
+            step += 1
+    print("OWN 0", own_rows)
+
+
+loops = {"epochs": by_epochs, "steps": by_steps, "counted": by_count, "slices": by_slices, "lists": by_lists}
+loops[args.loop]()
 dist.barrier()
 dist.destroy_process_group()

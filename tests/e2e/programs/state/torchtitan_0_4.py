@@ -13,6 +13,7 @@ from torchtitan.components.data.dataset import TextSequence
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
 from torchtitan.components.optim import AdamW, DistMuon, LRSchedulersContainer, Optim, OptimizersContainer
 from torchtitan.components.optim.ema import EMA
+from torchtitan.components.validator import Validator
 from torchtitan.config import TrainingConfig
 from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.config.transform import ContextParallelTransform
@@ -127,6 +128,8 @@ def build(args):
         parallelism=parallelism,
     )
     config.debug.seed = 1
+    if args.validate:
+        config.validator = Validator.Config(freq=10, steps=2, dataloader=config.dataloader)
     if args.recipe:
         config.activation_remat = FullActivationRematConfig()
         config.checkpointer.async_mode = "async"

@@ -37,6 +37,7 @@ def parse(words=None):
     options.add_argument("--no-cuda-graphs", action="store_true", help="for quorum mode")
     options.add_argument("--steps", type=int, default=12)
     options.add_argument("--folder")
+    options.add_argument("--validate", action="store_true", help="in every tenth step; from 0.4 on")
     options.add_argument("--ema", action="store_true")
     options.add_argument("--count", action="store_true")
     options.add_argument("--data", choices=["whole", "forgetful"])

@@ -1,13 +1,13 @@
 """Health check of the NVIDIA GPUs that are visible to the job."""
 
-from lmres.scout.health import rules
+from lmres.scout.health import kernel_log, rules
 from lmres.scout.health.probes.gpus import BrokenDriver, NvmlReader
 from lmres.scout.health.probes.health_check import CheckContext, HealthCheck
 from lmres.scout.health.rules import Reading
 
 
 class GpuHealthCheck(HealthCheck):
-    """Fails if NVML reports a lost or overheated GPU, new uncorrectable errors, a lost NVLink or a pending reset."""
+    """Fails if NVML reports a lost or throttled GPU, new memory errors, a lost NVLink, a due reset or a fatal Xid."""
 
     name = "gpu"
     advice = "reset or replace the device (nvidia-smi -q shows details)"
@@ -28,4 +28,7 @@ class GpuHealthCheck(HealthCheck):
 
         devices = self._gpus.read()
         self._baseline = rules.update_gpu_baseline(self._baseline, devices)
-        return rules.evaluate_gpus(self._baseline, devices)
+        reading = rules.evaluate_gpus(self._baseline, devices)
+        if self.context.reads_kernel_log:
+            return reading
+        return kernel_log.add_xids(reading, self._gpus.new_xids())

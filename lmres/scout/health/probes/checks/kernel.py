@@ -25,6 +25,7 @@ class KernelLogCheck(HealthCheck):
     def read(self) -> Reading:
         if self._log is None:
             self._log = readers.KernelLog()
+            self.context.reads_kernel_log = True
 
         job_gpus = self.context.gpu_addresses
         if all_gpus_hidden():

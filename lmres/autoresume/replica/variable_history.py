@@ -1,0 +1,141 @@
+"""What one rank has observed about the program's variables: when they changed, and whether they differ between ranks.
+
+Variables are identified by the ids of ``variables.locations``. The records are plain data. A ``VariableHistory`` is a
+part of each snapshot and of each donor state, and a ``RankRecord`` is written to the run's store.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+HISTORY_KEY = "history of the variables"
+"""Key in ``learned`` for the ``VariableHistory`` as JSON. Present in quorum mode since format 15."""
+MAX_EARLY_VALUES = 3
+
+
+class Change(msgspec.Struct, array_like=True, frozen=True):
+    """The digest of a variable, and the step of the first scan that saw it."""
+
+    digest: int
+    since: int
+
+
+class OuterIteration(msgspec.Struct, frozen=True):
+    """The current iteration of the outermost loop, if the steps run in an inner loop.
+
+    The *prologue* is the code between the heads of the two loops, such as the shuffling for an epoch.
+
+    Attributes:
+        number: The number of earlier iterations.
+        inputs: The serialized values with which the prologue began: numbers, random generators, and the samples that it
+            has changed in place. None in the first iteration, and if no samples differ between ranks.
+    """
+
+    number: int = 0
+    inputs: dict[int, bytes] | None = None
+
+
+class VariableHistory(msgspec.Struct):
+    """The results of a rank's scans. A healed replica continues its donor's history.
+
+    Attributes:
+        step: The step of the last scan.
+        first_step: The step of this process's first scan, which dates the variables that are not in ``changes``.
+        changes: The variables that have changed, and all ``samples``.
+        volatile: The variables that change in every step.
+        differing: The variables that have differed between two replicas at the same step.
+        samples: The variables that may select the samples of many steps. They are not volatile.
+        compared: The ``samples`` that have been compared with another replica's.
+        recomputable: The ``samples`` that the current prologue has computed.
+        watched: Plain values that have never changed. Their first change is noticed in its step.
+        first_changes: The first changes of the variables that were ``watched``.
+        early_values: The first observed values of the changing integers, by step.
+        outer_s: How long an iteration of the outermost loop takes at least.
+    """
+
+    step: int = 0
+    first_step: int = 0
+    changes: dict[int, Change] = {}
+    volatile: set[int] = set()
+    differing: set[int] = set()
+    samples: set[int] = set()
+    compared: set[int] = set()
+    recomputable: set[int] = set()
+    watched: set[int] = set()
+    first_changes: dict[int, Change] = {}
+    early_values: dict[int, dict[int, int]] = {}
+    outer: OuterIteration = OuterIteration()
+    outer_s: float = 0.0
+
+    @staticmethod
+    def read(learned: Mapping[str, Any]) -> "VariableHistory":
+        return msgspec.json.decode(learned.get(HISTORY_KEY, "{}"), type=VariableHistory)
+
+    def write(self, learned: dict[str, Any]) -> None:
+        learned[HISTORY_KEY] = msgspec.json.encode(self).decode()
+
+    def is_rank_local(self, variable: int) -> bool:
+        """Return whether a variable differs between ranks. Samples are assumed to, until they have been compared."""
+        return variable in self.differing or (variable in self.samples and variable not in self.compared)
+
+    @property
+    def rank_local_samples(self) -> set[int]:
+        return set(filter(self.is_rank_local, self.samples))
+
+    def unchanged_since(self, variable: int) -> int:
+        """Return the step from which on all scans have seen the variable's current value."""
+        if variable in self.volatile:
+            return self.step
+        return self.changes[variable].since if variable in self.changes else self.first_step
+
+    def differing_from(self, earlier: "VariableHistory", step: int) -> set[int]:
+        """Return the variables whose first changes differ from those of another rank, which trained up to ``step``."""
+        differing = set()
+        for variable in self.first_changes.keys() | earlier.first_changes.keys():
+            if all(variable in each.watched or variable in each.first_changes for each in (self, earlier)):
+                changes = (each.first_changes.get(variable) for each in (self, earlier))
+                own, other = (change if change is not None and change.since <= step else None for change in changes)
+                if own != other:
+                    differing.add(variable)
+        return differing
+
+    def record_early_value(self, variable: int, value: int) -> None:
+        values = self.early_values.setdefault(variable, {})
+        if len(values) < MAX_EARLY_VALUES:
+            values[self.step] = value
+
+
+def constant_offset(own: Mapping[int, int], donor: Mapping[int, int]) -> int | None:
+    """Return by how much an integer is ahead of the donor's, if the two have moved in parallel. Otherwise None.
+
+    A position in the data often does: it starts at ``rank * batch_size``, and advances by the global batch size.
+
+    Args:
+        own: This rank's values, by step.
+        donor: The donor's values, by step.
+    """
+    steps = own.keys() & donor.keys()
+    offsets = {own[step] - donor[step] for step in steps}
+    has_moved = len({donor[step] for step in steps}) > 1
+    return offsets.pop() if has_moved and len(offsets) == 1 else None
+
+
+class RankRecord(msgspec.Struct, frozen=True):
+    """What a rank leaves in the store for its next process, which may run on another node.
+
+    Attributes:
+        history: The rank's history, with only its rank-local variables and those that no other replica has compared.
+        values: The serialized values of these variables, as far as they fit.
+    """
+
+    history: VariableHistory = msgspec.field(default_factory=VariableHistory)
+    values: dict[int, bytes] = {}
+
+
+class DigestTable(msgspec.Struct, frozen=True):
+    """The digests that a rank offers for comparison after ``step``, and the differences that it already knows."""
+
+    step: int = 0
+    digests: dict[int, int] = {}
+    differing: set[int] = set()

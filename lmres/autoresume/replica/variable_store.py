@@ -1,0 +1,131 @@
+"""Exchange digests of the variables with the next replica, and keep this rank's own values, through the run's store."""
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from lmres.autoresume.replica.variable_history import DigestTable, RankRecord
+
+log = logging.getLogger("lmres")
+
+WRITE_WAIT_S = 1.0
+"""How long training waits for a record that must not be lost."""
+MAX_RECORD_BYTES = 512 << 10
+MIN_RECORD_BYTES = 4 << 10
+MAX_TOTAL_BYTES = 32 << 20
+"""The space for the values of all ranks. It decides the limit of one record, between the two bounds above."""
+_POLL_DELAYS_S = (0.01, 0.04, 0.2, 0.75, 2.0)
+"""The pauses before each attempt to read the peer's table."""
+_TABLE_KEYS = 5
+"""A rank's tables take turns in this many keys, because the peer may read one a few steps later."""
+_Record = TypeVar("_Record", DigestTable, RankRecord)
+
+
+class KeyValueStore(Protocol):
+    """The operations on the run's store that this module needs. They raise RuntimeError on failure."""
+
+    def find(self, key: str) -> bytes | None: ...
+    def set(self, key: str, value: bytes) -> None: ...
+
+
+class Comparison(NamedTuple):
+    """The result of an exchange: the variables that differ between ranks, and the samples that were compared."""
+
+    differing: set[int]
+    samples: Collection[int]
+
+
+class VariableStore:
+    """One rank's keys in the store. Only ``read_record`` blocks; the other requests run in background threads.
+
+    Args:
+        store: The run's store.
+        run_in_thread: Runs a function in a background thread with the given name.
+        rank: The worker's global rank, as the program sees it.
+        world_size: The number of ranks in all replicas.
+
+    Attributes:
+        comparisons: The results of finished exchanges, which the caller consumes.
+        max_bytes: The space for the values in this rank's record.
+        needs_retry: Whether the last record could not be written.
+    """
+
+    def __init__(
+        self, store: KeyValueStore, run_in_thread: Callable[[Callable[[], None], str], None], rank: int, world_size: int
+    ) -> None:
+        self.rank = rank
+        self.world_size = world_size
+        self.comparisons: deque[Comparison] = deque()
+        self.max_bytes = min(MAX_RECORD_BYTES, max(MIN_RECORD_BYTES, MAX_TOTAL_BYTES // world_size))
+        self.needs_retry = False
+        self._store = store
+        self._run_in_thread = run_in_thread
+        self._lock = threading.Lock()
+        self._unwritten: deque[bytes] = deque(maxlen=1)
+
+    def read_record(self) -> RankRecord:
+        """Return the record of this rank's previous process. Raises RuntimeError if the store fails."""
+        return self._read(f"variables/{self.rank}", RankRecord)
+
+    def write_record(self, record: RankRecord, *, must_wait: bool) -> None:
+        """Replace this rank's record. If ``must_wait`` is true, wait up to ``WRITE_WAIT_S`` for the store."""
+        is_done = threading.Event()
+
+        def write() -> None:
+            try:
+                with self._lock:
+                    if self._unwritten:  # another thread may have written this record, or a newer one
+                        self._store.set(f"variables/{self.rank}", self._unwritten.pop())
+            except RuntimeError as error:
+                log.debug("failed to write this rank's variables to the store: %s; retrying later", error)
+                self.needs_retry = True
+            finally:
+                is_done.set()
+
+        self.needs_retry = False
+        self._unwritten.append(msgspec.msgpack.encode(record))
+        self._run_in_thread(write, "lmres-variables")
+        if must_wait:
+            is_done.wait(WRITE_WAIT_S)
+
+    def exchange(self, table: DigestTable, digests: Mapping[int, int], samples: Collection[int], peer: int) -> None:
+        """Offer a table, and compare the peer's table of the same step, if it has one.
+
+        Args:
+            table: The digests to offer.
+            digests: The digests of all variables at that step.
+            samples: The variables that select samples.
+            peer: The global rank whose table is read.
+        """
+        data = msgspec.msgpack.encode(table)
+        suffix = table.step % _TABLE_KEYS
+
+        def run() -> None:
+            try:
+                with self._lock:
+                    self._store.set(f"digests/{self.rank}/{suffix}", data)
+                for delay_s in _POLL_DELAYS_S:
+                    time.sleep(delay_s)
+                    other = self._read(f"digests/{peer}/{suffix}", DigestTable)
+                    if other.step == table.step:
+                        differing = {key for key, digest in other.digests.items() if digests.get(key, digest) != digest}
+                        self.comparisons.append(Comparison(differing | other.differing, samples))
+                        return
+            except RuntimeError as error:  # the next exchange compares the variables
+                log.debug("failed to compare the variables after step %d: %s", table.step, error)
+
+        self._run_in_thread(run, "lmres-digests")
+
+    def _read(self, key: str, kind: type[_Record]) -> _Record:
+        with self._lock:
+            data = self._store.find(key)
+        try:
+            return kind() if data is None else msgspec.msgpack.decode(data, type=kind)
+        except msgspec.DecodeError as error:
+            log.warning("ignoring a rank's saved variables, because the store key %s has invalid data: %s", key, error)
+            return kind()

@@ -1,1 +1,0 @@
-"""Deprecated import paths of lmres 0.1."""

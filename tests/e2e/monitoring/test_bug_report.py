@@ -1,0 +1,54 @@
+"""``lmres report`` explains a live or an ended run, and holds none of its credentials."""
+
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+from tests.e2e.kit.cluster import wait_until
+from tests.e2e.kit.prefixed import WAIT_S, Shell
+from tests.e2e.kit.running import PROGRAMS
+
+LINE = "lmres run --id mine --policy policy.yaml -- torchrun --standalone --tee=3 --log-dir=logs train.py"
+
+
+def report(shell: Shell, name: str) -> dict[str, str]:
+    """Write a report from a shell that lacks the job's variables, and return its files."""
+    result = shell.ask(f"report --to {name}")
+    assert result["run_id"] == "mine"
+    assert (shell.folder / name).stat().st_mode & 0o077 == 0
+    with tarfile.open(shell.folder / name) as archive:
+        return {entry.name.partition("/")[2]: archive.extractfile(entry).read().decode() for entry in archive}
+
+
+def test_a_report_has_the_cause_and_no_planted_token(tmp_path: Path) -> None:
+    with Shell(tmp_path, is_forked=False) as shell:
+        shutil.copy(PROGRAMS / "with_tokens.py", tmp_path / "train.py")
+        (tmp_path / "config.json").write_text(json.dumps({"password": "PLANTED-configuration"}))
+        (tmp_path / "policy.yaml").write_text(
+            "schema_version: 1\ncheckpoint.interval_steps: 1\nobserve.webhook: http://127.0.0.1:9/PLANTED-webhook\n"
+        )
+        run = shell.start(f"{LINE} --api-token PLANTED-argument", DATA_TOKEN="PLANTED-environment")
+        shell.wait_protected()
+        (tmp_path / "fail").touch()
+        wait_until("the recovery", lambda: shell.events("recovery_completed"), WAIT_S)
+        live = report(shell, "live.tar.gz")
+        shell.ask("stop")
+        run.wait(WAIT_S)
+        ended = report(shell, "ended.tar.gz")
+        assert {"environment", "argument", "configuration", "loop"} <= {
+            word.split("-")[1].rstrip(",") for word in shell.log.split() if word.startswith("PLANTED-")
+        }
+
+    assert json.loads(live["status.json"])["nodes"] and "status.json" not in ended
+    assert "missing:" not in live["README.txt"] and "missing: the live status" in ended["README.txt"]
+    for files in (live, ended):
+        assert [name for name, text in files.items() if "PLANTED" in name + text] == []
+        by_name = {name.rpartition("/")[2]: text for name, text in files.items()}
+        for name in ("incidents.txt", "incidents.json", "events.jsonl", "agent.log", "output-1.log"):
+            assert "403 for url" in by_name[name], name
+        assert any("403 for url" in text for name, text in files.items() if name.endswith("stderr.log"))
+        launch = json.loads(by_name["launch.json"])
+        assert launch["policy"]["checkpoint"]["interval_steps"] == 1 and launch["workers_per_node"] == 1
+        assert "train.py --api-token" in launch["command"] and launch["versions"]["torch"] in files["doctor.txt"]
+        assert "torch==" in files["versions.txt"]

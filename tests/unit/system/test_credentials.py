@@ -1,0 +1,86 @@
+"""The filter for text that leaves a worker."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from lmres.link.messages import Crashed, UserSaveStarted
+from lmres.rendezvous.workers.output import last_lines
+from lmres.rendezvous.workers.wrapped import short_command_line
+from lmres.system.credentials import redact, remember
+
+TOKEN = "made-up-0123456789"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "403 Client Error: Forbidden for url: https://data.invalid/shard-7?sv=1&k={}",
+        "Max retries exceeded with url: /shard-7?k={} (Caused by None)",
+        "cannot connect to postgres://trainer:{}@db.invalid/runs",
+        "{{'Authorization': 'Bearer {}'}}",
+        "Authorization: Basic {}",
+        "Namespace(lr=0.1, hf_token='{}')",
+        '{{"lr":0.1,"apiKey":"{}"}}',
+        "ValueError: password: {}",
+        "AccountName=me;AccountKey={};",
+        "python train.py --api-token {} --lr 0.1",
+        "Command '['fetch', '--password', '{}']' returned non-zero exit status 1",
+    ],
+)
+def test_a_credential_is_recognized_by_its_place(text):
+    redacted = redact(text.format(TOKEN))
+    assert TOKEN not in redacted and redacted.startswith(text[:10].format() if "{" not in text[:10] else "{")
+    assert redact(redacted) == redacted
+
+
+@pytest.mark.parametrize("source", ["environment", "option", "assignment", "variable"])
+def test_a_known_credential_is_removed_anywhere(monkeypatch, source):
+    monkeypatch.setattr("lmres.system.credentials._remembered", [])  # other tests have left their tokens
+    token = f"{TOKEN}-{source}"
+    assert redact(f"invalid: {token}!") == f"invalid: {token}!"
+    if source == "environment":
+        monkeypatch.setenv("DATA_TOKEN", token)
+    elif source == "variable":
+        remember([token])
+    else:
+        arguments = ["--api-token", token] if source == "option" else [f"hub.api_key={token}"]
+        monkeypatch.setattr("sys.argv", ["train.py", *arguments])
+    assert redact(f"invalid: {token}!") == "invalid: [redacted]!"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "CUDA error: device-side assert triggered",
+        "unexpected token: parenthesis",
+        "step 7: loss=2.31 tokens=40960 pad_token_id=50256 token: 17",
+        "secret_file=FILE, or credentials: /etc/lmres-secret",
+        "train.py --use-auth-token --lr-decay 0.000001 --pad-token eos --token-file tokens-v2.txt",
+        "Did you mean? Try s3://bucket/key or user@host",
+    ],
+)
+def test_ordinary_text_is_kept(monkeypatch, text):
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", "/etc/lmres-secret")
+    assert redact(text) == text
+
+
+def test_messages_and_output_lines_are_filtered_before_they_are_cut(monkeypatch, tmp_path):
+    monkeypatch.setenv("DATA_TOKEN", TOKEN)
+    crash = Crashed("builtins.OSError", "x" * 4085 + TOKEN, (f"raise OSError({TOKEN})",), 1, 1)
+    assert b"made-up" not in crash.encode(redact)
+    assert json.loads(UserSaveStarted("out/token=5.ckpt").encode(redact))["path"] == "out/token=5.ckpt"
+    (tmp_path / "log").write_text(TOKEN + "x" * 490)
+    assert "56789" not in last_lines([tmp_path / "log"])[0]
+
+
+def test_the_command_line_of_a_wrapped_worker_is_filtered():
+    """Only the wrapper script knows the token, and the agent quotes the line in an event."""
+    command = [sys.executable, "-Sc", "print(flush=True); input()", "--api-token", TOKEN]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()
+        line = short_command_line(worker.pid)
+        worker.communicate(b"\n", timeout=60)
+    assert line.endswith("--api-token [redacted]")
