@@ -5,24 +5,45 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shutil
 import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
-from tests.generated.case import describe, write_case
-from tests.generated.choices import Program, draw
+from tests.generated import case as restart_case
+from tests.generated import choices as restart_choices
+from tests.generated.quorum import case as quorum_case
+from tests.generated.quorum import choices as quorum_choices
+from tests.generated.quorum import runner as quorum_runner
 from tests.generated.runner import Result, Runner
 
 OUTCOMES = ("equal", "stopped", "different", "invalid")
 IMPORTED = ("lmres.cli.run", "lmres.cli.status", "lmres.cli.doctor.command", "lmres.prefix.rewrite", "sqlite3")
 """Each forked command would import them again."""
 SHOWN_DETAILS = 6
+
+Program = restart_choices.Program | quorum_choices.Program
+
+
+@dataclass(frozen=True)
+class Mode:
+    """The functions for the programs of one value of the policy's ``mode``."""
+
+    draw: Callable[[int, Mapping[str, str]], Program]
+    write_case: Callable[[Any, Path], None]
+    describe: Callable[[Any, Path], str]
+    run: Callable[[Runner, Any, Path], Result]
+
+
+RESTART = Mode(restart_choices.draw, restart_case.write_case, restart_case.describe, Runner.run)
+QUORUM = Mode(quorum_choices.draw, quorum_case.write_case, quorum_case.describe, quorum_runner.run)
 
 
 def parse_seeds(text: str) -> list[int]:
@@ -36,6 +57,9 @@ def parse_seeds(text: str) -> list[int]:
 def parse_arguments(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Program]]:
     parser = argparse.ArgumentParser(prog="python -m tests.generated", description=__doc__)
     parser.add_argument("--seeds", type=parse_seeds, required=True, help="such as 7, 0-299 or 3,10-19")
+    parser.add_argument(
+        "--quorum", dest="mode", action="store_const", const=QUORUM, default=RESTART, help="programs in quorum mode"
+    )
     parser.add_argument("--jobs", type=int, default=3, help="programs that run at the same time (default: 3)")
     parser.add_argument("--results", type=Path, help="append the results to this file, and skip those that it has")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="start no program after this time")
@@ -46,7 +70,7 @@ def parse_arguments(argv: Sequence[str] | None) -> tuple[argparse.Namespace, lis
     arguments = parser.parse_args(argv)
     try:
         fixed = {axis: choice for axis, _, choice in (each.partition("=") for each in arguments.set)}
-        return arguments, [draw(seed, fixed) for seed in dict.fromkeys(arguments.seeds)]
+        return arguments, [arguments.mode.draw(seed, fixed) for seed in dict.fromkeys(arguments.seeds)]
     except ValueError as error:
         parser.error(f"--set: {error}")
 
@@ -77,6 +101,13 @@ def summary(results: Sequence[Result], *, by_choice: bool) -> str:
     return "\n".join(lines)
 
 
+def count_kinds(results: Sequence[Result]) -> str:
+    """Return how many programs in quorum mode had each kind of problem, and each kind of outage."""
+    problems = Counter(detail.partition(":")[0] for result in results for detail in result.details)
+    outages = Counter(re.sub(r"\d+", "N", text) for result in results for text in result.resumes)
+    return "\n".join(f"{count:5}  {kind}" for kind, count in (*sorted(outages.items()), *problems.most_common()))
+
+
 def report(result: Result) -> str:
     lines = [f"seed {result.seed}: {result.outcome} ({result.seconds} s)"]
     if result.outcome != "equal":
@@ -103,7 +134,7 @@ def run_programs(programs: Sequence[Program], arguments: argparse.Namespace, tem
         if time.monotonic() > deadline:
             return None
         case = new_case(arguments.keep or temporary, program)
-        result = runner.run(program, case)
+        result = arguments.mode.run(runner, program, case)
         if arguments.results:
             with arguments.results.open("a") as file:
                 file.write(json.dumps(asdict(result)) + "\n")
@@ -120,17 +151,17 @@ def run_programs(programs: Sequence[Program], arguments: argparse.Namespace, tem
         return [result for result in pool.map(run, programs) if result]
 
 
-def print_programs(programs: Sequence[Program], folder: Path) -> None:
+def print_programs(mode: Mode, programs: Sequence[Program], folder: Path) -> None:
     for program in programs:
         case = new_case(folder, program)
-        write_case(program, case)
-        print(describe(program, case))
+        mode.write_case(program, case)
+        print(mode.describe(program, case))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     arguments, programs = parse_arguments(argv)
     if arguments.write:
-        print_programs(programs, arguments.write)
+        print_programs(arguments.mode, programs, arguments.write)
         return 0
 
     known = read_results(arguments.results, programs)
@@ -141,7 +172,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             results += run_programs(remaining, arguments, Path(temporary))
     has_failed = any(result.outcome in ("different", "invalid") for result in results)
     if has_failed and len(programs) == 1:
-        print_programs(programs, arguments.keep or Path(tempfile.gettempdir()))
+        print_programs(arguments.mode, programs, arguments.keep or Path(tempfile.gettempdir()))
+    if arguments.mode is QUORUM:
+        print(count_kinds(results))
     print(summary(results, by_choice=arguments.by_choice))
     if len(results) < len(programs):
         print(f"{len(programs) - len(results)} programs have not run; repeat the command with --results to continue")

@@ -21,7 +21,12 @@ CHECKPOINTS = "lmres-checkpoints"
 SET_ASIDE_LINK = "set-aside-state"
 """Points to the state that a job without a checkpoint directory has left, for the next job."""
 DEADLINE = "SLURM_JOB_END_TIME"
+FIRST_FAULT = "fired/0"
+"""Exists once the first fault has occurred."""
+LATE_S = 2
 _ROWS = 2 * STEPS * BATCH + 16
+
+Command = tuple[dict[str, str], list[str]]
 
 
 @dataclass(frozen=True)
@@ -31,23 +36,32 @@ class Job:
     Attributes:
         commands: The variables and the words of each command.
         time_limit_s: The time from the start to the job's deadline, if it has one.
+        late_commands: Commands that start ``LATE_S`` seconds after the first fault.
     """
 
-    commands: list[tuple[dict[str, str], list[str]]] = field(default_factory=list)
+    commands: list[Command] = field(default_factory=list)
     time_limit_s: int | None = None
+    late_commands: list[Command] = field(default_factory=list)
 
     def shell_line(self, log: str) -> str:
         limit = [f"{DEADLINE}=$(($(date +%s) + {5 * self.time_limit_s}))"] if self.time_limit_s else []  # starts cold
         lines = [
             " ".join([*limit, *(f"{name}={shlex.quote(value)}" for name, value in env.items()), shlex.join(words)])
             + f" >> ../{log} 2>&1"
-            for env, words in self.commands
+            for env, words in (*self.commands, *self.late_commands)
         ]
+        if self.late_commands:
+            wait = f"until [ -e ../{FIRST_FAULT} ]; do sleep 0.1; done; sleep {LATE_S}"
+            lines[len(self.commands)] = f"{wait}\n{lines[len(self.commands)]}"
         return lines[0] if len(lines) == 1 else " &\n".join([*lines, "wait"])
 
 
-def write_case(program: Program, case: Path) -> None:
+def copy_packages(case: Path) -> None:
     shutil.copytree(Path(__file__).with_name("site-packages"), case / "site-packages")
+
+
+def write_case(program: Program, case: Path) -> None:
+    copy_packages(case)
     (case / "data").mkdir()
     chance = random.Random(program.seed)
     rows = []
@@ -79,8 +93,13 @@ def _has_wrapper(program: Program) -> bool:
 def clean_job(program: Program, port: int) -> Job:
     """Return the job without lmres and without the fault."""
     words = ["bash", "train.sh"] if _has_wrapper(program) else ["python", "train.py"]
-    group = {"WORLD_SIZE": program["ranks"], "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    return Job([({"RANK": str(rank), **group}, words) for rank in range(int(program["ranks"]))])
+    return plain_job(words, int(program["ranks"]), port)
+
+
+def plain_job(words: list[str], ranks: int, port: int) -> Job:
+    """Return a job that runs a command as each rank, without an agent."""
+    group = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    return Job([({"RANK": str(rank), **group}, words) for rank in range(ranks)])
 
 
 def jobs_of(program: Program, case: Path, port: int) -> list[Job]:
@@ -98,9 +117,7 @@ def jobs_of(program: Program, case: Path, port: int) -> list[Job]:
     return jobs
 
 
-def _commands(
-    program: Program, port: int, directory: str | None, *, has_id: bool
-) -> list[tuple[dict[str, str], list[str]]]:
+def _commands(program: Program, port: int, directory: str | None, *, has_id: bool) -> list[Command]:
     worker = ["--no-python", "bash", "train.sh"] if _has_wrapper(program) else ["train.py"]
     run_id = f"seed-{program.seed}"
     env = {"FAULTS": program.faults}

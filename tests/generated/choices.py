@@ -6,7 +6,7 @@ Each axis has its own random generator, so a new axis leaves the other choices o
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from tests.generated import snippets
@@ -93,23 +93,31 @@ class Program:
         return " ".join(planned)
 
 
+def draw_axes(seed: int, axes: Mapping[str, Mapping[str, float]]) -> dict[str, str]:
+    return {
+        axis: random.Random(f"{seed} {axis}").choices(list(weights), list(weights.values()))[0]
+        for axis, weights in axes.items()
+    }
+
+
+def override(choices: dict[str, str], fixed: Mapping[str, str], axes: Mapping[str, Collection[str]]) -> dict[str, str]:
+    """Return the choices with those in ``fixed``. Raises ValueError for one that ``axes`` does not have."""
+    for axis, value in fixed.items():
+        if axis not in axes:
+            raise ValueError(f"there is no axis {axis!r}; expected one of {', '.join(axes)}")
+        names = filter(None, value.split("+")) if axis == "outputs" else [value]
+        if not all(name in axes[axis] for name in names):
+            raise ValueError(f"{axis} cannot be {value!r}; expected one of {', '.join(axes[axis])}")
+    return {**choices, **fixed}
+
+
 def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
     """Return the program of a seed. ``fixed`` overrides some of its choices."""
-    choices = {}
-    for axis, weights in AXES.items():
-        (choices[axis],) = random.Random(f"{seed} {axis}").choices(list(weights), list(weights.values()))
+    choices = draw_axes(seed, AXES)
     weights = _weights(snippets.OUTPUTS)
     outputs = random.Random(f"{seed} outputs").choices(list(weights), list(weights.values()), k=4)
     choices["outputs"] = "+".join(dict.fromkeys(outputs))
-
-    for axis, value in (fixed or {}).items():
-        if axis not in choices:
-            raise ValueError(f"there is no axis {axis!r}; expected one of {', '.join(choices)}")
-        known = snippets.OUTPUTS if axis == "outputs" else AXES[axis]
-        names = filter(None, value.split("+")) if axis == "outputs" else [value]
-        if not all(name in known for name in names):
-            raise ValueError(f"{axis} cannot be {value!r}; expected one of {', '.join(known)}")
-        choices[axis] = value
+    choices = override(choices, fixed or {}, AXES | {"outputs": weights})
 
     if snippets.FOLDERS[choices["folder"]].wrapper:
         choices["ranks"] = "1"  # each rank would run the script's commands

@@ -26,7 +26,18 @@ import psutil
 from tests.e2e.kit.forked import AGENT, ForkedProcess, start_python
 from tests.e2e.kit.relay import Relay
 from tests.generated import oracle
-from tests.generated.case import CHECKPOINTS, DEADLINE, SET_ASIDE_LINK, Job, clean_job, jobs_of, write_case
+from tests.generated.case import (
+    CHECKPOINTS,
+    DEADLINE,
+    FIRST_FAULT,
+    LATE_S,
+    SET_ASIDE_LINK,
+    Command,
+    Job,
+    clean_job,
+    jobs_of,
+    write_case,
+)
 from tests.generated.choices import Program
 
 JOB_TIMEOUT_S = 150
@@ -171,22 +182,35 @@ class Shell:
         shared = self._runner.env | self._private | {"PATH": f"{self.case}/bin/{name}:{os.environ['PATH']}"}
         if job.time_limit_s:
             shared[DEADLINE] = str(round(time.time()) + job.time_limit_s)
-        folder = self.case / name
-        started: list[Process] = []
-        with (self.case / f"{name}.log").open("ab") as log:
-            for env, (command, *arguments) in job.commands:
-                if command in _MODULES:
-                    words = [*_MODULES[command], *arguments]
-                    started.append(self._runner.start(words, shared | env, log.fileno(), log.fileno(), folder=folder))
-                else:
-                    how = {"cwd": folder, "env": shared | env, "stdout": log, "stderr": log}
-                    started.append(subprocess.Popen([command, *arguments], **how))
-        self._processes += started
+        started = [self._start(command, shared, name) for command in job.commands]
         deadline = time.monotonic() + JOB_TIMEOUT_S
+        if job.late_commands and self._wait_for_fault(started, deadline):
+            time.sleep(LATE_S)
+            started += [self._start(command, shared, name) for command in job.late_commands]
         for process in started:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(deadline - time.monotonic())
         return [process.poll() for process in started]
+
+    def _start(self, command: Command, shared: dict[str, str], name: str) -> Process:
+        env, (program, *arguments) = command
+        folder = self.case / name
+        with (self.case / f"{name}.log").open("ab") as log:
+            if program in _MODULES:
+                words = [*_MODULES[program], *arguments]
+                process = self._runner.start(words, shared | env, log.fileno(), log.fileno(), folder=folder)
+            else:
+                process = subprocess.Popen([program, *arguments], cwd=folder, env=shared | env, stdout=log, stderr=log)
+        self._processes.append(process)
+        return process
+
+    def _wait_for_fault(self, processes: Sequence[Process], deadline: float) -> bool:
+        """Return whether the first fault has occurred before the deadline and before the end of the processes."""
+        while not (self.case / FIRST_FAULT).exists():
+            if time.monotonic() > deadline or all(process.poll() is not None for process in processes):
+                return False
+            time.sleep(0.1)
+        return True
 
     def observe(self, name: str) -> oracle.Observed:
         log = (self.case / f"{name}.log").read_text(errors="replace")

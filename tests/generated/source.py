@@ -58,13 +58,13 @@ def _lines(*blocks: str) -> str:
     return "\n".join(textwrap.dedent(block).strip("\n").rstrip() for block in blocks if block.strip())
 
 
-def _under(header: str, *blocks: str) -> str:
+def under(header: str, *blocks: str) -> str:
     """Return a compound statement, or nothing if its body is empty."""
     body = _lines(*blocks)
     return f"{header}\n{textwrap.indent(body, '    ')}" if body else ""
 
 
-def _fill(template: str, slots: dict[str, str]) -> str:
+def fill(template: str, slots: dict[str, str]) -> str:
     """Replace each ``<slot>``. One that stands alone on its line takes statements, at the same indentation."""
     lines = []
     for line in _lines(template).splitlines():
@@ -97,7 +97,7 @@ class _Writer:
         return snippets.WITH_CALLS.get(name, table[name]) if self.has_calls else table[name]
 
     def on_rank_0(self, *blocks: str) -> str:
-        return _under("if RANK == 0:", *blocks) if self.is_ddp else _lines(*blocks)
+        return under("if RANK == 0:", *blocks) if self.is_ddp else _lines(*blocks)
 
     def if_ddp(self, code: str) -> str:
         return code if self.is_ddp else ""
@@ -115,7 +115,7 @@ class _Writer:
     def setup(self) -> str:
         prepare = self.folder.setup
         if self.checkpoint != "none" and self.program["folder"] not in ("exist_ok", "dated", "numbered"):
-            prepare = _under("if not found:", prepare)  # a program that resumes keeps its folder
+            prepare = under("if not found:", prepare)  # a program that resumes keeps its folder
         if self.checkpoint == "on_signal":
             self.functions["on_signal"] = ("number, frame", "$interrupted = True")
         wrap = "nn.parallel.DistributedDataParallel($net)" if self.is_ddp else "$net"
@@ -159,7 +159,7 @@ class _Writer:
         own_step = "$step" if self.is_complete else "min($step, $session.resume_step or $step)"
         return _lines(
             "$session = lmres.session()",
-            _under(
+            under(
                 "if $session:",
                 "accessors = types.SimpleNamespace(state_dict=$get_variables, load_state_dict=$set_variables)",
                 '$session.add_state("variables", accessors)',
@@ -174,7 +174,7 @@ class _Writer:
 
     def end_step(self, condition: str) -> str:
         flush = self.on_rank_0(*(output.flush for output in self.outputs))
-        return _under(f"if {condition}:", flush, "$session.end_step($step)") if self.has_calls else ""
+        return under(f"if {condition}:", flush, "$session.end_step($step)") if self.has_calls else ""
 
     def name_folder(self) -> str:
         if not self.folder.value:
@@ -210,7 +210,7 @@ class _Writer:
             write += 'os.replace(f"checkpoints/new{RANK}", f"checkpoints/rank{RANK}.pt")'
         else:
             write = 'torch.save(contents, f"checkpoints/rank{RANK}.pt")'
-        contents = _under("contents = {", *(f'"{name}": {value},' for name, value in items.items()))
+        contents = under("contents = {", *(f'"{name}": {value},' for name, value in items.items()))
         body = _lines(contents, "}", 'os.makedirs("checkpoints", exist_ok=True)', write)
         return self.call("save_checkpoint", "", body)
 
@@ -224,7 +224,7 @@ class _Writer:
             if self.program["feedback"] == "each_epoch":
                 rest.append(self.rescale())
             rest.append('torch.set_rng_state(saved["torch"])\nrandom.setstate(saved["random"])')
-        return _under(
+        return under(
             "if found:",
             """
             saved = torch.load(found[-1], weights_only=False)
@@ -254,7 +254,7 @@ class _Writer:
         )
         code = _lines(self.call_or_inline("train_step", "batch", body), self.end_step("$session and $step % STEPS"))
         if self.checkpoint == "on_signal":
-            leave = _under(f"if {self.on_any_rank('$interrupted')}:", self.save(), "sys.exit(0)")
+            leave = under(f"if {self.on_any_rank('$interrupted')}:", self.save(), "sys.exit(0)")
             return _lines(code, leave)
         return code
 
@@ -295,16 +295,16 @@ class _Writer:
             "leave": "",
         }
         if self.data.value and "<endless>" in template:
-            epochs = _under("for epoch in itertools.count(first):", self.data.epoch, f"yield from {self.data.value}")
+            epochs = under("for epoch in itertools.count(first):", self.data.epoch, f"yield from {self.data.value}")
             self.functions["repeat_epochs"] = ("first", epochs)
             slots["endless"] = "$repeat_epochs($step // STEPS)"
         if self.stop_condition:
             slots["leave"] = "if $should_stop:\n    break"
             condition = self.on_any_rank(self.stop_condition) + " and $step % STEPS != 0" * self.has_calls
             slots["break"] = f"$should_stop = {condition}\n{slots['leave']}"
-        code = _fill(template, slots)
+        code = fill(template, slots)
         if self.checkpoint == "on_exception":
-            return _lines(_under("try:", code), _under("except Exception:", self.save(), "raise"))
+            return _lines(under("try:", code), under("except Exception:", self.save(), "raise"))
         return code
 
     def end(self) -> str:
@@ -322,7 +322,7 @@ class _Writer:
                 "" if self.is_complete or self.checkpoint == "none" else self.save(),
                 self.on_rank_0('os.remove("STOP")' * (self.program["fault"] == "stop_file")),
             )
-            finish = _lines(_under("if $should_stop:", pause), _under("else:", finish))
+            finish = _lines(under("if $should_stop:", pause), under("else:", finish))
         # Without lmres, gloo can hang at exit if one of its threads still holds the barrier.
         return _lines(finish, self.if_ddp("dist.barrier()\ntime.sleep(0.1)\ndist.destroy_process_group()"))
 
@@ -333,9 +333,9 @@ class _Writer:
         for name, (parameters, body) in self.functions.items():
             assigned = ", ".join(sorted(set(re.findall(r"\$(\w+) \+?= ", body))))
             if structure == "class":
-                functions.append(_under(f"def {name}({', '.join(filter(None, ['self', parameters]))}):", body))
+                functions.append(under(f"def {name}({', '.join(filter(None, ['self', parameters]))}):", body))
             else:
-                functions.append(_under(f"def {name}({parameters}):", assigned and f"{keyword} {assigned}", body))
+                functions.append(under(f"def {name}({parameters}):", assigned and f"{keyword} {assigned}", body))
         return functions
 
     def text(self) -> str:
@@ -344,10 +344,10 @@ class _Writer:
         functions = self.definitions()
         structure = self.program["structure"]
         if structure == "class":
-            methods = [_under("def __init__(self):", setup), *functions, _under("def fit(self):", training)]
-            body = [_under("class Trainer:", "\n\n".join(methods)), 'if __name__ == "__main__":\n    Trainer().fit()']
+            methods = [under("def __init__(self):", setup), *functions, under("def fit(self):", training)]
+            body = [under("class Trainer:", "\n\n".join(methods)), 'if __name__ == "__main__":\n    Trainer().fit()']
         elif structure in ("main", "closures"):
-            main = _under("def main():", "\n\n".join([*functions, setup, training]))
+            main = under("def main():", "\n\n".join([*functions, setup, training]))
             body = [main, 'if __name__ == "__main__":\n    main()']
         else:
             body = [*functions, f"{setup}\n\n{training}"]
