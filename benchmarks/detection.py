@@ -186,17 +186,10 @@ def measure_store(faults: int, folder: Path) -> dict[str, Tally]:
             killed_s = time.time()
             os.kill(store_pid, signal.SIGKILL)
             for node in nodes:
-                node.wait_exit()
-            events = trial.all_events("fault_detected")
-
-        reports = first_events(events, "fault_detected")
-        expected = [report for report in reports if report["failure_class"] == "store_lost" and not report["suspects"]]
-        tally.add_unprovoked(report for report in reports if report not in expected)
-        if expected:
-            tally.detect_s.append(expected[0]["time"] - killed_s)
+                node.wait_event("training_without_store")
+            tally.detect_s.append(min(each["time"] for each in trial.all_events("training_without_store")) - killed_s)
             tally.blamed_right += 1
-        else:
-            tally.problems.append("the loss of the store was not reported")
+            tally.add_unprovoked(first_events(trial.all_events("fault_detected"), "fault_detected"))
     return {"store_lost": tally}
 
 
