@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay.player import Replayer
 
 
 def mlp() -> tuple[nn.Module, tuple[int, ...]]:

@@ -11,12 +11,12 @@ from typing import Protocol, TypeVar
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.detectors.detector import DetectorContext
 from lmres.adapters.detectors.divergence import DivergenceDetector
+from lmres.adapters.detectors.numbers.monitor import NumericsMonitor
 from lmres.adapters.detectors.numerics import NumericsChecks, NumericsReadings
 from lmres.adapters.detectors.registry import DETECTORS
 from lmres.adapters.detectors.replays import ReplayRunner
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.numbers.monitor import NumericsMonitor
 from lmres.adapters.runtime import agent_link, cuda_graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checkpointer import Checkpointer

@@ -20,15 +20,15 @@ offset    content
 136       the device's state according to the flight recorder, as an index into ``DEVICE_STATES``
 144       number of checkpoint saves in progress in any thread, time at which the last save ended
 160       once the main module has returned: the number of steps completed by then, plus 1
-168       number of spans queued on the device (``lmres.adapters.watch.timeline``), or 0 without a device
+168       number of spans queued on the device (``lmres.adapters.detectors.watch.timeline``), or 0 without a device
 176       number of span events that the device has completed, time of the last completion, time of the last
           poll, duration of the device's recent stall
 208       written by the agent: a number that increases when deferred signals should be delivered, then 1 once
           the agent stops the worker
 224       a timed step, then the lowest and highest pipeline neighbor in the previous one, relative to this rank
-          (``lmres.adapters.watch.collectives.PipelineNeighborTracker``); 0 without a pipeline
+          (``lmres.adapters.detectors.watch.collectives.PipelineNeighborTracker``); 0 without a pipeline
 248       written by the agent: the extra steps to run between capturing the step at offset 120 and pausing
-256       device timing (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device),
+256       device timing (``lmres.adapters.detectors.watch.stream_times``): measured steps plus 1 (0 without a device),
           waiting time, kernel time, then stream time, host time and blocked host time, each for 5 phases
 400       host timing: the timed steps, their duration, and the time in them that was spent waiting for other
           ranks, for input, and for file I/O

@@ -34,8 +34,8 @@ ms and 20% of their work. Rule 3 applies here too. Such a verdict is never certa
 different network.
 
 The ``RankTiming`` counters are cumulative since the workers started. If a counter decreases, a new window begins. They
-cover only the steps that the workers have timed (``lmres.adapters.watch.sampling``). Two windows are not consecutive if
-timing was off for ``MAX_GAP_MS`` between them.
+cover only the steps that the workers have timed (``lmres.adapters.detectors.watch.sampling``). Two windows are not
+consecutive if timing was off for ``MAX_GAP_MS`` between them.
 """
 
 from __future__ import annotations

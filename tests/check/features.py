@@ -98,7 +98,7 @@ FEATURES = {
         "detecting and localizing hangs, without false alarms",
         """golden/detections properties/device_hangs properties/scout_* device/timeline */scout/activity */scout/hangs
         */scout/localize */scout/resume_timeouts */scout/peer_groups_and_links */rendezvous/hang_monitor
-        */rendezvous/*inspection */rendezvous/stacks */rendezvous/detectors */adapters/worker_watch
+        */rendezvous/*inspection */rendezvous/stacks */rendezvous/node_monitors */adapters/worker_watch
         */adapters/sampling */adapters/flight_recorder
         */adapters/progress_page */adapters/call_site_profiler */adapters/timeline */system/thread_frames""",
     ),

@@ -526,8 +526,8 @@ def _still_fetching(whole: Any, note: Callable[..., None]) -> Any:
 
 
 def _watch(note: Callable[..., None]) -> None:
-    """Install the patches of ``adapters/watch``, before or after those of ``_attach``."""
-    from lmres.adapters.watch.install import build
+    """Install the patches of ``adapters/detectors/watch``, before or after those of ``_attach``."""
+    from lmres.adapters.detectors.watch.install import build
     from lmres.link.page import PAGE_BYTES
     from lmres.link.settings import WatchSettings
 

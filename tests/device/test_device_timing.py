@@ -9,7 +9,7 @@ WATCHED = """
     from lmres.adapters.runtime import gloo_threads
     from lmres.link import page
     from lmres.link.settings import WatchSettings
-    from lmres.adapters.watch import install
+    from lmres.adapters.detectors.watch import install
     from lmres.rendezvous.workers.progress import decode
 
     memory = bytearray(page.PAGE_BYTES)
@@ -31,7 +31,7 @@ WATCHED = """
             assert time.monotonic() < end, f"waited for {steps} measured steps: {pace}"
             time.sleep(0.02)
         assert watch.enabled and watch.timeline.enabled
-        assert not any(fakecuda.host_syncs("adapters/watch/", main=main) for main in (True, False))
+        assert not any(fakecuda.host_syncs("adapters/detectors/watch/", main=main) for main in (True, False))
         return pace
 
     end_step(0)

@@ -10,7 +10,7 @@ START = """
     import os, threading, time
     from datetime import timedelta
     from lmres.adapters.runtime.nccl_errors import failed_group
-    from lmres.adapters.watch.flight_recorder import DEVICE
+    from lmres.adapters.detectors.watch.flight_recorder import DEVICE
 
     dist.init_process_group(os.environ.get("BACKEND", "nccl"))
     rank, store = dist.get_rank(), dist.distributed_c10d._get_default_store()
@@ -105,7 +105,7 @@ def test_the_watchdog_cannot_end_a_process_while_its_gpu_hangs() -> None:
 MIXED = """
     from types import SimpleNamespace
     from unittest.mock import Mock
-    from lmres.adapters.watch.recorder_reader import RecorderReader
+    from lmres.adapters.detectors.watch.recorder_reader import RecorderReader
 
     for device in ("cpu", "cuda") if rank else ("cuda", "cpu"):  # as with a background thread
         dist.all_reduce(torch.ones(2, device=device), async_op=True)

@@ -9,7 +9,7 @@ WATCHED = """
     from lmres.adapters.runtime import gloo_threads
     from lmres.link import page
     from lmres.link.settings import WatchSettings
-    from lmres.adapters.watch import install
+    from lmres.adapters.detectors.watch import install
     from lmres.rendezvous.workers.progress import decode
 
     memory = bytearray(page.PAGE_BYTES)
@@ -41,7 +41,7 @@ WATCHED = """
     if gate:
         gate.set()
     assert started_when("idle") == before + 1
-    assert not any(fakecuda.host_syncs("adapters/watch/timeline", main=main) for main in (True, False))
+    assert not any(fakecuda.host_syncs("adapters/detectors/watch/timeline", main=main) for main in (True, False))
     dist.barrier(host_group)
 """
 CALLS = {

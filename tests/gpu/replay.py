@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay.player import Replayer
 from tests.gpu.part import device_of, options, row
 
 STEPS = 10

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.adapters.watch.stream_times import WAITING, StreamTimes
+from lmres.adapters.detectors.watch.stream_times import WAITING, StreamTimes
 from lmres.scout.hangs.report import WORK_PHASES, DeviceTiming, RankTiming
 from lmres.scout.straggler import StragglerDetector
 

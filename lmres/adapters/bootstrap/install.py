@@ -96,7 +96,7 @@ def install(
 
     if watch_config is not None:  # installed last, so that it records the program's calls and not those of lmres
         try:
-            from lmres.adapters.watch.install import build
+            from lmres.adapters.detectors.watch.install import build
 
             session.set_watch(*build(session, WatchSettings.decode(watch_config)))
         except Exception as error:  # training continues without progress recording

@@ -64,7 +64,7 @@ LMRES_MODULES = (
     "lmres.adapters.capture.fingerprint",
     "lmres.adapters.bootstrap.install",
     "lmres.adapters.bootstrap.assemble",
-    "lmres.adapters.watch.install",
+    "lmres.adapters.detectors.watch.install",
 )
 """Modules that protection and progress recording import. They do not change torch before the worker attaches."""
 DEVICE_PATH_PREFIXES = (

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from lmres.adapters.numbers.monitor import NumericsMonitor
+from lmres.adapters.detectors.numbers.monitor import NumericsMonitor
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.engine import StepEngine

@@ -1,11 +1,11 @@
-"""Run replays (``adapters.replay``) at the steps that the group agrees on, to detect silent data corruption."""
+"""Run replays (``detectors.replay``) at the steps that the group agrees on, to detect silent data corruption."""
 
 import contextlib
 import time
 from collections.abc import Callable
 from types import FrameType
 
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay.player import Replayer
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter

@@ -1,4 +1,4 @@
-"""The parts that the wrappers of forwards, backward passes and optimizer steps share with ``adapters.watch``.
+"""The parts that the wrappers of forwards, backward passes and optimizer steps share with ``adapters.detectors.watch``.
 
 Each of these calls has one wrapper. The engine provides it if the worker takes snapshots. The wrapper makes the call
 through ``run_phase``, which records it on the progress page once the watch is installed.

@@ -19,9 +19,9 @@ from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import Layout, plan_layout, replica_signature
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.detectors.divergence import DivergenceDetector
-from lmres.adapters.numbers.monitor import NumericsMonitor
-from lmres.adapters.numbers.validation import SnapshotVerdict
-from lmres.adapters.replay import machine
+from lmres.adapters.detectors.numbers.monitor import NumericsMonitor
+from lmres.adapters.detectors.numbers.validation import SnapshotVerdict
+from lmres.adapters.detectors.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.held_seal import HeldSeal
 from lmres.adapters.snapshots.metadata import HASH_BYTES, NEXT_BATCH_HASH

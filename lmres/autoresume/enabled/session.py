@@ -35,10 +35,10 @@ from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.adapters.declared import steps
 from lmres.adapters.declared.loaders import TorchLoaderState
 from lmres.adapters.declared.states import prepare_resize, register
+from lmres.adapters.detectors.numbers.inspection import has_nan
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.numbers.inspection import has_nan
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.session import Session, step_number

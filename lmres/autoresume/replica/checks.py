@@ -9,8 +9,8 @@ from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.layout import replica_signature
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import plain_tensor_ops
-from lmres.adapters.replay import machine
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay import machine
+from lmres.adapters.detectors.replay.player import Replayer
 from lmres.gemini.protocol.replay_pace import ReplayPace
 
 

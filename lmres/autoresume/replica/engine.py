@@ -11,7 +11,7 @@ import torch
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.bootstrap.install import open_vault
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay.player import Replayer
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.call_stack import is_user_file, module_of
 from lmres.adapters.runtime.reporter import Reporter

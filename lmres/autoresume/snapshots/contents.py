@@ -30,7 +30,7 @@ from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import pick_evenly
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup, pinned_path
-from lmres.adapters.replay import machine
+from lmres.adapters.detectors.replay import machine
 from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.adapters.snapshots.metadata import SetupMetadata
 from lmres.adapters.snapshots.state import StateContents

@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 import torch
 
+from lmres.adapters.detectors.watch.groups import MessageCounts
 from lmres.adapters.runtime import agent_link, step_hooks
 from lmres.adapters.snapshots.writer import Assumption
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
-from lmres.adapters.watch.groups import MessageCounts
 from lmres.autoresume.program.call_path import calling_statements
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.source import StatementId

@@ -35,11 +35,11 @@ from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.code.keeper import CodeKeeper
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
-from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.agent.driver import LEAVE_TIMEOUT_S, CycleDriver, LeaseFence, StoreWatch
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.master_port import MasterPort
+from lmres.rendezvous.agent.monitors.node_monitors import NodeMonitors
 from lmres.rendezvous.agent.readiness import Readiness
 from lmres.rendezvous.agent.recovery_notice import announce_recovery
 from lmres.rendezvous.agent.registration import make_settings, process_is_dead
@@ -190,7 +190,7 @@ class ControlLoop:
                 check_oom_kill=self.workers.faults.check_oom_kill,
                 get_step=lambda: self.workers.step,
             )
-        self._detectors = Detectors(context, self.workers)
+        self._detectors = NodeMonitors(context, self.workers)
         self._trial = TrialMonitor(context, self.workers)
         self._stager = UpdateStager(context, self._code, self._trial, self.fail)
         self._storeless = StorelessLink(context, self._worker_state)

@@ -1,7 +1,7 @@
 """Read the Python stacks of a worker from its agent.
 
-``StackReader.inspect`` asks the worker's inspector thread (``lmres.adapters.watch.inspector``), which is safe at any
-time. ``StackReader.force_main_stack`` also works while native code holds the GIL, but it can crash the worker.
+``StackReader.inspect`` asks the worker's inspector thread (``lmres.adapters.detectors.watch.inspector``), which is safe
+at any time. ``StackReader.force_main_stack`` also works while native code holds the GIL, but it can crash the worker.
 
 The worker reports a signal number and the descriptor of a file in memory. Before each request, this module checks that
 both are still valid: an unhandled signal would kill the process, and the descriptor may refer to another file by now.

@@ -1,9 +1,10 @@
 """Classify a stack as *usual* if every training step visits its call sites, and as *rare* otherwise.
 
-The worker profiles the call sites of a few ordinary steps (``lmres.adapters.watch.call_site_profiler``) and sends their
-checksums to its agent. A stack is usual if all its outer frames are on lines that make a call in every step, and its
-innermost frame is in a function that every step calls. That frame may be on any line, because a call that blocks often
-takes a different branch. Frames in ``threading`` and ``queue`` are ignored, because they only wait for their caller.
+The worker profiles the call sites of a few ordinary steps (``lmres.adapters.detectors.watch.call_site_profiler``) and
+sends their checksums to its agent. A stack is usual if all its outer frames are on lines that make a call in every
+step, and its innermost frame is in a function that every step calls. That frame may be on any line, because a call that
+blocks often takes a different branch. Frames in ``threading`` and ``queue`` are ignored, because they only wait for
+their caller.
 """
 
 import re

@@ -159,7 +159,7 @@ class HangReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceTiming:
-    """A rank's times in microseconds, as measured with GPU events by ``lmres.adapters.watch.stream_times``.
+    """A rank's times in microseconds, as measured with GPU events by ``lmres.adapters.detectors.watch.stream_times``.
 
     Each tuple has one entry for each of ``WORK_PHASES``.
 

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 
-from lmres.adapters.watch.inspector import start_inspector
+from lmres.adapters.detectors.watch.inspector import start_inspector
 
 
 def in_thread(target):

@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from lmres.policy.schema import Detection, HealthPolicy, Policy
-from lmres.rendezvous.agent.detectors import health_monitor as watching
-from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
+from lmres.rendezvous.agent.monitors import health_monitor as watching
+from lmres.rendezvous.agent.monitors.health_monitor import HealthMonitor
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes import run as health

@@ -17,8 +17,8 @@ import msgspec
 import pytest
 
 from lmres.adapters.bootstrap.helper_detection import cannot_train
-from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.faults import UNKNOWN_SIGNAL_DETAIL
+from lmres.rendezvous.agent.monitors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.workers import admission
 from lmres.rendezvous.workers.process import WorkerProcess

@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn import functional
 
 from lmres.adapters.capture.async_reads import AsyncDigest
-from lmres.adapters.replay import kernels
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay import kernels
+from lmres.adapters.detectors.replay.player import Replayer
 
 
 class Rank:

@@ -3,7 +3,7 @@
 So a pause that was wrongly taken for a stall cannot hide a later mistake, and neither can a busy machine.
 """
 
-from lmres.rendezvous.agent.detectors import hang_monitor
+from lmres.rendezvous.agent.monitors import hang_monitor
 from lmres.scout.hangs import timeout
 
 timeout.AUTO_MIN_MS = 1_500

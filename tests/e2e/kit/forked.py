@@ -42,7 +42,11 @@ LAZY = "torch.profiler._cupti_monitor"
 """The first optimizer step imports it, in those versions of torch that have it."""
 IMPORTS = ("numpy", "torch", "torch.distributed.run", "torch.nn.parallel", "torch.optim", LAZY, "lmres.assembly",
            "lmres.adapters.bootstrap.attach")  # fmt: skip
-ADAPTERS = ("lmres.adapters.bootstrap.assemble", "lmres.autoresume.attachment", "lmres.adapters.watch.install")
+ADAPTERS = (
+    "lmres.adapters.bootstrap.assemble",
+    "lmres.autoresume.attachment",
+    "lmres.adapters.detectors.watch.install",
+)
 """A real fork server learns these from the first worker. They are left out if a test changes modules before a start."""
 COMPILER = "torch._dynamo"
 """Optimizers import it. Programs with other frameworks set variables before that, so they import it themselves."""

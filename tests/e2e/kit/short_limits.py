@@ -1,6 +1,6 @@
 """Importing this shortens the limits for hangs, which are minutes. For ``Cluster.imported``, not for a test itself."""
 
-from lmres.rendezvous.agent.detectors import hang_monitor
+from lmres.rendezvous.agent.monitors import hang_monitor
 from lmres.scout.hangs import localize, timeout
 
 timeout.AUTO_MIN_MS = timeout.RESUME_MIN_MS = 3_000

@@ -1,6 +1,6 @@
 """Importing this shortens all timeouts for hangs to seconds, and keeps them from growing. For ``Cluster.imported``."""
 
-from lmres.rendezvous.agent.detectors import hang_monitor
+from lmres.rendezvous.agent.monitors import hang_monitor
 from lmres.scout.hangs import timeout
 
 timeout.AUTO_MIN_MS = timeout.AUTO_MAX_MS = timeout.LONG_TIMEOUT_MIN_MS = 4_000

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmres.adapters.watch import call_site_profiler
-from lmres.adapters.watch.inspector import other_thread_stacks
+from lmres.adapters.detectors.watch import call_site_profiler
+from lmres.adapters.detectors.watch.inspector import other_thread_stacks
 from lmres.autoresume.variables import counted
 from lmres.link.messages import StepCallSites
 from lmres.rendezvous.workers.stacks import parse_faulthandler

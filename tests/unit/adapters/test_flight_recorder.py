@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from lmres.adapters.watch.flight_recorder import DEVICE, to_operations
-from lmres.adapters.watch.launch_marks import LaunchMarks
+from lmres.adapters.detectors.watch.flight_recorder import DEVICE, to_operations
+from lmres.adapters.detectors.watch.launch_marks import LaunchMarks
 
 
 def entry(title: str, collectives: int, transfers: int, state: str, *, is_p2p: bool = False) -> dict[str, Any]:

@@ -16,7 +16,7 @@ PATCH_TABLE = "adapters/interpose/table.py"
 EXCEPTIONS = {
     ("adapters/capture/upgrade.py", "DeepSpeedEngine"): "describes formats 1 to 3, which never change",
     ("adapters/interpose/checkpoints.py", "PreTrainedModel"): "is also patched in workers that load no adapters",
-    ("adapters/replay/parts.py", "FullyShardedDataParallel"): "torch's own class",
+    ("adapters/detectors/replay/parts.py", "FullyShardedDataParallel"): "torch's own class",
 }
 OTHER_CLASSES = (
     r"DeepSpeed\w+|Megatron\w+|Lightning(Module|Optimizer)|_Fabric\w+|Accelerated\w+|OptimizersContainer|Trainer"

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.watch import worker_watch
-from lmres.adapters.watch.groups import WatchedGroup, format_rank_ranges, short_name
-from lmres.adapters.watch.worker_watch import (
+from lmres.adapters.detectors.watch import worker_watch
+from lmres.adapters.detectors.watch.groups import WatchedGroup, format_rank_ranges, short_name
+from lmres.adapters.detectors.watch.worker_watch import (
     BACKWARD,
     CHECKPOINT_IO,
     COLLECTIVE,

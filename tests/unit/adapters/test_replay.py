@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from lmres.adapters.replay.parts import MAX_SEPARATE_PARTS, ReplayCatalog
+from lmres.adapters.detectors.replay.parts import MAX_SEPARATE_PARTS, ReplayCatalog
 from lmres.adapters.spi import replay_copy, side_effects
 from tests.unit.adapters.replay_kit import TRACE, Rank, Traces, differing
 

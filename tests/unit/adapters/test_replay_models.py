@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Replayer
+from lmres.adapters.detectors.replay.player import Replayer
 
 
 @functools.cache

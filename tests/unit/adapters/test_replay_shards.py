@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lmres.adapters.replay.parts import ReplayCatalog
+from lmres.adapters.detectors.replay.parts import ReplayCatalog
 from lmres.adapters.spi.replay_copy import ReplayGuard
 from tests.e2e.programs.scout import layouts
 from tests.support.messages import mentions

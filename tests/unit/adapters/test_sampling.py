@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from lmres.adapters.detectors.watch import sampling
 from lmres.adapters.runtime.step_hooks import HookCost
 from lmres.adapters.verification import ranks
-from lmres.adapters.watch import sampling
 from lmres.link import page
 from lmres.link.settings import WatchSettings
 

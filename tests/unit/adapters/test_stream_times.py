@@ -1,6 +1,6 @@
 """How the times of events split a step of a GPU rank. Host and device have the same clock unless a test says so."""
 
-from lmres.adapters.watch.stream_times import WAITING, PhaseTimes, StreamTimes
+from lmres.adapters.detectors.watch.stream_times import WAITING, PhaseTimes, StreamTimes
 
 USER, FORWARD, LOADER = 0, 1, 4
 

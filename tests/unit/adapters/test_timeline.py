@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import torch
 
+from lmres.adapters.detectors.watch import timeline
+from lmres.adapters.detectors.watch.groups import WatchedGroup
+from lmres.adapters.detectors.watch.timeline import WAIT
 from lmres.adapters.runtime import cuda_graphs
-from lmres.adapters.watch import timeline
-from lmres.adapters.watch.groups import WatchedGroup
-from lmres.adapters.watch.timeline import WAIT
 from tests.unit.adapters.watch_kit import Pages
 
 

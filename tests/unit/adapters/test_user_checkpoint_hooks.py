@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import torch
 
+from lmres.adapters.detectors.watch.install import _wrap_file_opener
 from lmres.adapters.interpose import checkpoints, patches
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
-from lmres.adapters.watch.install import _wrap_file_opener
 
 
 def test_buffers_have_no_path_and_a_pickled_tensor_is_no_checkpoint(tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ import mmap
 from types import SimpleNamespace
 from typing import Any
 
-from lmres.adapters.watch.worker_watch import WorkerWatch
+from lmres.adapters.detectors.watch.worker_watch import WorkerWatch
 from lmres.link import page
 from lmres.rendezvous.workers.progress import PageView, ProgressPage
 

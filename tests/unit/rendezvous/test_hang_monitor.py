@@ -11,10 +11,10 @@ from typing import Any, cast
 import pytest
 
 from lmres.policy.schema import Detection, Policy, Straggler
-from lmres.rendezvous.agent.detectors import hang_monitor, stall_inspector, watched_worker
-from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
-from lmres.rendezvous.agent.detectors.stragglers import straggler_replacements
-from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.rendezvous.agent.monitors import hang_monitor, stall_inspector, watched_worker
+from lmres.rendezvous.agent.monitors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
+from lmres.rendezvous.agent.monitors.stragglers import straggler_replacements
+from lmres.rendezvous.agent.monitors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Plan

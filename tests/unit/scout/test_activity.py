@@ -56,7 +56,7 @@ def test_a_host_that_spins_on_its_gpu_does_no_work():
 
 def test_a_compilation_in_the_thread_of_autograd_is_work():
     compiles = thread(("/site-packages/torch/_inductor/compile_fx.py:1 compile",), thread_id=0)
-    in_our_hook = thread(("/site-packages/lmres/adapters/watch/collectives.py:1 kernel",), thread_id=0)
+    in_our_hook = thread(("/site-packages/lmres/adapters/detectors/watch/collectives.py:1 kernel",), thread_id=0)
     assert sign(thread(READS_LOSS, wait="lock"), compiles, phase="backward", uses_gpu=True) is Activity.THREAD_WORKS
     assert sign(thread(READS_LOSS, wait="lock"), in_our_hook, phase="backward", uses_gpu=True) is None
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.adapters.watch.collectives import PipelineNeighborTracker
+from lmres.adapters.detectors.watch.collectives import PipelineNeighborTracker
 from lmres.link import page
 from lmres.rendezvous.workers.progress import decode
 from lmres.scout.hangs.report import RankTiming

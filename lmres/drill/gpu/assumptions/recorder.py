@@ -7,9 +7,9 @@ from collections.abc import Callable
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.watch import flight_recorder
-from lmres.adapters.watch.flight_recorder import DEVICE, RecordedOp
-from lmres.adapters.watch.launch_marks import LaunchMarks
+from lmres.adapters.detectors.watch import flight_recorder
+from lmres.adapters.detectors.watch.flight_recorder import DEVICE, RecordedOp
+from lmres.adapters.detectors.watch.launch_marks import LaunchMarks
 from lmres.drill.gpu.assumptions.collectives import PEER_TIMEOUT, SETTLE_S
 from lmres.drill.gpu.assumptions.streams import launch_long_kernel
 from lmres.drill.gpu.assumptions.verdict import require

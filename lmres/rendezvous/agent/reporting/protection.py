@@ -14,7 +14,7 @@ from lmres.gemini.protocol.limits import format_size
 from lmres.link.messages import CannotSeek, FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.detectors.hang_monitor import TORCH_IMPORT_TIMEOUT_MS
+from lmres.rendezvous.agent.monitors.hang_monitor import TORCH_IMPORT_TIMEOUT_MS
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.levels import MAX_REASON_CHARS
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text

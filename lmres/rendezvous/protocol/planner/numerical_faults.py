@@ -1,4 +1,4 @@
-"""Choose the response to non-finite values or a loss spike that a worker reports (``lmres.adapters.numbers``).
+"""Choose the response to non-finite values or a loss spike that a worker reports (``adapters.detectors.numbers``).
 
 Repeating the affected steps distinguishes a hardware fault from bad data.
 

@@ -26,7 +26,7 @@ PARTS = {
     "comparison": ("lmres.autoresume.resume.program_writer", "ProgramWriter.check"),
     "settings": ("lmres.autoresume.resume.restore_point", "RestorePoint._apply_new_settings"),
     "verdict": ("lmres.adapters.verification.verifier", "ResumeVerifier.record_step"),
-    "replay": ("lmres.adapters.replay.player", "Replayer.on_step_boundary"),
+    "replay": ("lmres.adapters.detectors.replay.player", "Replayer.on_step_boundary"),
 }
 
 

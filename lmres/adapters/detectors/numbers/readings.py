@@ -10,7 +10,7 @@ import torch
 
 from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.capture.tensors import plain_tensor_ops, scalar, to_local
-from lmres.adapters.numbers.inspection import iter_parameters, running_variances
+from lmres.adapters.detectors.numbers.inspection import iter_parameters, running_variances
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.steps.registry import ProgramObjects

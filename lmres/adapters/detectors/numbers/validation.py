@@ -4,9 +4,9 @@ import math
 from enum import Enum, auto
 
 from lmres.adapters.capture.copy import CopyResult
-from lmres.adapters.numbers.damage import NonFiniteDetector
-from lmres.adapters.numbers.inspection import PARAMETER, VARIANCE, TensorInspector
-from lmres.adapters.numbers.readings import AsyncMetricReader
+from lmres.adapters.detectors.numbers.damage import NonFiniteDetector
+from lmres.adapters.detectors.numbers.inspection import PARAMETER, VARIANCE, TensorInspector
+from lmres.adapters.detectors.numbers.readings import AsyncMetricReader
 
 OUTLIER_UPDATE_FACTOR = 100
 SUSPECT_STEPS = 8

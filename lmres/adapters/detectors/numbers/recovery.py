@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.numbers.inspection import count_nonfinite
+from lmres.adapters.detectors.numbers.inspection import count_nonfinite
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.link.messages import NotFinite, NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings

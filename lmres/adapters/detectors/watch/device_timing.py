@@ -14,11 +14,11 @@ from typing import NamedTuple
 import torch
 from torch.compiler import is_compiling
 
+from lmres.adapters.detectors.watch.groups import PageMemory
+from lmres.adapters.detectors.watch.stream_times import WAITING, StreamTimes
+from lmres.adapters.detectors.watch.timeline import MARK, DeviceSpan, DeviceTimeline
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.watch.groups import PageMemory
-from lmres.adapters.watch.stream_times import WAITING, StreamTimes
-from lmres.adapters.watch.timeline import MARK, DeviceSpan, DeviceTimeline
 from lmres.link.page import COUNTERS, COUNTERS_OFFSET, DEVICE_TIMES, DEVICE_TIMES_OFFSET
 from lmres.scout.hangs.report import PHASES, WORK_PHASES
 

@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from lmres.adapters.detectors.watch.groups import WatchedGroup
+from lmres.adapters.detectors.watch.worker_watch import WorkerWatch
 from lmres.adapters.runtime.cuda_graphs import Recording
 from lmres.adapters.runtime.step_hooks import BACKWARD
-from lmres.adapters.watch.groups import WatchedGroup
-from lmres.adapters.watch.worker_watch import WorkerWatch
 
 GRAPH_OP = b"CUDA graph"
 LIMIT_REASON = (

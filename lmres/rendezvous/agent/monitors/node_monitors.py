@@ -17,9 +17,9 @@ import msgspec
 from lmres.gemini import vault_events
 from lmres.link.settings import WatchSettings
 from lmres.rendezvous.agent.context import AgentContext, now_ms
-from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor
-from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor, PairChecks
-from lmres.rendezvous.agent.detectors.stragglers import ReplicaStragglerMonitor, RoundTripMonitor
+from lmres.rendezvous.agent.monitors.hang_monitor import HangMonitor
+from lmres.rendezvous.agent.monitors.health_monitor import HealthMonitor, PairChecks
+from lmres.rendezvous.agent.monitors.stragglers import ReplicaStragglerMonitor, RoundTripMonitor
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome, HostCheckStatus
 from lmres.rendezvous.protocol.plan import Plan
@@ -36,7 +36,7 @@ RECURRENCE_STEPS = 10
 """How many steps past an unexplained hang the workers count their collectives."""
 
 
-class Detectors:
+class NodeMonitors:
     """The single interface through which the control loop drives all detectors of an agent."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:

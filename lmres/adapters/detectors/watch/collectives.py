@@ -29,14 +29,14 @@ import torch
 from torch._ops import OpOverload
 from torch.compiler import is_compiling
 
+from lmres.adapters.detectors.watch.graphed_collectives import GraphedCollectives
+from lmres.adapters.detectors.watch.groups import PageMemory, WatchedGroup, global_ranks
+from lmres.adapters.detectors.watch.timeline import WAIT, DeviceTimeline
+from lmres.adapters.detectors.watch.worker_watch import WorkerWatch
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.step_hooks import BACKWARD, COLLECTIVE, cost
-from lmres.adapters.watch.graphed_collectives import GraphedCollectives
-from lmres.adapters.watch.groups import PageMemory, WatchedGroup, global_ranks
-from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
-from lmres.adapters.watch.worker_watch import WorkerWatch
 from lmres.link import page as layout
 
 _POINT_TO_POINT_OPS = (b"send", b"recv")

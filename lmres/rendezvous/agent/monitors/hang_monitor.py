@@ -24,9 +24,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra, start_thread
-from lmres.rendezvous.agent.detectors.stall_logger import StallLogger
-from lmres.rendezvous.agent.detectors.stragglers import RankStragglerMonitor
-from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.rendezvous.agent.monitors.stall_logger import StallLogger
+from lmres.rendezvous.agent.monitors.stragglers import RankStragglerMonitor
+from lmres.rendezvous.agent.monitors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome

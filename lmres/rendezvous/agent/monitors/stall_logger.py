@@ -3,8 +3,8 @@
 import logging
 
 from lmres.rendezvous.agent.context import rank_log_extra
-from lmres.rendezvous.agent.detectors.stall_inspector import StallInspector
-from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.rendezvous.agent.monitors.stall_inspector import StallInspector
+from lmres.rendezvous.agent.monitors.watched_worker import WatchedWorker
 from lmres.scout.hangs import timeout
 from lmres.scout.hangs.activity import Activity
 from lmres.scout.hangs.timeout import StallHistory

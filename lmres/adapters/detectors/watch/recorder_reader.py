@@ -21,14 +21,14 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from lmres.adapters.detectors.watch import flight_recorder, terminate_handler
+from lmres.adapters.detectors.watch.collectives import CollectiveRecorder, is_launching_at
+from lmres.adapters.detectors.watch.flight_recorder import DEVICE, HOST, RecordedOp, unix_time_ns
+from lmres.adapters.detectors.watch.groups import WatchedGroup, global_ranks, write_header, write_op
+from lmres.adapters.detectors.watch.launch_marks import LaunchMarks
+from lmres.adapters.detectors.watch.worker_watch import WorkerWatch, sequence_number
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.watch import flight_recorder, terminate_handler
-from lmres.adapters.watch.collectives import CollectiveRecorder, is_launching_at
-from lmres.adapters.watch.flight_recorder import DEVICE, HOST, RecordedOp, unix_time_ns
-from lmres.adapters.watch.groups import WatchedGroup, global_ranks, write_header, write_op
-from lmres.adapters.watch.launch_marks import LaunchMarks
-from lmres.adapters.watch.worker_watch import WorkerWatch, sequence_number
 from lmres.link import page as layout
 from lmres.scout.hangs.report import MAX_RECENT_OPS
 from lmres.system.thread_frames import current_frames

@@ -17,15 +17,18 @@ A forked child records nothing, and replaces the page with private memory.
 
 import contextlib
 import operator
-import os
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TypeVar
 
 import torch
 
+from lmres.adapters.detectors.watch.device_timing import DevicePhaseTimer
+from lmres.adapters.detectors.watch.groups import MessageCounts, WatchedGroup, write_header, write_op
+from lmres.adapters.detectors.watch.timeline import DeviceTimeline
 from lmres.adapters.runtime import peer_errors
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.step_hooks import (
@@ -39,9 +42,6 @@ from lmres.adapters.runtime.step_hooks import (
     START,
     USER,
 )
-from lmres.adapters.watch.device_timing import DevicePhaseTimer
-from lmres.adapters.watch.groups import MessageCounts, WatchedGroup, write_header, write_op
-from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.link import page as layout
 from lmres.link.messages import ProtectionStatus
 from lmres.link.page import (
@@ -63,7 +63,7 @@ _TRAINING_PHASES = (FORWARD, BACKWARD, OPTIMIZER)
 sequence_number = operator.methodcaller("_get_sequence_number_for_group")
 """Returns the number of operations that a backend has launched."""
 
-_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))) + os.sep  # noqa: PTH100, PTH120
+_PACKAGE_FOLDER = f"{Path(__file__).parents[3]}/"
 
 
 class WorkerWatch:

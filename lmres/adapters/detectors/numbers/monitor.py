@@ -17,12 +17,12 @@ from dataclasses import replace
 import torch
 
 from lmres.adapters.capture.async_reads import AsyncRead
-from lmres.adapters.numbers.damage import NonFiniteDetector
-from lmres.adapters.numbers.inspection import TensorInspector
-from lmres.adapters.numbers.losses import LossMonitor, StepMetrics
-from lmres.adapters.numbers.readings import AsyncMetricReader
-from lmres.adapters.numbers.recovery import SelfRecovery
-from lmres.adapters.numbers.validation import SnapshotValidator
+from lmres.adapters.detectors.numbers.damage import NonFiniteDetector
+from lmres.adapters.detectors.numbers.inspection import TensorInspector
+from lmres.adapters.detectors.numbers.losses import LossMonitor, StepMetrics
+from lmres.adapters.detectors.numbers.readings import AsyncMetricReader
+from lmres.adapters.detectors.numbers.recovery import SelfRecovery
+from lmres.adapters.detectors.numbers.validation import SnapshotValidator
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.engine import StepEngine

@@ -23,8 +23,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.replay.stand_ins import (
+from lmres.adapters.detectors.replay.stand_ins import (
     PLAIN_VALUES,
     Arguments,
     StandInFactory,
@@ -32,6 +31,7 @@ from lmres.adapters.replay.stand_ins import (
     trace_inputs,
     unwrap_module,
 )
+from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.forms import SHARDED_REASON, TensorSpec, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.rendezvous.agent.detectors.detectors import Detectors
+from lmres.rendezvous.agent.monitors.node_monitors import NodeMonitors
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner import corruption
 from tests.contract.rendezvous.agent_kit import ME, context
@@ -44,7 +44,7 @@ class Bench:
             emit=lambda event, generation, **fields: self.events.append({"event": event, **fields})
         )
         shared = context(agent=agent, events=events, guardian=Mock(), attaches_to_workers=False, wake=self.poke)
-        self.detectors = Detectors(shared, worker_group)  # type: ignore[arg-type]
+        self.detectors = NodeMonitors(shared, worker_group)  # type: ignore[arg-type]
 
     def poke(self) -> None:
         self.pokes += 1

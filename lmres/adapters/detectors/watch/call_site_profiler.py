@@ -12,8 +12,8 @@ import traceback
 from collections.abc import Callable
 from types import FrameType
 
+from lmres.adapters.detectors.watch.inspector import other_thread_stacks
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.watch.inspector import other_thread_stacks
 from lmres.link.messages import StepCallSites
 from lmres.scout.hangs.places import ANY_LINE, checksums, is_in_python_wait
 from lmres.system import linux

@@ -23,14 +23,14 @@ import os
 import statistics
 import time
 
+from lmres.adapters.detectors.watch.call_site_profiler import CallSiteProfiler
+from lmres.adapters.detectors.watch.collectives import CollectiveRecorder
+from lmres.adapters.detectors.watch.recorder_reader import RecorderReader
+from lmres.adapters.detectors.watch.worker_watch import WorkerWatch, sequence_number
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import cuda_graphs, step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.step_hooks import CHECKPOINT_IO, COLLECTIVE, LOADER, cost
-from lmres.adapters.watch.call_site_profiler import CallSiteProfiler
-from lmres.adapters.watch.collectives import CollectiveRecorder
-from lmres.adapters.watch.recorder_reader import RecorderReader
-from lmres.adapters.watch.worker_watch import WorkerWatch, sequence_number
 from lmres.link import page as layout
 from lmres.link.settings import WatchSettings
 from lmres.scout.straggler import MIN_DELAY_US, WINDOW_MS, WINDOW_STEPS

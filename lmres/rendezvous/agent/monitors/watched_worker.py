@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Literal
 
 from lmres.gemini.protocol.limits import replication_timeout_s
-from lmres.rendezvous.agent.detectors.stall_inspector import StallInspector
+from lmres.rendezvous.agent.monitors.stall_inspector import StallInspector
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView

@@ -18,17 +18,17 @@ import torch
 from torch.compiler import is_compiling
 from torch.utils.data import dataloader
 
+from lmres.adapters.detectors.watch import group_timeouts
+from lmres.adapters.detectors.watch.collectives import CollectiveRecorder
+from lmres.adapters.detectors.watch.inspector import SIGNAL, start_inspector
+from lmres.adapters.detectors.watch.sampling import StepSampler
+from lmres.adapters.detectors.watch.worker_watch import WorkerWatch
 from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.signals import is_in_kernel_mask
 from lmres.adapters.runtime.step_hooks import BACKWARD, COLLECTIVE, FORWARD, LOADER
-from lmres.adapters.watch import group_timeouts
-from lmres.adapters.watch.collectives import CollectiveRecorder
-from lmres.adapters.watch.inspector import SIGNAL, start_inspector
-from lmres.adapters.watch.sampling import StepSampler
-from lmres.adapters.watch.worker_watch import WorkerWatch
 from lmres.link.messages import WatchStatus
 from lmres.link.settings import WatchSettings
 

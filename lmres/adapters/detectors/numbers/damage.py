@@ -21,8 +21,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from lmres.adapters.numbers.inspection import PARAMETER, VARIANCE, NonFiniteTensor, TensorInspector
-from lmres.adapters.numbers.recovery import SelfRecovery
+from lmres.adapters.detectors.numbers.inspection import PARAMETER, VARIANCE, NonFiniteTensor, TensorInspector
+from lmres.adapters.detectors.numbers.recovery import SelfRecovery
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.verification import ranks
 from lmres.link.messages import NumericalFault, NumericalFaultDetected

@@ -30,11 +30,11 @@ from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.async_reads import AsyncDigest
 from lmres.adapters.capture.rng import preserve_rng
-from lmres.adapters.replay import kernels, machine
-from lmres.adapters.replay.input_hooks import InputHooks
-from lmres.adapters.replay.kernels import HeadroomExceeded, MemoryHeadroom, MemoryLimit
-from lmres.adapters.replay.parts import InputSpec, ReplayCatalog, ReplayPart, device_type_of, embedding_size
-from lmres.adapters.replay.stand_ins import Arguments
+from lmres.adapters.detectors.replay import kernels, machine
+from lmres.adapters.detectors.replay.input_hooks import InputHooks
+from lmres.adapters.detectors.replay.kernels import HeadroomExceeded, MemoryHeadroom, MemoryLimit
+from lmres.adapters.detectors.replay.parts import InputSpec, ReplayCatalog, ReplayPart, device_type_of, embedding_size
+from lmres.adapters.detectors.replay.stand_ins import Arguments
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.forms import TensorSpec
 from lmres.adapters.spi.replay_copy import ReplayGuard

@@ -20,8 +20,8 @@ from collections.abc import Callable, Mapping
 
 import torch
 
+from lmres.adapters.detectors.watch.flight_recorder import DEFAULT_CAPACITY, RecordedOp, is_switched_off, unix_time_ns
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.watch.flight_recorder import DEFAULT_CAPACITY, RecordedOp, is_switched_off, unix_time_ns
 
 TIMING_VARIABLES = ("TORCH_NCCL_ENABLE_TIMING", "NCCL_ENABLE_TIMING")
 _HOOK_ID = 0x4C4D52

@@ -34,9 +34,9 @@ from typing import TypeVar
 
 import torch
 
+from lmres.adapters.detectors.watch.groups import PageMemory, WatchedGroup
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.watch.groups import PageMemory, WatchedGroup
 from lmres.link.page import DEVICE, DEVICE_OFFSET, DEVICE_STATE_OFFSET, DEVICE_STATES, QUEUED_SPANS_OFFSET, WORD
 from lmres.system.log_output import write_log_line
 
