@@ -50,8 +50,8 @@ FEATURES = {
     ),
     "security": Feature(
         "secrets, authentication and untrusted data",
-        """*/store/secret */system/handshake */adapters/untrusted_graph */quorum/unpickling */gemini/channel
-        */rendezvous/state_dir */system/user_secret */adapters/withheld sim/access
+        """*/store/secret */system/handshake */autoresume/untrusted_graph */quorum/unpickling */gemini/channel
+        */rendezvous/state_dir */system/user_secret */autoresume/withheld sim/access
         */system/credentials */system/networks */gemini/file_modes */rendezvous/run_lock""",
     ),
     "snapshots": Feature(
@@ -60,7 +60,7 @@ FEATURES = {
         contract/gemini/copy_network contract/gemini/large_state contract/gemini/shared_parts properties/budget_*
         contract/gemini/link_choice
         properties/codec_* device/capture */adapters/capture_* */adapters/checksum */adapters/schedule
-        */adapters/snapshot_interval */adapters/boundaries */adapters/no_optimizer_step */adapters/root_modules
+        */adapters/snapshot_interval */adapters/boundaries */autoresume/no_optimizer_step */autoresume/root_modules
         */adapters/subclasses */adapters/session_facade */rendezvous/vault_controller */rendezvous/protection_monitor
         */system/cgroups""",
     ),
@@ -68,20 +68,20 @@ FEATURES = {
         "checkpoint files, buckets, stored formats, export, rollback and lmres.enable",
         """stories/jobs */*checkpoint* */export/* */gemini/bucket_kinds */gemini/mounted_bucket */gemini/s3_failures
         */gemini/storage */gemini/reading */gemini/durable */gemini/set_aside */adapters/format* */adapters/upgrade
-        */adapters/enable* */adapters/stored_findings */rendezvous/rollback */system/storage_url
+        */autoresume/enable* */adapters/stored_findings */rendezvous/rollback */system/storage_url
         */system/file_times""",
     ),
     "resume": Feature(
         "returning an unchanged program to its step: loops, variables, loaders, outputs and verification",
-        """*/adapters/*resume* */adapters/loader* */adapters/loop_exits */adapters/lines_before_step
-        */adapters/outputs */adapters/restore_point */adapters/changed_constants */adapters/trainer_habits
-        */adapters/ddp_buckets */adapters/deferred_reads */adapters/clocks */adapters/process_clock
-        */adapters/seek_python_versions */adapters/batch_sketch */adapters/bytecode */adapters/call_path
-        */adapters/frames */adapters/sandbox */adapters/setup_changes */adapters/time_limits */adapters/variables
-        */adapters/verification */adapters/compatibility */adapters/untraced_setup */adapters/unfinished_saves
-        */adapters/transactions
-        */adapters/saved_state */adapters/large_state
-        */adapters/scheduler_settings */adapters/leftovers */adapters/new_host */adapters/declared */fallback
+        """*/autoresume/*resume* */adapters/loader* */autoresume/loader* */autoresume/loop_exits
+        */autoresume/lines_before_step
+        */autoresume/outputs */autoresume/restore_point */autoresume/changed_constants */autoresume/trainer_habits
+        */adapters/ddp_buckets */autoresume/deferred_reads */autoresume/clocks */autoresume/process_clock
+        */autoresume/seek_python_versions */adapters/batch_sketch */autoresume/bytecode */autoresume/call_path
+        */autoresume/frames */autoresume/sandbox */autoresume/setup_changes */adapters/time_limits
+        */autoresume/variables */adapters/verification */adapters/compatibility */autoresume/untraced_setup
+        */autoresume/unfinished_saves */autoresume/transactions */autoresume/saved_state */autoresume/large_state
+        */adapters/scheduler_settings */autoresume/leftovers */autoresume/new_host */adapters/declared */fallback
         generated/*""",
     ),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),
@@ -122,7 +122,7 @@ FEATURES = {
     ),
     "transparency": Feature(
         "a healthy program behaves as under plain torchrun: patches, debuggers, the compiler, the cost of a step",
-        "*/adapters/patches */adapters/shared_tracing",
+        "*/adapters/patches */autoresume/shared_tracing",
     ),
     "code": Feature(
         "pinned code and lmres update",

@@ -23,7 +23,7 @@ from tests.support.messages import mentions
 from tests.support.s3_server import (
     fixture_server,  # noqa: F401
 )
-from tests.unit.adapters.enable_kit import (
+from tests.unit.autoresume.enable_kit import (
     Program,
     fixture_new_process,  # noqa: F401
 )

@@ -16,7 +16,7 @@ from tests.support.s3_server import (
     fixture_server,  # noqa: F401
     logged_in,
 )
-from tests.unit.adapters.enable_kit import (
+from tests.unit.autoresume.enable_kit import (
     Program,
     again,
     fixture_new_process,  # noqa: F401

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.loader_position_kit import NEAR, STEPS, comes_back, fails_twice, fetched
+from tests.contract.autoresume.loader_position_kit import NEAR, STEPS, comes_back, fails_twice, fetched
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.kit.frameworks import nursery_with
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.job_chain_kit import chain
+from tests.contract.autoresume.job_chain_kit import chain
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.kit.frameworks import (
     COLD,

@@ -11,15 +11,15 @@ from tests import environments
 TESTS = (
     "unit/quorum/test_torch_versions.py",
     "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
-    "contract/adapters/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
+    "contract/autoresume/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
     "contract/export/test_export_groups.py",
-    "unit/adapters/test_variables.py",
-    "unit/adapters/test_frames.py",
-    "unit/adapters/test_leftovers.py",
-    "unit/adapters/test_untraced_setup.py",
+    "unit/autoresume/test_variables.py",
+    "unit/autoresume/test_frames.py",
+    "unit/autoresume/test_leftovers.py",
+    "unit/autoresume/test_untraced_setup.py",
     "contract/adapters/test_loader_signals.py",
-    "contract/adapters/test_loop_exits.py",
-    "contract/adapters/test_seek_python_versions.py",
+    "contract/autoresume/test_loop_exits.py",
+    "contract/autoresume/test_seek_python_versions.py",
     *(
         f"corpus/test_all.py::test_a_row_is_as_good_as_expected[{row}]"
         for row in (

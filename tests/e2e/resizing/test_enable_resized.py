@@ -8,7 +8,7 @@ import pytest
 
 from lmres.autoresume.enabled.files import RUN_ID, complete_keys
 from lmres.gemini.files.layout import scan
-from tests.contract.adapters.resize_kit import lines
+from tests.contract.autoresume.resize_kit import lines
 from tests.contract.gemini.files_kit import tree
 from tests.contract.resume_kit import COMMON, Life, Nursery
 from tests.support.messages import mentions

@@ -10,7 +10,7 @@ import pytest
 from lmres.errors import ExitCode
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import complete_checkpoints
-from tests.contract.adapters.resize_kit import Job, draws, lines
+from tests.contract.autoresume.resize_kit import Job, draws, lines
 from tests.contract.resume_kit import COMMON, Nursery
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.frameworks import IMPORTED, TORCHRUN, nursery_with

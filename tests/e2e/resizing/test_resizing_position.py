@@ -1,11 +1,11 @@
-"""More loops and schedules than ``tests/contract/adapters/test_resizing_position.py`` has."""
+"""More loops and schedules than ``tests/contract/autoresume/test_resizing_position.py`` has."""
 
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.resize_kit import IN_SECOND_EPOCH, Job, check_place, steps_with_rows
+from tests.contract.autoresume.resize_kit import IN_SECOND_EPOCH, Job, check_place, steps_with_rows
 from tests.contract.resume_kit import COMMON, Nursery
 from tests.e2e.kit.frameworks import IMPORTED, TORCHRUN, nursery_with
 

@@ -1,10 +1,10 @@
-"""More loaders with workers than ``contract/adapters/test_loader_positions.py`` has time for."""
+"""More loaders with workers than ``contract/autoresume/test_loader_positions.py`` has time for."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.loader_position_kit import NEAR, comes_back, fetched
+from tests.contract.autoresume.loader_position_kit import NEAR, comes_back, fetched
 from tests.contract.resume_kit import Nursery, Trial
 
 

@@ -24,7 +24,7 @@ from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder
 from tests.contract.gemini.durable_kit import make
 from tests.support.messages import mentions
-from tests.unit.adapters.enable_kit import (
+from tests.unit.autoresume.enable_kit import (
     Program,
     again,
     fixture_new_process,  # noqa: F401

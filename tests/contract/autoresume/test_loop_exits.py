@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.contract.adapters.job_chain_kit import chain, steps
+from tests.contract.autoresume.job_chain_kit import chain, steps
 from tests.contract.resume_kit import Trial
 
 LONGER = ("counted", "last_statement", "bar", "zipped", "condition", "breaks", "one_line", "breaks_first", "returns")

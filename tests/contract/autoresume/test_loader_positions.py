@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.loader_position_kit import NEAR, SETTINGS, comes_back, fails_twice, fetched
+from tests.contract.autoresume.loader_position_kit import NEAR, SETTINGS, comes_back, fails_twice, fetched
 from tests.contract.resume_kit import Nursery, Start, Trial
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.resize_kit import COMMON, Job, check_place, lines, steps_with_rows
+from tests.contract.autoresume.resize_kit import COMMON, Job, check_place, lines, steps_with_rows
 from tests.contract.resume_kit import Nursery
 from tests.support.messages import mentions
 

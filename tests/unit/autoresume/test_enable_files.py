@@ -11,7 +11,7 @@ from lmres.autoresume.enabled import files
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
 from tests.contract.gemini.files_kit import clone, rewrite, tree
-from tests.unit.adapters.enable_kit import (
+from tests.unit.autoresume.enable_kit import (
     Program,
     again,
     fixture_new_process,  # noqa: F401

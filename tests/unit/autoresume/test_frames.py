@@ -1,5 +1,5 @@
 """Read and write the variables and iterators of a running function. This needs no torch, so any Python can run it:
-``python -m pytest --noconftest tests/unit/adapters/test_frames.py tests/unit/adapters/test_bytecode.py``."""
+``python -m pytest --noconftest tests/unit/autoresume/test_frames.py tests/unit/autoresume/test_bytecode.py``."""
 
 import contextlib
 import sys

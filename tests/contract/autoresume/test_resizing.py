@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.adapters.resize_kit import Job, draws, lines
+from tests.contract.autoresume.resize_kit import Job, draws, lines
 from tests.contract.resume_kit import Nursery
 from tests.support.messages import mentions
 

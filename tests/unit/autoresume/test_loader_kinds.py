@@ -13,8 +13,8 @@ from lmres.autoresume.program.loaders.kinds import registry
 from lmres.autoresume.program.loaders.kinds.base import DataLoaderKind, IteratorKind, SeekableStreamKind, StreamKind
 from lmres.autoresume.program.loaders.mover import LoaderRestorer
 from lmres.autoresume.variables import names, opaque, values
-from tests.unit.adapters.test_loaders import fixture_passes  # noqa: F401
-from tests.unit.adapters.variables_kit import Program
+from tests.unit.autoresume.test_loaders import fixture_passes  # noqa: F401
+from tests.unit.autoresume.variables_kit import Program
 
 ROWS = 40
 BATCH_SIZE = 2

@@ -15,7 +15,7 @@ import pytest
 from lmres.autoresume.variables import nodes
 from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind
 from lmres.autoresume.variables.views import NAMED
-from tests.unit.adapters.variables_kit import Capture, Program
+from tests.unit.autoresume.variables_kit import Capture, Program
 
 RAN: list[str] = []
 
