@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 
 LMRES_PATH_PATTERN = re.compile(
-    r"/lmres/(adapters|autoresume|gemini|link|policy|prefix|quorum|rendezvous|scout|store|system)/"
+    r"/lmres/(adapters|autoresume|gemini|link|migrations|policy|prefix|quorum|rendezvous|scout|store|system)/"
 )
 LIBRARY_PATH_MARKERS = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
 _GENERATED_FRAMES = ("<", '  File "<')

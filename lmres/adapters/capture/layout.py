@@ -34,8 +34,8 @@ from lmres.adapters.capture.tensors import (
     without_replica_axes,
 )
 from lmres.adapters.capture.transfer import to_host
-from lmres.adapters.capture.upgrade import upgrade, upgrade_header
 from lmres.errors import CaptureError
+from lmres.migrations.snapshots import upgrade, upgrade_header
 
 ALIGNMENT = 64
 HEADER_ALIGNMENT = 4096

@@ -8,7 +8,7 @@ import msgspec
 import torch
 
 FORMAT = 15
-"""The format version of snapshots and their notes. Any format change needs a new version and a step in ``upgrade``."""
+"""The format version of snapshots and their notes. Any format change needs a new version and a migration."""
 _T = TypeVar("_T")
 
 

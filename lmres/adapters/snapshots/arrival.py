@@ -16,12 +16,12 @@ from typing import ClassVar
 import torch
 
 from lmres.adapters.capture.layout import HeaderEntry, LoadedSnapshot, parse_header, view_as_item
-from lmres.adapters.capture.upgrade import upgrade
 from lmres.adapters.snapshots.metadata import INITIAL_RNG, StateReader
 from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError, StateError, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.protocol.messages import PartRange
+from lmres.migrations.snapshots import upgrade
 
 _FIRST_PREVIEWED_FORMAT = 5
 """The upgrade of an older format reads tensors."""

@@ -1,7 +1,7 @@
 """Define the metadata that every snapshot has, and read a restored snapshot.
 
 The metadata is stored as one JSON object whose keys are the names of the dataclass fields, including those of a
-subclass. Changing the fields therefore requires a new format version (``capture.upgrade``). Defaults fill in fields
+subclass. Changing the fields therefore requires a new format version (``migrations``). Defaults fill in fields
 that older formats lack.
 """
 

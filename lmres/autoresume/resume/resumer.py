@@ -51,7 +51,6 @@ from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, Vari
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.identity import IdentityCheck
 from lmres.autoresume.resume.loaded_step import infer_loaded_step
-from lmres.autoresume.resume.old.writer import LegacyWriter
 from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.resizing import ResizeRules
 from lmres.autoresume.resume.restore_point import RestorePoint
@@ -68,6 +67,7 @@ from lmres.autoresume.variables.write import TooShort
 from lmres.errors import CallError, ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, ResumeSettings
+from lmres.migrations.legacy.writer import LegacyWriter
 from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error

@@ -33,7 +33,9 @@ def assignments(source):
 
 def test_only_the_engine_assigns_to_its_attributes():
     assert assignments("engine.steps += 1\nx, self._engine.phase = 1, 2\nx = engine.steps") == [1, 2]
-    files = {file for name in ("adapters", "autoresume", "quorum") for file in PACKAGE.glob(f"{name}/**/*.py")}
+    files = {
+        file for name in ("adapters", "autoresume", "migrations", "quorum") for file in PACKAGE.glob(f"{name}/**/*.py")
+    }
     assert [(file, line) for file in files for line in assignments(file.read_text())] == []
 
 

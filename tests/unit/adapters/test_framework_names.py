@@ -14,7 +14,7 @@ NOT_CORE = tuple(f"adapters/{name}/" for name in ("frameworks", "program", "vari
 PATCH_TABLE = "adapters/interpose/table.py"
 """Documents the patches of all packages, including those of the adapters."""
 EXCEPTIONS = {
-    ("adapters/capture/upgrade.py", "DeepSpeedEngine"): "describes formats 1 to 3, which never change",
+    ("migrations/snapshots.py", "DeepSpeedEngine"): "describes formats 1 to 3, which never change",
     ("adapters/interpose/checkpoints.py", "PreTrainedModel"): "is also patched in workers that load no adapters",
     ("adapters/detectors/replay/parts.py", "FullyShardedDataParallel"): "torch's own class",
 }

@@ -56,7 +56,7 @@ def test_the_check_finds_a_patch(line):
 
 
 def test_no_other_module_of_a_worker_patches():
-    parts = ("adapters", "autoresume", "quorum")
+    parts = ("adapters", "autoresume", "migrations", "quorum")
     files = [file for part in parts for file in (ROOT / "lmres" / part).rglob("*.py")]
     files = [file for file in files if "interpose" not in file.parent.name and not str(file).endswith(OF_FORK_SERVER)]
     found = [(file.name, line) for file in files for line in patching_lines(file.read_text())]

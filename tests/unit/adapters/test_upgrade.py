@@ -11,16 +11,17 @@ import msgspec
 import pytest
 import torch
 
-from lmres.adapters.capture import rng, upgrade
+from lmres.adapters.capture import rng
 from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.autoresume.resume.old.loops import for_loops, has_values
-from lmres.autoresume.resume.old.notes import LegacyMetadata
-from lmres.autoresume.resume.old.paths import restore_plain, write_paths
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
+from lmres.migrations import snapshots
+from lmres.migrations.legacy.loops import for_loops, has_values
+from lmres.migrations.legacy.notes import LegacyMetadata
+from lmres.migrations.legacy.paths import restore_plain, write_paths
 from tests.stored import kit
 from tests.stored.make import HERE, STEP
 
@@ -33,7 +34,7 @@ def captured(name, folder):
 
 
 def loaders(state):
-    return msgspec.msgpack.decode(state.read_blob(upgrade.GENERATORS))[1].values()
+    return msgspec.msgpack.decode(state.read_blob(snapshots.GENERATORS))[1].values()
 
 
 def write(variables, values):
@@ -57,7 +58,7 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
     assert old.loaded.meta["format"] == FORMAT and not old.has_graph
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
-    assert json.loads(old.read_blob(upgrade.BASELINE_VALUES)) == json.loads(new.read_blob(upgrade.BASELINE_VALUES))
+    assert json.loads(old.read_blob(snapshots.BASELINE_VALUES)) == json.loads(new.read_blob(snapshots.BASELINE_VALUES))
     for key in ("changed", "python_generators", "tensors"):
         assert getattr(LegacyMetadata.from_snapshot(old), key) == getattr(LegacyMetadata.from_snapshot(new), key), key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]
@@ -74,7 +75,7 @@ def test_pickled_notes_are_dropped(tmp_path):
     pickled = ("position of the framework's loop", "position of TorchTitan's trainer", "notes for hops, version 1")
     notes = json.loads(loaded.meta["extra"]) | {"learned": kept | dict.fromkeys(pickled, "80")}
     meta = loaded.meta | {"format": 4, "extra": json.dumps(notes)}
-    upgrade.upgrade(meta, dict(loaded.tensors))
+    snapshots.upgrade(meta, dict(loaded.tensors))
     assert json.loads(meta["extra"])["learned"] == kept
 
 
@@ -134,7 +135,7 @@ def test_a_part_of_a_root_has_no_number():
     def root(*items):
         return {"parameters": [[item, item] for item in items], "buffers": []}
 
-    assert [number for number, _ in upgrade._infer_root_usage([root("a", "b"), root("b"), root("c")])] == [1, 0, 2]
+    assert [number for number, _ in snapshots._infer_root_usage([root("a", "b"), root("b"), root("c")])] == [1, 0, 2]
 
 
 def test_a_later_format_is_refused(tmp_path):

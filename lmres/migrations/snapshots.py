@@ -28,7 +28,7 @@ format release     differences from the next row
 Two releases wrote format 1, so the snapshot's contents distinguish them. This module spells out the names of the notes,
 because they must match the stored files.
 
-An object graph and a call path cannot be derived from formats 1 to 4, so ``resume.old`` restores these formats. Their
+An object graph and a call path cannot be derived from formats 1 to 4, so ``legacy`` restores these formats. Their
 log is not read, and their pickled notes are dropped without being unpickled.
 """
 

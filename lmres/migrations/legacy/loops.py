@@ -34,13 +34,13 @@ from lmres.autoresume.program.loaders.mover import LoaderRestorer, overwrite_bat
 from lmres.autoresume.program.loaders.passes import LoaderPosition, get_loader_pass, is_stream
 from lmres.autoresume.program.loaders.streams import is_stateful
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
-from lmres.autoresume.resume.old.notes import LegacyIteratorState, iterator_states
-from lmres.autoresume.resume.old.paths import function_name, in_library, read_path, running_functions, variable_path
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables import frames
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.nodes import same_value
 from lmres.autoresume.variables.scopes import Scope, scope_of
+from lmres.migrations.legacy.notes import LegacyIteratorState, iterator_states
+from lmres.migrations.legacy.paths import function_name, in_library, read_path, running_functions, variable_path
 
 MAX_EPOCHS = 256
 """Number of epoch values to try for a sampler, after the values of the program's counters."""

@@ -27,9 +27,12 @@ from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.autoresume.program.source import SourceLoop, assigned_names, function_for_frame
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.old.loops import count_iterations, evaluate_bound, for_loops, untrace
-from lmres.autoresume.resume.old.notes import LegacyMetadata
-from lmres.autoresume.resume.old.paths import (
+from lmres.autoresume.variables.nodes import same_value
+from lmres.autoresume.variables.scopes import Scope
+from lmres.errors import StateMismatch
+from lmres.migrations.legacy.loops import count_iterations, evaluate_bound, for_loops, untrace
+from lmres.migrations.legacy.notes import LegacyMetadata
+from lmres.migrations.legacy.paths import (
     RunningFunctions,
     function_name,
     in_library,
@@ -37,9 +40,6 @@ from lmres.autoresume.resume.old.paths import (
     running_functions,
     variable_path,
 )
-from lmres.autoresume.variables.nodes import same_value
-from lmres.autoresume.variables.scopes import Scope
-from lmres.errors import StateMismatch
 
 
 def refuse_resume(step: int, reason: str) -> NoReturn:

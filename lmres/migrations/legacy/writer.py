@@ -29,7 +29,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.capture import rng, rng_seeds, upgrade
+from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.tensors import view_as_bits
@@ -44,19 +44,6 @@ from lmres.autoresume.program.loaders.passes import get_loader_pass
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.resume import restore
 from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.old import loops as old_loops
-from lmres.autoresume.resume.old import paths
-from lmres.autoresume.resume.old.loops import (
-    SEQUENCE_ITERATORS,
-    ForLoop,
-    for_loops,
-    has_values,
-    move_loader,
-    nested_iterators,
-)
-from lmres.autoresume.resume.old.notes import LegacyIteratorState, LegacyMetadata, iterator_states
-from lmres.autoresume.resume.old.paths import Setter, in_library, read_path, running_functions
-from lmres.autoresume.resume.old.phases import PhaseSkipper, refuse_resume
 from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
@@ -67,6 +54,20 @@ from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
 from lmres.errors import StateMismatch
+from lmres.migrations import snapshots
+from lmres.migrations.legacy import loops as old_loops
+from lmres.migrations.legacy import paths
+from lmres.migrations.legacy.loops import (
+    SEQUENCE_ITERATORS,
+    ForLoop,
+    for_loops,
+    has_values,
+    move_loader,
+    nested_iterators,
+)
+from lmres.migrations.legacy.notes import LegacyIteratorState, LegacyMetadata, iterator_states
+from lmres.migrations.legacy.paths import Setter, in_library, read_path, running_functions
+from lmres.migrations.legacy.phases import PhaseSkipper, refuse_resume
 
 HELD_BATCHES = 1024
 """Number of delivered batches to retain. The program may fetch all batches of a step before its first forward pass."""
@@ -103,7 +104,7 @@ class LegacyWriter(VariableWriter):
         if captured.step > 1 and last_steps.count(captured.step - 1) > 1:
             self._early_steps = engine.attempts + 1 + last_steps.count(captured.step)
 
-        initial = json.loads(captured.read_blob(upgrade.BASELINE_VALUES))
+        initial = json.loads(captured.read_blob(snapshots.BASELINE_VALUES))
         changed = self._notes.changed
         self._values = {path: initial[path] for path in initial.keys() - self._notes.gone} | changed
         self._phases = PhaseSkipper(attempt, self._notes, initial, self._values)
@@ -520,7 +521,7 @@ class LegacyWriter(VariableWriter):
         return live
 
     def _restore_array(self, path: str, saved: Any, live: Any) -> object:
-        setup_digests = json.loads(self._captured.read_blob(upgrade.BASELINE_SAMPLES))
+        setup_digests = json.loads(self._captured.read_blob(snapshots.BASELINE_SAMPLES))
         if xxhash.xxh3_64_hexdigest(saved.tobytes()) == setup_digests.get(path):  # unchanged, so it is a setting
             return live
         if live.base is None and live.shape == saved.shape and live.flags.writeable:
