@@ -55,7 +55,6 @@ SECTIONS = (
             "lmres.adapters.any_source": "any_source",
             "lmres.adapters.frameworks.interface": "Framework",
             "lmres.adapters.spi.engine": "AddedStates Engine Forwards Memory Position",
-            "lmres.adapters.spi.framework": "Counters",
         },
     ),
     ApiSection(

@@ -14,11 +14,10 @@ from typing import Any, ClassVar
 
 from torch.nn import Module
 
-from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import Engine, Forwards, Running
-from lmres.adapters.spi.framework import Framework, objects_on_stack
+from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.framework import Framework
 
 
 class Accelerate(Framework):
@@ -32,20 +31,6 @@ class Accelerate(Framework):
     def is_used(self, roots: Iterable[Module]) -> bool:
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
         return bool(getattr(state, "_shared_state", None))
-
-    def after_move(self, running: Running) -> None:
-        """End gradient accumulation if the data loader was moved to the last batch of an epoch."""
-        objects = list(objects_on_stack(running))
-        accelerators = (obj for obj in objects if type(obj).__name__ == "Accelerator")
-        for accelerator in accelerators:
-            is_accumulating = accelerator.step and not accelerator.sync_gradients
-            if not is_accumulating:
-                continue
-            gradient_state = accelerator.gradient_state
-            if gradient_state.sync_with_dataloader and gradient_state.end_of_dataloader:
-                accelerator._do_sync()
-                for model in filter(Ddp().manages, objects):
-                    model.require_backward_grad_sync = True
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(engine, "accelerate.accelerator", lambda module: _patch_save_state(engine, self.fit, module))

@@ -25,9 +25,9 @@ from torch.nn import Module
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import Engine, Forwards, Running
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.forms import TensorSpec
-from lmres.adapters.spi.framework import Counters, Framework, objects_on_stack, shield
+from lmres.adapters.spi.framework import Framework, shield
 from lmres.adapters.spi.layers import PlainLinear
 
 _ENGINE_MODULE = "deepspeed.runtime.engine"
@@ -106,20 +106,6 @@ class DeepSpeed(Framework):
                 if not coordinator.is_invalid_trace():
                     coordinator._invalidate_trace()
                 module.optimizer._partition_all_parameters()
-
-    def move_to(self, step: int, running: Running) -> Counters:
-        engines = {id(obj): obj for obj in objects_on_stack(running) if self.manages(obj)}.values()
-        for engine in engines:
-            skipped_steps = step - engine.global_steps
-            engine.global_steps = step
-            engine.micro_steps += skipped_steps * engine.gradient_accumulation_steps()
-            engine.global_samples += skipped_steps * engine.train_batch_size()
-            if skipped_steps and hasattr(engine.lr_scheduler, "last_batch_iteration"):  # a DeepSpeed scheduler
-                engine.lr_scheduler.step(engine.lr_scheduler.last_batch_iteration + skipped_steps)
-
-        if any(engine.fp16_enabled() for engine in engines):
-            return Counters(lost="the state lacks DeepSpeed's loss scale")
-        return Counters()
 
     def loss_scale(self, root: Module) -> float | None:
         if root.fp16_enabled():

@@ -19,7 +19,6 @@ import contextlib
 import csv
 import functools
 import itertools
-import math
 import sys
 import weakref
 from collections.abc import Iterator
@@ -34,8 +33,8 @@ from lmres.adapters.runtime.any_source import any_source
 from lmres.adapters.runtime.call_stack import treat_as_installed
 from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Engine, Forwards, Memory, Running
-from lmres.adapters.spi.framework import Counters, Framework
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Engine, Forwards, Memory
+from lmres.adapters.spi.framework import Framework
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
 
@@ -62,58 +61,6 @@ class Lightning(Framework):
             if module and issubclass(type(thing), module.EarlyStopping) and thing.stopped_epoch:
                 return True
         return False
-
-    def move_to(self, step: int, running: Running) -> Counters:
-        loop_scope = next((scope for name, scope in running if name == "advance" and "data_fetcher" in scope), None)
-        if loop_scope is None:
-            return Counters()
-        loop = loop_scope["self"]
-        fetcher = loop_scope["data_fetcher"]
-        trainer = loop.trainer
-        progress = loop.batch_progress
-        batches_per_step = trainer.accumulate_grad_batches
-        epoch_length = trainer.num_training_batches
-
-        epoch = 0
-        step_in_epoch = step
-        if math.isfinite(epoch_length):
-            epoch, step_in_epoch = divmod(step, math.ceil(epoch_length / batches_per_step))
-        batch_index = step_in_epoch * batches_per_step
-        total_batches = batch_index
-        if epoch:  # in epoch 0, the epoch length may be infinite
-            total_batches += epoch * epoch_length
-        skipped_steps = step - loop._batches_that_stepped
-
-        _advance_tracker(progress.total, total_batches - progress.total.completed)
-        skipped_batches = batch_index - progress.current.completed
-        fetcher.fetched += skipped_batches
-        _advance_tracker(progress.current, skipped_batches)
-        is_exhausted = fetcher.length is not None and fetcher.fetched >= fetcher.length
-        progress.is_last_batch = is_exhausted
-        fetcher.done = is_exhausted
-
-        for tracker in (trainer.fit_loop.epoch_progress.total, trainer.fit_loop.epoch_progress.current):
-            _advance_tracker(tracker, epoch - tracker.completed)
-        if trainer.lightning_module.automatic_optimization:
-            _advance_tracker(loop.automatic_optimization.optim_progress.optimizer.step.total, skipped_steps)
-        else:
-            _advance_tracker(
-                loop.manual_optimization.optim_step_progress.total, skipped_steps * len(trainer.optimizers)
-            )
-        loop._batches_that_stepped = step
-
-        closure = next((scope["closure"] for name, scope in running if name == "run" and "closure" in scope), None)
-        ends_accumulation_early = batches_per_step > 1 and batch_index + 1 == epoch_length
-        if ends_accumulation_early and closure and not trainer.strategy.handles_gradient_accumulation:
-            _force_optimizer_step(loop, closure, batch_index)
-
-        return Counters(
-            is_of_loop=True,
-            variables={"advance.batch_idx": batch_index},
-            epoch=epoch,
-            batches=batch_index,
-            lost="the state lacks Lightning's metrics and the counters of its callbacks",
-        )
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         on_import = functools.partial(self.after_import, engine)
@@ -143,23 +90,6 @@ class Lightning(Framework):
             on_import(f"{fabric}.loggers.csv_logs", patch_loggers, cost="logs")
             on_import(f"{fabric}.loggers.tensorboard", patch_loggers, cost="logs")
             on_import(f"{trainer}.loggers.tensorboard", patch_loggers, cost="logs")
-
-
-def _force_optimizer_step(loop: Any, closure: Any, batch_index: int) -> None:
-    """Step the optimizer after the last batch of an epoch, although Lightning has already decided to accumulate."""
-    consume_result = closure.consume_result
-
-    def step_first() -> object:
-        loop.automatic_optimization._optimizer_step(batch_index, lambda: closure._result.loss)
-        return consume_result()
-
-    closure.consume_result = step_first
-    loop.trainer.strategy.model.require_backward_grad_sync = True
-
-
-def _advance_tracker(tracker: object, count: int) -> None:
-    """Add ``count`` to every counter of a Lightning progress tracker."""
-    vars(tracker).update({name: value + count for name, value in vars(tracker).items()})
 
 
 def _patch_sigterm_broadcast(loop_class: Any) -> None:

@@ -23,8 +23,8 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.call_stack import treat_as_installed
 from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility
-from lmres.adapters.spi.engine import Engine, Forwards, Running
-from lmres.adapters.spi.framework import Counters, Framework
+from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.framework import Framework
 
 _MOE_PACKAGE = "megatron.core.transformer.moe"
 _RNG_STATE_NAME = "Megatron's random generators"
@@ -72,20 +72,6 @@ class Megatron(Framework):
                     group.param_gather_handle.wait()
                 group.param_gather_handle = None
                 group.param_gather_dispatched = False
-
-    def move_to(self, step: int, running: Running) -> Counters:
-        """Estimate and set the position of the learning rate scheduler after ``step`` steps.
-
-        Megatron-LM advances the scheduler by the global batch size in each step. Other programs advance it by one.
-        """
-        module = sys.modules.get("megatron.core.num_microbatches_calculator")
-        calculator = getattr(module, "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None)
-        increment = calculator.get_current_global_batch_size() if calculator is not None else 1
-        for _, variables in running:
-            for value in variables.values():
-                if type(value).__name__ == "OptimizerParamScheduler":
-                    value.num_steps = step * increment
-        return Counters(lost="the position of Megatron's learning rate schedule was estimated from the step")
 
     def loss_scale(self, root: Module) -> torch.Tensor | float | None:
         if not root.config.fp16:

@@ -17,8 +17,8 @@ from torch import nn
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.spi.engine import Engine, Forwards, Running
-from lmres.adapters.spi.framework import Counters, Framework, shield
+from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.framework import Framework, shield
 from lmres.adapters.spi.layers import PlainLinear
 from lmres.adapters.spi.registry import framework_of
 
@@ -33,20 +33,6 @@ class TorchTitan(Framework):
     packages: ClassVar = {"torchtitan": "torchtitan"}
     versions = ("0.3", "0.4")
     cost = "exactness"
-
-    def move_to(self, step: int, running: Running) -> Counters:
-        step_scope = next((scope for name, scope in running if name == "train_step" and "self" in scope), None)
-        if step_scope is None:
-            return Counters()
-
-        trainer = step_scope["self"]
-        if hasattr(trainer, "engine"):  # since 0.4
-            completed_steps = trainer.engine.num_completed_steps
-            trainer.engine.num_completed_steps = step
-        else:
-            completed_steps = trainer.step - 1
-            trainer.step = step + 1
-        return Counters(is_of_loop=True, steps=step - completed_steps, lost="the state lacks TorchTitan's token count")
 
     def plain_layer_class(self, module: nn.Module) -> type[nn.Module] | None:
         if module._modules or not isinstance(module, (nn.Linear, nn.Embedding, nn.RMSNorm, nn.LayerNorm)):

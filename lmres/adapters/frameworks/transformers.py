@@ -11,8 +11,8 @@ from typing import Any, ClassVar
 
 from torch.nn import Module
 
-from lmres.adapters.spi.engine import Engine, Forwards, Running
-from lmres.adapters.spi.framework import Counters, Framework
+from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.registry import framework_of
 
 _config_cache: weakref.WeakKeyDictionary[Module, tuple[object, dict[str, str]]] = weakref.WeakKeyDictionary()
@@ -39,39 +39,6 @@ class Transformers(Framework):
         if issubclass(type(thing), callbacks.TrainerState):
             return bool(0 < thing.max_steps <= thing.global_step)
         return False
-
-    def move_to(self, step: int, running: Running) -> Counters:
-        loop_scope = next((scope for _, scope in running if "update_step" in scope and "batch_samples" in scope), None)
-        if loop_scope is None:
-            return Counters()
-        trainer = loop_scope["self"]
-        function_name = next(name for name, scope in running if scope is loop_scope)
-        state = trainer.state
-
-        batches_per_step = trainer.args.gradient_accumulation_steps
-        epoch_length = loop_scope["steps_in_epoch"]
-        steps_per_epoch = -(-epoch_length // batches_per_step)  # rounded up
-        epoch, step_in_epoch = divmod(step, steps_per_epoch)
-        batch_index = step_in_epoch * batches_per_step
-
-        state.global_step = step
-        state.epoch = epoch + batch_index / epoch_length
-        trainer._globalstep_last_logged = step - step % max(1, int(state.logging_steps))
-        values = {"epoch": epoch, "update_step": step_in_epoch, "step": batch_index}
-
-        remaining_batches = epoch_length - batch_index
-        if remaining_batches < batches_per_step:  # the last step of an epoch may have fewer batches
-            del loop_scope["batch_samples"][remaining_batches:]
-            trainer.current_gradient_accumulation_steps = remaining_batches
-        if remaining_batches == 1:
-            values["do_sync_step"] = True
-            trainer.model_wrapped.require_backward_grad_sync = True
-            trainer.accelerator.gradient_state._set_sync_gradients(True)
-
-        variables = {f"{function_name}.{name}": value for name, value in values.items()}
-        variables["_inner_training_loop.epoch"] = epoch
-        lost = "the state lacks the Trainer's log history, its best metric and the counters of its callbacks"
-        return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=batch_index, lost=lost)
 
     def model_files(self, root: Module) -> Iterator[tuple[Module, dict[str, str]]]:
         """Yield each outermost ``PreTrainedModel``, with the configuration files that ``from_pretrained`` needs."""

@@ -41,7 +41,6 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
 from importlib import metadata
 from types import ModuleType
 from typing import Any, ClassVar
@@ -53,29 +52,8 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import replay_copy
 from lmres.adapters.spi.compatibility import COST_DESCRIPTIONS, AdapterCompatibility, Cost
-from lmres.adapters.spi.engine import Engine, Forwards, Position, Running
+from lmres.adapters.spi.engine import Engine, Forwards, Position
 from lmres.adapters.spi.forms import FlatSlice, TensorSpec
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Counters:
-    """A framework's position in the training at a given step, as returned by ``Framework.move_to``.
-
-    Attributes:
-        is_of_loop: Whether the framework runs the training loop.
-        variables: The values of the framework's local variables, keyed by ``function.name``.
-        epoch: The epoch that contains the step.
-        batches: The number of batches in that epoch before the step.
-        steps: The number of steps to skip in a data stream that has no epochs.
-        lost: A description of any state that cannot be derived from the step number.
-    """
-
-    is_of_loop: bool = False
-    variables: Mapping[str, int] = field(default_factory=dict)
-    epoch: int | None = None
-    batches: int | None = None
-    steps: int | None = None
-    lost: str = ""
 
 
 class Framework:
@@ -246,16 +224,6 @@ class Framework:
         """
         return False
 
-    def move_to(self, step: int, running: Running) -> Counters:
-        """Set the framework's counters as if it had completed ``step`` steps.
-
-        Called at the first training forward pass when resuming from formats 1 to 4, which do not store these counters.
-        """
-        return Counters()
-
-    def after_move(self, running: Running) -> None:
-        """Update the framework after ``move_to``, once the data loaders have been repositioned."""
-
     def shown(self, module: Module) -> AbstractContextManager[None]:
         """Return a context in which the module and its optimizers expose their state, to capture or restore it."""
         return nullcontext()
@@ -329,14 +297,6 @@ class Framework:
             A copy that the caller may modify, or None if this rank has nothing to compute.
         """
         return replay_copy.copy_for_replay(module)
-
-
-def objects_on_stack(running: Running) -> Iterator[Any]:
-    """Yield the value of each variable on the stack, followed by the values of its attributes."""
-    for _, variables in running:
-        for value in variables.values():
-            yield value
-            yield from tuple(getattr(value, "__dict__", {}).values())
 
 
 def shield(engine: Position, owner: object, name: str) -> None:

@@ -8,6 +8,7 @@ up.
 import ast
 import contextlib
 import copy
+import ctypes
 import functools
 import gc
 import itertools
@@ -29,7 +30,6 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of
-from lmres.adapters.spi.framework import Counters
 from lmres.autoresume.program.loaders.mover import LoaderRestorer, overwrite_batch
 from lmres.autoresume.program.loaders.passes import LoaderPosition, get_loader_pass, is_stream
 from lmres.autoresume.program.loaders.streams import is_stateful
@@ -39,6 +39,7 @@ from lmres.autoresume.variables import frames
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.nodes import same_value
 from lmres.autoresume.variables.scopes import Scope, scope_of
+from lmres.migrations.legacy.frameworks import Counters
 from lmres.migrations.legacy.notes import LegacyIteratorState, iterator_states
 from lmres.migrations.legacy.paths import function_name, in_library, read_path, running_functions, variable_path
 
@@ -154,7 +155,7 @@ class ForLoop:
                 arguments: Any = iterator.__reduce__()[1]
                 _, next_count = arguments
                 current = next_count - 1
-                frames.set_enumerate_count(iterator, saved_by_current.get(current, current + batches) + 1)
+                _set_enumerate_count(iterator, saved_by_current.get(current, current + batches) + 1)
             elif type(iterator) in (*SEQUENCE_ITERATORS, itertools.count):
                 if type(iterator) is RANGE_ITERATOR:
                     next_text = str(next(copy.copy(iterator), ""))
@@ -620,3 +621,15 @@ def _restore_sampler_order(
         return False
     start_epoch(matching_epoch)
     return True
+
+
+def _set_enumerate_count(counter: enumerate[object], next_count: int) -> None:
+    """Set the next index that an ``enumerate`` yields. Does nothing if a probe cannot confirm the object's layout."""
+
+    def count_field(enumerator: object) -> ctypes.c_ssize_t:
+        return ctypes.c_ssize_t.from_address(id(enumerator) + object.__basicsize__)
+
+    probe_start = 1 << 23
+    probe = enumerate([0], probe_start)
+    if sys.implementation.name == "cpython" and count_field(probe).value == probe_start:
+        count_field(counter).value = next_count

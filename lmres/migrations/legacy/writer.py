@@ -3,7 +3,7 @@
 A legacy snapshot was taken at the first training forward pass after its step. It stores the program's plain values and
 tensors by path (``paths``) and the state of its data loaders, but no call path and no library counters. It is therefore
 restored at the first training forward pass of its loop (``phases``), and the loops that are running there are advanced
-(``loops``). Framework adapters compute their counters from the step.
+(``loops``). The counters of training frameworks are computed from the step (``frameworks``).
 
 Up to that forward pass, the loop body has run as for the first step, and it is unknown what it would have done at the
 restored step. The resume level is therefore always ``state``, although most programs continue bit for bit. This also
@@ -33,7 +33,6 @@ from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.tensors import view_as_bits
-from lmres.adapters.spi.framework import Counters
 from lmres.adapters.spi.registry import used_frameworks
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
@@ -57,6 +56,7 @@ from lmres.errors import StateMismatch
 from lmres.migrations import snapshots
 from lmres.migrations.legacy import loops as old_loops
 from lmres.migrations.legacy import paths
+from lmres.migrations.legacy.frameworks import Counters, after_move, move_to
 from lmres.migrations.legacy.loops import (
     SEQUENCE_ITERATORS,
     ForLoop,
@@ -206,7 +206,7 @@ class LegacyWriter(VariableWriter):
         running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._scopes.items() if scope.frame]
         frameworks = used_frameworks(self._engine.objects.roots)
         counters = self._choose_counters(
-            [framework.move_to(self._captured.step, running) for framework in frameworks], move_iterators
+            [move_to(framework, self._captured.step, running) for framework in frameworks], move_iterators
         )
         values |= {path: value for path, value in counters.variables.items() if in_library(path)}
         for name, path in itertools.product(counters.variables, self._scopes):
@@ -220,7 +220,7 @@ class LegacyWriter(VariableWriter):
                 values |= self._move_loops(loops, self._values | values, counters)
         self._write_variables(values, arguments)
         for framework in frameworks:
-            framework.after_move(running)
+            after_move(framework, running)
 
         written: dict[str, object] = {ENDED_LOOPS_ROOT: []}
         for kind in REGISTRY_NAMES:

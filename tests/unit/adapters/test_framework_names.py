@@ -10,11 +10,10 @@ from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.interpose.table import TABLE
 from tests.support.repository import ROOT
 
-NOT_CORE = tuple(f"adapters/{name}/" for name in ("frameworks", "program", "variables", "resume", "replica", "enabled"))
+NOT_CORE = ("adapters/frameworks/", "migrations/")
 PATCH_TABLE = "adapters/interpose/table.py"
 """Documents the patches of all packages, including those of the adapters."""
 EXCEPTIONS = {
-    ("migrations/snapshots.py", "DeepSpeedEngine"): "describes formats 1 to 3, which never change",
     ("adapters/interpose/checkpoints.py", "PreTrainedModel"): "is also patched in workers that load no adapters",
     ("adapters/detectors/replay/parts.py", "FullyShardedDataParallel"): "torch's own class",
 }
