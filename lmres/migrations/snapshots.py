@@ -272,6 +272,9 @@ def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
         "set_up": setup | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
         "learned": {key: value for key, value in notes["learned"].items() if key.startswith(_RETAINED_KEY_PREFIXES)},
         "used": last_used_steps,
+        "route": [[], []],
+        "lifetime": [],
+        "settings": {},
         "is_in_loop": True,
         "unsought": (
             f"an older lmres wrote the state (format {meta['format']}), which does not record the position in the"

@@ -25,6 +25,8 @@ from lmres.autoresume.replica.evaluations import EvaluationDetector
 from lmres.autoresume.replica.joining import Donors, JoiningReplica
 from lmres.autoresume.replica.rank_local_variables import Peers, RankLocalVariables
 from lmres.autoresume.replica.variable_store import VariableStore
+from lmres.autoresume.resume.program_writer import ProgramWriter
+from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
@@ -344,7 +346,7 @@ class ReplicaEngine:
         stored = self.stored_snapshot
         state = received.as_restored() if received is not None else stored
 
-        if received is not None and SnapshotReader(received.as_restored()).has_graph:
+        if received is not None and choose_writer(SnapshotReader(received.as_restored())) is ProgramWriter:
             self.catch_up(donors, received)
         elif state is not None:  # as after a restart
             self._engine.set_resume_step(state.step)

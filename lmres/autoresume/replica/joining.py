@@ -47,6 +47,7 @@ from lmres.autoresume.resume.sandbox import Sandbox
 from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.resume.update import ProgramUpdate, read_edit
+from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT
 from lmres.autoresume.variables.scopes import scopes
@@ -151,7 +152,7 @@ class JoiningReplica(ResumeListener):
         self._local_snapshot: SnapshotReader | None = None
         if stored is not None:
             local_snapshot = SnapshotReader(stored)
-            if local_snapshot.has_graph:
+            if choose_writer(local_snapshot) is ProgramWriter:
                 self._local_snapshot = local_snapshot
         self._has_joined = self._resumes_together
 
@@ -563,7 +564,7 @@ class JoiningReplica(ResumeListener):
         if is_complete:
             skipped = differences if is_last else []
             restore.load_state(
-                captured, live_objects, contents, objects, tensors=writer.shards, problems=skipped, resharding=None
+                captured, ProgramWriter, live_objects, contents, objects, tensors=writer.shards, problems=skipped
             )
         if is_last:
             engine.loops.restore_ended_loops(captured.call_path.ended, written[ENDED_LOOPS_ROOT])

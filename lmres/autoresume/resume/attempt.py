@@ -1,7 +1,6 @@
 """The shared context of one resume attempt, and the interface for writing a snapshot's variables into the program.
 
-Snapshot formats 5 and later store the variables as an object graph (``program_writer``). Formats 1 to 4 store them by
-path (``old``). A resume selects a ``VariableWriter`` subclass once, which hides the format from the remaining code.
+A resume selects a ``VariableWriter`` subclass once (``writers``), so no other code knows how the variables are stored.
 """
 
 from __future__ import annotations
@@ -107,7 +106,7 @@ class ResumeAttempt:
 
 
 class VariableWriter:
-    """Writes the variables of a snapshot into the program. Each family of snapshot formats has a subclass.
+    """Writes the variables of a snapshot into the program. Each way to store them has a subclass.
 
     The base class writes nothing. It is used if a subclass cannot be constructed, so that the models are still
     restored.
@@ -133,6 +132,20 @@ class VariableWriter:
         self.mover = mover
 
     # -- during the setup ----------------------------------------------------------------------------------------------
+
+    @classmethod
+    def resize_rules(
+        cls, captured: SnapshotReader, contents: ProgramContents, resharding: Resharding, verifier: ResumeVerifier
+    ) -> ResizeRules | None:
+        """Create the rules that adapt the variables to a new world size. Return None if the writer uses none.
+
+        Args:
+            captured: The snapshot.
+            contents: Gives access to the live variables.
+            resharding: Describes the change of the world size.
+            verifier: Receives the findings.
+        """
+        return None
 
     @classmethod
     def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, move_iterators: bool) -> None:
@@ -214,6 +227,11 @@ class VariableWriter:
         """Return whether a live object has already been matched to a captured object."""
         return False
 
+    @classmethod
+    def is_needed(cls, captured: SnapshotReader, name: str) -> bool:
+        """Return whether the program may still use the captured training object with this root name."""
+        return True
+
     def write_optimizer_states(
         self, frame: FrameType, arguments: ForwardArguments | None, optimizers: Sequence[object]
     ) -> None:
@@ -227,6 +245,10 @@ class VariableWriter:
 
     def check(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> None:
         """Compare the restored program with the snapshot, and add the differences to the verifier's findings."""
+
+    def has_same_iterators(self, frame: FrameType) -> bool:
+        """Return whether the iterator of each captured ``for`` loop is known to be where it was."""
+        return False
 
     def release(self) -> None:
         """Drop the references to the program's objects."""

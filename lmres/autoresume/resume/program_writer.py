@@ -23,6 +23,7 @@ import torch
 from torch.optim import Optimizer
 
 from lmres.adapters.capture.nested import MISSING, nested_items
+from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
@@ -42,6 +43,7 @@ from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, V
 from lmres.autoresume.resume.cross_rank import CrossRankRules
 from lmres.autoresume.resume.placeholders import PLACEHOLDER
 from lmres.autoresume.resume.progress import CapturedLoop
+from lmres.autoresume.resume.resizing import ResizeRules
 from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import MAX_VARYING, VARYING_KEY, SetupChanges, is_data
 from lmres.autoresume.resume.warmup_objects import WarmupObjects
@@ -76,7 +78,7 @@ _STALE_AUTOGRAD_GRAPH = (
 
 
 class ProgramWriter(VariableWriter):
-    """The variable writer for snapshot formats 5 and later, which store an object graph.
+    """The variable writer for snapshots that store an object graph.
 
     Args:
         engine: Provides the metadata that is carried over from earlier processes.
@@ -168,6 +170,20 @@ class ProgramWriter(VariableWriter):
         )
         self.shards = self._tensors.shards
         self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.baseline_graph, setup_walk)
+
+    @classmethod
+    def resize_rules(
+        cls, captured: SnapshotReader, contents: ProgramContents, resharding: Resharding, verifier: ResumeVerifier
+    ) -> ResizeRules:
+        """Create the rules that adapt the object graph to a new world size.
+
+        Args:
+            captured: The snapshot.
+            contents: Gives access to the live variables.
+            resharding: Describes the change of the world size.
+            verifier: Receives the findings.
+        """
+        return ResizeRules(captured, contents, resharding, verifier)
 
     @classmethod
     def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, move_iterators: bool) -> None:
@@ -324,6 +340,9 @@ class ProgramWriter(VariableWriter):
 
     def is_matched(self, obj: object) -> bool:
         return self._writer.has_used(obj)
+
+    def has_same_iterators(self, frame: FrameType) -> bool:
+        return loop_position.has_same_iterators(self._captured.graph, self._contents.walk(scopes(frame)).graph)
 
     def release(self) -> None:
         """Drop all references now. They form cycles, and the program may need the memory before the next GC run."""
@@ -639,6 +658,17 @@ class ProgramWriter(VariableWriter):
                     loss = archives.refill(walk.objects[matches[index]], node.data)
                 self._findings.differences.extend([loss] if loss else [])
 
+    @classmethod
+    def is_needed(cls, captured: SnapshotReader, name: str) -> bool:
+        """Return whether the root ``name`` is reachable from a variable that the program still needs.
+
+        The model of the previous iteration, for example, may not be.
+        """
+        graph = captured.graph
+        roots = graph[0].parts()
+        parts = (part for key, part in roots.items() if not key.startswith(nodes.SYNTHETIC_PREFIX))
+        return any(node is graph[roots[name][0]] for part in parts for _, node in nodes.reachable_nodes(graph, part))
+
     def write_optimizer_states(
         self, frame: FrameType, arguments: ForwardArguments | None, optimizers: Sequence[object]
     ) -> None:
@@ -800,7 +830,7 @@ class ProgramWriter(VariableWriter):
                     (findings.differences if diff.is_unreadable else findings.misfits).append(_as_finding(diff))
             findings.misfits.extend(self._writer.problems)
 
-        # Snapshots before format 12 do not say which iteration has created an object, so no attempt could do better.
+        # Without the setup's depth it is unknown which iteration has created an object, so no attempt could do better.
         can_rebuild = SETUP_DEPTH_KEY in notes.learned and move_iterators and not notes.unsought
         for diff in unrestored:
             if diff.live == _PLACEHOLDER_DESCRIPTION:

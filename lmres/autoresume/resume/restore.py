@@ -9,6 +9,7 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.snapshots import restoring
 from lmres.adapters.snapshots.restoring import RestoreTargets
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.autoresume.resume.attempt import VariableWriter
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.variables import compare, nodes
@@ -74,6 +75,7 @@ def find_targets(
 
 def load_state(
     captured: SnapshotReader,
+    writer_class: type[VariableWriter],
     targets: RestoreTargets,
     contents: ProgramContents,
     objects: ProgramObjects,
@@ -86,6 +88,7 @@ def load_state(
 
     Args:
         captured: The snapshot.
+        writer_class: Tells which of the captured objects the program still needs.
         targets: The live objects to restore into, from ``find_targets``.
         contents: Provides the state that adapters and frameworks add.
         objects: The registry of the program's training objects. Its entries are replaced by the targets.
@@ -98,7 +101,7 @@ def load_state(
         StateMismatch: If no model was found, or the parameters do not fit.
         ReshardRefused: If the state does not fit the program at the new world size.
     """
-    is_traced = captured.has_graph and any(target is not MISSING for target in targets["optimizers"])
+    is_traced = any(target is not MISSING for target in targets["optimizers"])
     restoring.load_state(
         captured,
         targets,
@@ -110,16 +113,6 @@ def load_state(
         before_copy=before_copy,
         expose_state=contents.expose_framework_state,
         is_needed=lambda kind, index: (
-            not is_traced or _is_reachable(captured.graph, f"{SYNTHETIC_PREFIX}{kind} {index}")
+            not is_traced or writer_class.is_needed(captured, f"{SYNTHETIC_PREFIX}{kind} {index}")
         ),
     )
-
-
-def _is_reachable(graph: Graph, name: str) -> bool:
-    """Return whether the root ``name`` is reachable from a variable that the program still needs.
-
-    The model of the previous iteration, for example, may not be.
-    """
-    roots = graph[0].parts()
-    scopes = (part for key, part in roots.items() if not key.startswith(SYNTHETIC_PREFIX))
-    return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.reachable_nodes(graph, part))

@@ -104,7 +104,17 @@ class RestorePoint:
 
         shards = self.writer.shards
         overwritten = attempt.deferred_reads.before_overwrite
-        restore.load_state(captured, targets, attempt.contents, objects, shards, problems, resharding, overwritten)
+        restore.load_state(
+            captured,
+            attempt.writer_class,
+            targets,
+            attempt.contents,
+            objects,
+            shards,
+            problems,
+            resharding,
+            overwritten,
+        )
         attempt.deferred_reads.end()
         return targets
 
@@ -194,11 +204,11 @@ class RestorePoint:
         attempt = self._attempt
         captured = attempt.captured
         running = captured.call_path.running
-        if not running or not captured.has_graph:
+        if not running:
             return
         has_position = has_variables and loop_position.runs_loop_functions(frame, running)
         if has_position and attempt.resize_rules is None:  # a new world size changes the positions
-            has_position = loop_position.has_same_iterators(captured.graph, attempt.contents.walk(scopes(frame)).graph)
+            has_position = self.writer.has_same_iterators(frame)
         if not has_position:
             raise ResumeError(
                 f"the position in the loop {running[-1]} could not be restored, so the program would train its"
@@ -207,11 +217,8 @@ class RestorePoint:
 
     def _has_written_position(self, frame: FrameType) -> bool:
         """Return whether a loop that cannot be sought has got its captured position with the variables."""
-        attempt = self._attempt
-        is_in_frames = isinstance(attempt.engine.loops.inspect_stack(frame).problem, UnsoughtLoop)
-        if not (is_in_frames and self._has_variables and attempt.captured.has_graph):
-            return False
-        return loop_position.has_same_iterators(attempt.captured.graph, attempt.contents.walk(scopes(frame)).graph)
+        is_in_frames = isinstance(self._attempt.engine.loops.inspect_stack(frame).problem, UnsoughtLoop)
+        return is_in_frames and self.writer.has_same_iterators(frame)
 
     def _check_structure(self, frame: FrameType, *, has_warmup: bool) -> None:
         """Record a fault for each difference from the captured model structure, and resume tracking its changes."""

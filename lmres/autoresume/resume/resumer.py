@@ -52,13 +52,13 @@ from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.identity import IdentityCheck
 from lmres.autoresume.resume.loaded_step import infer_loaded_step
 from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.resume.resizing import ResizeRules
 from lmres.autoresume.resume.restore_point import RestorePoint
 from lmres.autoresume.resume.sandbox import Sandbox
 from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import VARYING_KEY, SetupChanges
 from lmres.autoresume.resume.strategy import choose_strategy
 from lmres.autoresume.resume.update import ProgramUpdate, read_edit
+from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot
 from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state_tensors
 from lmres.autoresume.variables.nodes import Kind
@@ -67,7 +67,6 @@ from lmres.autoresume.variables.write import TooShort
 from lmres.errors import CallError, ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, ResumeSettings
-from lmres.migrations.legacy.writer import LegacyWriter
 from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
@@ -175,9 +174,8 @@ class Resumer(ResumeListener):
         sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine), deferred_reads.on_c_call)
         self._sandbox = sandbox
 
-        resize_rules = None
-        if resharding and captured.has_graph:
-            resize_rules = ResizeRules(captured, contents, resharding, verifier)
+        writer_class = choose_writer(captured)
+        resize_rules = writer_class.resize_rules(captured, contents, resharding, verifier) if resharding else None
         attempt = ResumeAttempt(
             engine=engine,
             contents=contents,
@@ -189,7 +187,7 @@ class Resumer(ResumeListener):
             sandbox=sandbox,
             deferred_reads=deferred_reads,
             captured=captured,
-            writer_class=ProgramWriter if captured.has_graph else LegacyWriter,
+            writer_class=writer_class,
             resharding=resharding,
             resize_rules=resize_rules,
             is_snapshot_shared=is_borrowed or bool(resharding and resharding.shares_donor),

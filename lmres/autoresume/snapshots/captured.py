@@ -71,21 +71,13 @@ class SnapshotReader(StateReader):
         """The number of parameter groups of each optimizer."""
         return [len(optimizer["groups"]) for optimizer in self.loaded.meta["optimizers"]]
 
-    @property
-    def has_graph(self) -> bool:
-        """Whether the snapshot contains an object graph. Formats 1 to 4 do not."""
-        return GRAPH in self.item_names
-
     @functools.cached_property
     def metadata(self) -> SnapshotMetadata:
         return SnapshotMetadata.from_dict(self.raw_metadata)
 
     def validate_metadata(self) -> None:
-        """Raise KeyError if a field that this format requires is missing, since its default would hide the damage."""
-        required = ["learned", "lost_times"]
-        if self.has_graph:
-            required += ["lifetime", "settings"]
-        for name in required:
+        """Raise KeyError if a required field is missing, since its default would hide the damage."""
+        for name in ("learned", "lost_times", "lifetime", "settings"):
             if name not in self.raw_metadata:
                 raise KeyError(name)
 

@@ -188,7 +188,9 @@ class LegacyWriter(VariableWriter):
             objects["roots"][index] = root
         with contextlib.suppress(StateMismatch), rng.preserve_rng():  # the code between the loops needs a trained model
             attempt = self._attempt
-            restore.load_state(self._captured, objects, attempt.contents, ProgramObjects(), {}, [], attempt.resharding)
+            restore.load_state(
+                self._captured, LegacyWriter, objects, attempt.contents, ProgramObjects(), {}, [], attempt.resharding
+            )
         return False
 
     def may_step(self) -> bool:

@@ -15,6 +15,7 @@ from lmres.adapters.capture import rng
 from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
+from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
@@ -22,6 +23,7 @@ from lmres.migrations import snapshots
 from lmres.migrations.legacy.loops import for_loops, has_values
 from lmres.migrations.legacy.notes import LegacyMetadata
 from lmres.migrations.legacy.paths import restore_plain, write_paths
+from lmres.migrations.legacy.writer import LegacyWriter
 from tests.stored import kit
 from tests.stored.make import HERE, STEP
 
@@ -56,7 +58,7 @@ def test_the_files_have_no_path_and_no_host(name, tmp_path):
 @pytest.mark.parametrize("name", OLD)
 def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
-    assert old.loaded.meta["format"] == FORMAT and not old.has_graph
+    assert old.loaded.meta["format"] == FORMAT and choose_writer(old) is LegacyWriter
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
     assert json.loads(old.read_blob(snapshots.BASELINE_VALUES)) == json.loads(new.read_blob(snapshots.BASELINE_VALUES))
     for key in ("changed", "python_generators", "tensors"):
