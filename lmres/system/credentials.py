@@ -30,6 +30,7 @@ _CREDENTIAL_NAME = re.compile(
 )
 _CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _URL_LOGIN = re.compile(r"(?<=://)[^/\s]+(?=@)")
+_URL_WITH_LOGIN_OR_QUERY = re.compile(r"://\S*[@?]")
 _QUERY = re.compile(r"(?<=\?)[\w.%-]+=[^\s'\"]*")  # also without a scheme, as urllib3 quotes a URL
 _BEARER = re.compile(r"(?i)(?<=\bbearer )[^\s'\"]+")
 _NAME = re.compile(r"(?<![\w-])([\w-]{3,64})(?:['\"]?: |['\"]:| = |(?P<equals>=))(?:b?['\"])?(?:Basic |[Tt]oken )?")
@@ -89,6 +90,18 @@ def known_credentials() -> set[str]:
     """Return the values that ``redact`` searches for, unless they are paths."""
     values = {*environment_credentials(), *_argument_credentials(), *remembered()}
     return {value for value in values if len(value) >= MIN_CHARS}
+
+
+def must_not_be_shown(name: str, value: object) -> bool:
+    """Return whether a message must omit a value, because of its name, its form or its origin in the environment."""
+    if type(value) is not str:
+        return False
+    from_environment = set(os.environ.values())
+    if suggests_credential(name) or value in from_environment or _URL_WITH_LOGIN_OR_QUERY.search(value):
+        return True
+    paths = PathRecognizer()
+    parts = (text for text in (*from_environment, *remembered()) if len(text) >= MIN_CHARS and text in value)
+    return not all(map(paths.is_path, parts))
 
 
 def join_ends(redacted_start: str, note: str, redacted_end: str) -> str:

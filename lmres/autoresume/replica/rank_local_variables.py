@@ -38,7 +38,7 @@ from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.replica.variable_watch import PlainValueWatch, SampleWatch
 from lmres.autoresume.variables import locations
 from lmres.autoresume.variables.nodes import NUMBERS
-from lmres.autoresume.variables.withheld import must_not_be_shown
+from lmres.system.credentials import must_not_be_shown
 from lmres.system.torch_support import explain_error
 
 log = logging.getLogger("lmres")

@@ -21,7 +21,7 @@ from lmres.adapters.capture.nested import SEQUENCES, items_of, nested_items
 from lmres.adapters.capture.tensors import is_freed
 from lmres.autoresume.variables.full_checks import FullChecks
 from lmres.autoresume.variables.nodes import ATOMS, Graph
-from lmres.autoresume.variables.withheld import SetupStrings
+from lmres.autoresume.variables.setup_strings import SetupStrings
 from lmres.errors import CaptureError
 
 SAMPLED_ITEMS = 128

@@ -25,7 +25,8 @@ from lmres.autoresume.variables.scopes import GENERIC_MODULES
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
 from lmres.autoresume.variables.views import WEAK_REFERENCE
-from lmres.autoresume.variables.withheld import is_withheld, must_not_be_shown
+from lmres.autoresume.variables.withheld import is_withheld
+from lmres.system.credentials import must_not_be_shown
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 _MAX_REPR_CHARS = 80

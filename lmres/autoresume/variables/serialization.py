@@ -9,6 +9,7 @@ from lmres.adapters.capture.tensors import DTYPE_NAMES, DTYPES, as_bytes, unexpa
 from lmres.autoresume.variables import nodes, withheld
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.nodes import Graph, GraphNode
+from lmres.autoresume.variables.setup_strings import SetupStrings
 from lmres.autoresume.variables.walk import walk
 from lmres.autoresume.variables.write import GraphWriter, WriteRules
 from lmres.autoresume.variables.write_tensors import TensorWriter
@@ -52,7 +53,7 @@ def serialize_objects(
     if has_baseline:
         graph = baseline.strings.conceal(result.graph)
     else:
-        graph = withheld.SetupStrings(result.graph, only_credentials=True).conceal(result.graph, is_baseline=True)
+        graph = SetupStrings(result.graph, only_credentials=True).conceal(result.graph, is_baseline=True)
     return nodes.encode((graph, stored)), result.graph
 
 

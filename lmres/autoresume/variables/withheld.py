@@ -1,45 +1,31 @@
-"""Keeps the strings of the program's setup out of stored graphs, because any of them may be a credential.
+"""Define the placeholders that stand for strings in a stored graph, and put the strings back.
 
 A *withheld* string is stored as a placeholder with its digest. The next process's setup creates the string again, and
 ``reveal`` puts it back. A placeholder that remains stands for a changed value, and is never written into the program.
 
-1. A string is withheld from the object or the variables that held it at the end of the setup. The loop's own strings,
-   and its copies elsewhere, are loop state, which no setup would create again.
-2. Paths are stored, because a resume must find the earlier outputs. So are strings shorter than ``MIN_CHARS``.
-3. If the name of a location or an environment variable suggests a credential, its value is withheld even if it is
-   short. From ``MIN_CHARS`` on, it is also withheld from loop state, and from within longer strings.
-4. A credential that the loop has assigned to such a name is treated in the same way, but its placeholder holds the
-   encrypted value (``loop_credentials``).
-
-So names only add protection. They never decide whether a difference is found.
+``setup_strings`` decides which strings are withheld.
 """
 
 from __future__ import annotations
 
-import copy
 import functools
 import hashlib
 import itertools
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from lmres.autoresume.variables import loop_credentials, nodes
-from lmres.autoresume.variables.nodes import IMMUTABLE, Graph, GraphNode, Kind, is_node
+from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind
 from lmres.autoresume.variables.values import RecordList
 from lmres.autoresume.variables.views import MEMBER_PREFIXES
-from lmres.system import credentials
-from lmres.system.credentials import MIN_CHARS, PathRecognizer, suggests_credential
 
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "
 _SEALED_MARK = f"{_MARK}sealed "
 _PLACEHOLDER = re.compile(f"{_MARK}[0-9a-f]{{32}}\0|{_SEALED_MARK}([A-Za-z0-9+/=.]*)\0")
-_MAX_LOOP_CREDENTIALS = 32
-"""The limit on the loop's current credentials, and on its earlier ones, which a log or a header may still hold."""
-_URL_WITH_LOGIN_OR_QUERY = re.compile(r"://\S*[@?]")
-_BYTES_ENCODING = "latin-1"
+BYTES_ENCODING = "latin-1"
 
 
 def is_withheld(value: object) -> bool:
@@ -54,152 +40,12 @@ def placeholder_of(text: str) -> str:
     return f"{_MARK}{digest.hexdigest()}\0"
 
 
-def must_not_be_shown(name: str, value: object) -> bool:
-    """Return whether a message must omit a value, because of its name, its form or its origin in the environment."""
-    if type(value) is not str:
-        return False
-    from_environment = set(os.environ.values())
-    if suggests_credential(name) or value in from_environment or _URL_WITH_LOGIN_OR_QUERY.search(value):
-        return True
-    paths = PathRecognizer()
-    parts = (
-        text for text in (*from_environment, *credentials.remembered()) if len(text) >= MIN_CHARS and text in value
-    )
-    return not all(map(paths.is_path, parts))
+def sealed_placeholder_of(text: str) -> str:
+    """Return a placeholder that holds the string in encrypted form, for a string that no setup creates again."""
+    return f"{_SEALED_MARK}{loop_credentials.seal(text)}\0"
 
 
-class SetupStrings:
-    """The strings to withhold from the graphs that have one baseline.
-
-    Args:
-        baseline: The graph at the end of the setup.
-        only_credentials: Whether to apply only rule 3, because ``baseline`` may contain loop state.
-    """
-
-    def __init__(self, baseline: Graph, *, only_credentials: bool = False) -> None:
-        paths = PathRecognizer()
-        self._paths = paths
-        named = {text for text in _named_credentials(baseline) if text and not paths.is_path(text)}
-        self._credentials = {text: placeholder_of(text) for text in sorted(named) if len(text) >= MIN_CHARS}
-        credentials.remember(self._credentials)
-        self._loop_credentials: dict[str, str] = {}
-
-        self._by_owner: dict[int, dict[str, str]] = {}
-        """The placeholders of the strings that each node of the baseline holds, also in its tuples and scopes."""
-        for index, node in enumerate(baseline):
-            if index and node.kind in IMMUTABLE:
-                continue
-            texts = (text for member in _with_immutables(baseline, index) for text in _setup_texts(baseline[member]))
-            withheld = {
-                text: placeholder_of(text)
-                for text in texts
-                if text in named or not (only_credentials or len(text) < MIN_CHARS or paths.is_path(text))
-            }
-            if withheld:
-                self._by_owner[index] = withheld
-
-        # A generator may have begun in the first iteration. Only the strings that it was given are from the setup.
-        generators = {index for index in self._by_owner if baseline[index].kind is Kind.GENERATOR}
-        given = named.union(*(texts for index, texts in self._by_owner.items() if index not in generators))
-        for index in generators:
-            self._by_owner[index] = {text: each for text, each in self._by_owner[index].items() if text in given}
-
-    def encode(self, graph: Graph, *, is_baseline: bool = False) -> bytes:
-        """Serialize a graph, or the baseline itself, with placeholders."""
-        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
-        self._find_loop_credentials(concealed)
-        encoded = nodes.encode(concealed)
-        if self._conceal_credentials(concealed, encoded):
-            return nodes.encode(concealed)
-        return encoded
-
-    def conceal(self, graph: Graph, *, is_baseline: bool = False) -> Graph:
-        """Return a copy of a graph, or of the baseline itself, with placeholders."""
-        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
-        self._find_loop_credentials(concealed)
-        if self._credentials or self._loop_credentials:
-            self._conceal_credentials(concealed, nodes.encode(concealed))
-        return concealed
-
-    def _find_loop_credentials(self, concealed: Graph) -> None:
-        """Record the strings of rule 4, given a graph from which the setup's strings are already withheld."""
-        found = dict.fromkeys(itertools.islice(loop_credentials.find(concealed), _MAX_LOOP_CREDENTIALS))
-        for text in found:
-            is_known = text in self._credentials or text in self._loop_credentials
-            if not (is_known or is_withheld(text) or self._paths.is_path(text)):
-                self._loop_credentials[text] = f"{_SEALED_MARK}{loop_credentials.seal(text)}\0"
-                credentials.remember([text])
-        for text in [text for text in self._loop_credentials if text not in found][:-_MAX_LOOP_CREDENTIALS]:
-            del self._loop_credentials[text]
-
-    def _conceal_by_owner(self, graph: Graph, *, is_baseline: bool) -> Graph:
-        concealed = list(graph)
-        for index, node in enumerate(graph):
-            owner = index if is_baseline or not index else node.first
-            if owner in self._by_owner:
-                self._conceal_in_owner(concealed, index, self._by_owner[owner])
-        return concealed
-
-    def _conceal_credentials(self, graph: Graph, encoded: bytes) -> bool:
-        """Apply rules 3 and 4 in place, and return whether the graph had a credential. ``encoded`` is its bytes."""
-        # A search of the bytes is much faster than one of each string, and normally finds nothing.
-        placeholders = self._loop_credentials | self._credentials
-        present = [text for text in placeholders if text.encode(errors="surrogatepass") in encoded]
-        if not present:
-            return False
-        pattern = re.compile("|".join(map(re.escape, sorted(present, key=len, reverse=True))))
-        for index, node in enumerate(graph):
-            graph[index] = copy.copy(node)
-            _map_texts(graph[index], lambda text: pattern.sub(lambda match: placeholders[match[0]], text))
-        return True
-
-    @staticmethod
-    def _conceal_in_owner(graph: Graph, owner: int, placeholders: dict[str, str]) -> None:
-        for index in _with_immutables(graph, owner):
-            node = copy.copy(graph[index])
-            keys = node.keys
-            _map_texts(node, lambda text: placeholders.get(text, text))
-            node.keys = keys
-            graph[index] = node
-
-
-def _with_immutables(graph: Graph, owner: int) -> list[int]:
-    """Return a node's index, and those of the tuples, values and scopes that are reachable through no other kind."""
-    found = [owner]
-    seen = {owner}
-    for index in found:  # the list grows during the iteration
-        node = graph[index]
-        for part in (*node.values, *node.items):
-            if is_node(part) and graph[part[0]].kind in IMMUTABLE and part[0] not in seen:
-                seen.add(part[0])
-                found.append(part[0])
-    return found
-
-
-def _setup_texts(node: GraphNode) -> Iterator[str]:
-    """Yield the strings and bytes of a baseline's node, except those that a running loop has assigned."""
-    if node.kind is Kind.VALUE and node.label == "bytes":
-        yield node.data.decode(_BYTES_ENCODING)
-    loop_variables = node.data if node.kind is Kind.SCOPE and node.data else ()
-    from_setup = (value for name, value in zip(node.names, node.values, strict=True) if name not in loop_variables)
-    yield from (part for part in (*from_setup, *node.items) if type(part) is str)
-
-
-def _named_credentials(baseline: Graph) -> Iterator[str]:
-    """Yield the strings under a name that suggests a credential, in the environment and in a baseline."""
-    yield from credentials.environment_credentials()
-    for node in baseline:
-        loop_variables = node.data if node.kind is Kind.SCOPE and node.data else ()
-        for name, part in (*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items, strict=False)):
-            if type(name) is not str or name in loop_variables or not suggests_credential(name):
-                continue
-            if type(part) is str:
-                yield part
-            elif is_node(part) and (baseline[part[0]].is_plain or baseline[part[0]].kind in (Kind.TUPLE, Kind.VALUE)):
-                yield from _setup_texts(baseline[part[0]])
-
-
-def _map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
+def map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
     """Replace each string in a node with the result of ``convert``. The node's lists are replaced, not modified."""
 
     def converted(parts: Sequence[Any]) -> Sequence[Any]:
@@ -221,7 +67,7 @@ def _map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
     if node.label == "str":
         node.data = convert(node.data)
     elif node.label == "bytes":
-        node.data = convert(node.data.decode(_BYTES_ENCODING)).encode(_BYTES_ENCODING, errors="replace")
+        node.data = convert(node.data.decode(BYTES_ENCODING)).encode(BYTES_ENCODING, errors="replace")
     elif node.label == "Records":
         node.data = nodes.encode(list(map(converted_record, nodes.decode(node.data, RecordList))))
 
@@ -236,7 +82,7 @@ def strings_in(graph: Graph) -> set[str]:
     for node in graph:
         found.update(part for part in (*node.values, *node.items, *(node.keys or ())) if type(part) is str)
         if node.kind is Kind.VALUE and node.label == "bytes":
-            found.add(node.data.decode(_BYTES_ENCODING))
+            found.add(node.data.decode(BYTES_ENCODING))
     return found
 
 
@@ -275,5 +121,5 @@ def reveal(graphs: Iterable[Graph], find_strings: Callable[[], Iterable[str]]) -
 
     for graph in pending:
         for node in graph:
-            _map_texts(node, revealed)
+            map_texts(node, revealed)
     return True
