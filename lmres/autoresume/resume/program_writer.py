@@ -34,7 +34,6 @@ from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.engine import SETUP_DEPTH_KEY
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
-from lmres.autoresume.program.loaders.passes import LoaderPosition
 from lmres.autoresume.program.loaders.sources import SourceCount, are_threads_idle
 from lmres.autoresume.program.outputs import bars, places
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
@@ -69,7 +68,6 @@ from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA
 from lmres.system.log_output import write_log_line
 
 _ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
-_KINDS_PRESERVED_IN_WARMUP = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
 MAX_LISTED_VALUES = 100
 _PLACEHOLDER_DESCRIPTION = f"a {type(PLACEHOLDER).__qualname__}"
 _STALE_AUTOGRAD_GRAPH = (
@@ -282,8 +280,7 @@ class ProgramWriter(VariableWriter):
         """
         graph = earlier.graph
         earlier.reveal_strings(self._setup_walk.graph)
-        preserved = {index for index, node in enumerate(graph) if _is_preserved_in_warmup(node)}
-        missing_objects = WarmupObjects(graph, preserved)
+        objects = WarmupObjects(graph)
 
         writer = copy.copy(self)
         writer.written = {}
@@ -293,11 +290,11 @@ class ProgramWriter(VariableWriter):
         writer._source_counts = ()
         writer.mover = LoaderRestorer(self._contents.passes, graph, force_reread=True)
         writer._rules = WriteRules(
-            skipped_nodes=preserved,
+            skipped_nodes=objects.preserved,
             forces_write=self._changes.is_from_user_checkpoint,
             move_pass=writer.mover,
-            creates_library_object=missing_objects.can_create,
-            stand_in=missing_objects.stand_in,
+            creates_library_object=objects.can_create,
+            stand_in=objects.stand_in,
         )
         writer._writer = GraphWriter(graph, TensorWriter({}), writer._rules, earlier.baseline_graph, self._setup_walk)
         return writer
@@ -884,17 +881,6 @@ def _compare_setups(
     ]
     withheld.reveal([captured.graph, captured.baseline_graph], lambda: candidates)
     return list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))
-
-
-def _is_preserved_in_warmup(node: GraphNode) -> bool:
-    """Return whether an object keeps its current state when the variables are set for a warm-up iteration."""
-    if node.kind in _KINDS_PRESERVED_IN_WARMUP:
-        return True
-    if node.data == views.NAMED:  # a closure or a class may hold the counter that decides what the iteration does
-        return not node.names
-    if "training" in node.names or "param_groups" in node.names:  # a module or an optimizer
-        return True
-    return node.kind is Kind.PASS and not LoaderPosition(*node.data).length
 
 
 def _identity(value: object) -> object:

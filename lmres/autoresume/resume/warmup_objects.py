@@ -1,72 +1,96 @@
-"""Decide what is created when the variables are set for a warm-up range, whose graph has no tensor data.
+"""Decide what happens to each object when the variables are set for a warm-up range.
 
-A rerun step must see whole objects: a counter of records must come with the records. So an object that the loop had
-created is rebuilt if all its parts can be, and a missing tensor gets a stand-in of the right shape. The restore later
-replaces these values.
+The graph of such a range has no tensor data, but a rerun step must see whole objects: a counter of records must come
+with the records. The restore later replaces all these values.
+
+1. Models, optimizers, tensors, files, random generators and streams are *preserved*: they keep their current state.
+2. A small tensor or array that the loop had created, and that this process therefore lacks, gets a *stand-in* of the
+   same shape.
+3. A library's object that the loop had created is rebuilt only if each of its parts can be rebuilt or has a stand-in.
 """
-
-from collections.abc import Collection
 
 import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES
+from lmres.autoresume.program.loaders.passes import LoaderPosition
+from lmres.autoresume.variables import views
 from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node
 from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
 
 MAX_STAND_IN_ELEMENTS = 1 << 16
+_PRESERVED_KINDS = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
+_REBUILDABLE_KINDS = (Kind.OBJECT, Kind.VALUE, Kind.TUPLE)
 
 
 class WarmupObjects:
-    """Answers the writer's questions about the objects that this process lacks.
+    """Applies the three rules to the variables at the start of one warm-up range.
 
-    Args:
-        graph: The variables at the start of the range.
-        preserved: The indices of the nodes that the writer does not restore.
+    Attributes:
+        preserved: The indices of the nodes that must not be written.
     """
 
-    def __init__(self, graph: Graph, preserved: Collection[int]) -> None:
+    def __init__(self, graph: Graph) -> None:
+        self.preserved = {index for index, node in enumerate(graph) if _is_preserved(node)}
         self._graph = graph
-        self._preserved = preserved
         self._stand_ins: dict[int, object] = {}
+        """By node, so that two variables with the same tensor get the same stand-in."""
+
+    def stand_in(self, index: int) -> object:
+        """Return the stand-in for a preserved node, or ``MISSING`` if it has none."""
+        node = self._graph[index]
+        if index not in self._stand_ins and _has_stand_in(node):
+            self._stand_ins[index] = _create_stand_in(node)
+        return self._stand_ins.get(index, MISSING)
 
     def can_create(self, index: int) -> bool:
         """Return whether an object and all its parts can be built without a constructor."""
         pending = [index]
         seen = {index}
-        for current in pending:
+        while pending:
+            current = pending.pop()
             node = self._graph[current]
-            if current in self._preserved or node.kind not in (Kind.OBJECT, Kind.VALUE, Kind.TUPLE):
-                if not _has_stand_in(node):
-                    return False
-            elif node.first is None:
+            is_rebuildable = node.kind in _REBUILDABLE_KINDS and current not in self.preserved
+            if not (is_rebuildable or _has_stand_in(node)):
+                return False
+            if is_rebuildable and _is_from_loop(node):  # an object of the setup already has its parts
                 children = {part[0] for part in (*node.values, *(node.keys or ()), *node.items) if is_node(part)}
                 pending += children - seen
                 seen |= children
         return True
 
-    def stand_in(self, index: int) -> object:
-        """Return a stand-in for a small tensor or array, or ``MISSING``. It is safe as a divisor or as an index."""
-        node = self._graph[index]
-        if index not in self._stand_ins and _has_stand_in(node):
-            info = TensorNodeData(*node.data)
-            if node.kind is Kind.ARRAY:
-                import numpy as np
 
-                self._stand_ins[index] = np.full(info.shape, "f" in info.dtype, info.dtype)
-            else:
-                dtype = DTYPES[info.dtype]
-                self._stand_ins[index] = torch.full(
-                    info.shape, dtype.is_floating_point, dtype=dtype, device=info.device
-                )
-        return self._stand_ins.get(index, MISSING)
+def _is_from_loop(node: GraphNode) -> bool:
+    return node.first is None
+
+
+def _is_preserved(node: GraphNode) -> bool:
+    if node.kind in _PRESERVED_KINDS:
+        return True
+    if node.data == views.NAMED:  # a closure or a class may hold the counter that decides what the iteration does
+        return not node.names
+    is_module_or_optimizer = "training" in node.names or "param_groups" in node.names
+    is_stream = node.kind is Kind.PASS and not LoaderPosition(*node.data).length
+    return is_module_or_optimizer or is_stream
 
 
 def _has_stand_in(node: GraphNode) -> bool:
-    if node.kind is not Kind.TENSOR and node.label != "numpy:ndarray":
-        return False
-    if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.first is not None:
+    is_numpy_array = node.kind is Kind.ARRAY and node.label == "numpy:ndarray"
+    if not (node.kind is Kind.TENSOR or is_numpy_array) or not _is_from_loop(node):
         return False
     info = TensorNodeData(*node.data)
     is_plain = info.source == ValueSource.STORED and not (info.is_parameter or info.is_sharded or info.subclass)
     return is_plain and torch.Size(info.shape).numel() <= MAX_STAND_IN_ELEMENTS
+
+
+def _create_stand_in(node: GraphNode) -> object:
+    """Return ones for floating-point data, which are safe as divisors, and otherwise zeros, which are valid indices."""
+    info = TensorNodeData(*node.data)
+    if node.kind is Kind.ARRAY:
+        import numpy as np
+
+        value = 1 if "f" in info.dtype else 0
+        return np.full(info.shape, value, info.dtype)
+    dtype = DTYPES[info.dtype]
+    value = 1 if dtype.is_floating_point else 0
+    return torch.full(info.shape, value, dtype=dtype, device=info.device)
