@@ -25,9 +25,10 @@ from lmres.observer.run import (
 from lmres.policy.messages import format_value, suggest_name
 from lmres.rendezvous.protocol.groups import all_slots_live, group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.replica_rules import has_leave_request
-from lmres.rendezvous.protocol.planner.vacancies import assign_standbys, find_vacancies
+from lmres.rendezvous.protocol.planner.vacancies import find_vacancies
 from lmres.rendezvous.protocol.records import Finished, Member, NodeOverride, StopRequest, Unprotected
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import join_truncated, pluralize

@@ -33,9 +33,10 @@ from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Cause, Plan, format_names
 from lmres.rendezvous.protocol.planner import growth, hang_reports
 from lmres.rendezvous.protocol.planner.corruption import comparison_disabled_reason
+from lmres.rendezvous.protocol.planner.fingerprints import fingerprint_differences
 from lmres.rendezvous.protocol.planner.preemption import slow_write_warning
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import find_vacancies, fingerprint_differences
+from lmres.rendezvous.protocol.planner.vacancies import find_vacancies
 from lmres.rendezvous.protocol.quorum_history import count_final_steps, count_steps
 from lmres.rendezvous.protocol.records import Epoch, Member, QuorumHistory, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView

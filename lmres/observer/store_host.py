@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from lmres.rendezvous.protocol.plan import format_names
-from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.view import StoreView
 
 

@@ -14,8 +14,8 @@ from lmres.rendezvous.protocol.abbreviated_plans import expand
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, tag_of
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
-from lmres.rendezvous.protocol.planner import vacancies
 from lmres.rendezvous.protocol.planner.resume import valid_inventories
+from lmres.rendezvous.protocol.planner.spares import healthy_reserves
 from lmres.rendezvous.protocol.records import (
     Gone,
     Member,
@@ -264,7 +264,7 @@ class Oracle:
             unfit=frozenset(h.incarnation for h in health if not h.fit),
             leaving=frozenset(n.incarnation for _, n in view.scan(records.PreemptionNotice)),
             standbys=frozenset(m.node_id for m in view.standbys()),
-            reserves=frozenset(m.node_id for m in vacancies.healthy_reserves(view)),
+            reserves=frozenset(m.node_id for m in healthy_reserves(view)),
             paused=view.by_node(Paused, generation),
             formed=view.formed(generation) is not None,
             members=members,

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from lmres.rendezvous.protocol import agent
-from lmres.rendezvous.protocol.planner import blame, fallback, rules, saved_size
+from lmres.rendezvous.protocol.planner import blame, fallback, restart_plan, saved_size
 from tests.sim.oracle import Violation
 from tests.sim.run import run_survivable
 
@@ -28,7 +28,13 @@ PLANTED = {
     "verdicts_are_charged": (blame, "is_verdict", lambda cause: False, "verdicts_cost_nothing", 9),
     "setup_is_not_awaited": (agent, "is_undisturbed", lambda view: False, "verdicts_cost_nothing", 102),
     "protection_never_returns": (fallback, "_hands_off", _hands_off_for_good, "protection_returns", 3),
-    "starts_over_instead_of_stopping": (rules, "_stop_instead_of_fallback", lambda *_, **__: None, "never_step_0", 0),
+    "starts_over_instead_of_stopping": (
+        restart_plan,
+        "stop_instead_of_fallback",
+        lambda *_, **__: None,
+        "never_step_0",
+        0,
+    ),
     "saved_size_is_not_awaited": (saved_size, "restore", lambda *_: None, "never_step_0", 6),
 }
 """What is patched, the invariant that must find it, and the seed that found the bug when this was written."""

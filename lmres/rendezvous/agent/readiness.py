@@ -200,7 +200,7 @@ class Readiness:
 
 
 class FingerprintReader:
-    """Reads the host fingerprint, which ``planner.vacancies.fingerprint_differences`` compares between hosts.
+    """Reads the host fingerprint, which ``planner.fingerprints.fingerprint_differences`` compares between hosts.
 
     The agent in slot 0 publishes the ``packages`` that its workers have imported. Each agent looks up their versions
     without importing them, so a standby needs no worker for this. Reads run in a background thread, because a file

@@ -22,7 +22,7 @@ from lmres.rendezvous.protocol.planner.hang_reports import (
 )
 from lmres.rendezvous.protocol.planner.preemption import Phase, preempted_nodes
 from lmres.rendezvous.protocol.planner.resume import INVENTORY_TIMEOUT_MS, unreported_nodes
-from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.records import Epoch, Ready
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import StoreView

@@ -29,7 +29,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome, HostCheckStatus
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.network import HOST_CHECK_TIMEOUT_MS
-from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.records import Epoch, HostHealth
 from lmres.scout.health import rdma
 from lmres.scout.health.pairs import PairCheck

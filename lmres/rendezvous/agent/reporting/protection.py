@@ -19,7 +19,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.levels import MAX_REASON_CHARS
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.protection_monitor import ProtectionChange, ProtectionMonitor
 from lmres.rendezvous.protocol.records import Epoch, ResumeWarning, Unprotected, VaultSummary
 from lmres.scout.consensus import format_ranks

@@ -27,7 +27,7 @@ from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome
 from lmres.rendezvous.protocol.events import PendingEvent
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner.preemption import has_stopped_itself, slow_write_warning, was_stopped
-from lmres.rendezvous.protocol.planner.vacancies import spare_count
+from lmres.rendezvous.protocol.planner.spares import spare_count
 from lmres.rendezvous.protocol.quorum_history import count_final_steps
 from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.view import StoredRecord

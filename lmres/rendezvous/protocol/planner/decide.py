@@ -21,7 +21,8 @@ A recovery asks these in turn:
 2. What was the first cause of the failure (``blame.py``)?
 3. Which snapshot can be restored (``resume.py``)?
 4. Who is charged with the failure, and does it keep recurring (``failures.py``, ``fallback.py``)?
-5. Which standbys take the vacant slots (``rules.py``)?
+5. Which standbys take the vacant slots (``rules.py``, ``assignment.py``, ``no_standby.py``)?
+6. Do the workers restart, and from which state (``restart_plan.py``)?
 
 In ``mode: quorum``, ``replicas.py`` applies these rules to each replica group.
 """
@@ -30,13 +31,14 @@ from dataclasses import replace
 
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import blame, preemption, saves, signals, trials, update_wait, vacancies
+from lmres.rendezvous.protocol.planner import blame, preemption, saves, signals, trials, update_wait
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.final_files import plan_final_checkpoint, success_record
 from lmres.rendezvous.protocol.planner.recovery import recover
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
 from lmres.rendezvous.protocol.planner.shutdown import may_pause, plan_shutdown, wait_to_leave
+from lmres.rendezvous.protocol.planner.spares import spare_count
 from lmres.rendezvous.protocol.planner.start import decide_start
 from lmres.rendezvous.protocol.planner.update_outcomes import decide_update_wait
 from lmres.rendezvous.protocol.records import Done
@@ -103,7 +105,7 @@ def _decide_generation(rules: RecoveryRules, newest: Plan) -> Decision:
     if (awaited := view.awaited_update()) is not None:
         return decide_update_wait(rules, newest, awaited)
 
-    spare = vacancies.spare_count(view)
+    spare = spare_count(view)
     others_wait = policy.on_no_standby != "fail"
     shutdown = preemption.pending_shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
     done = view.by_node(Done, newest.generation)

@@ -20,6 +20,8 @@ from lmres.rendezvous.protocol.planner.decisions import Commit, Decision
 from lmres.rendezvous.protocol.planner.final_files import with_state_preserved
 from lmres.rendezvous.protocol.planner.planning import RecoveryCase
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
+from lmres.rendezvous.protocol.planner.state_waits import wait_if_state_lost
 from lmres.system.formatting import pluralize
 
 
@@ -34,7 +36,7 @@ def handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCas
     """
     lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
     origin = blame.charged_node(case.first_fault, newest, lost)
-    has_standby = len(vacancies.healthy_standbys(rules.view)) > len(case.vacancies)
+    has_standby = len(healthy_standbys(rules.view)) > len(case.vacancies)
     if origin is not None and has_standby and numerical_faults.recurs_on_node(newest, fault, origin.node_id):
         vacant = [*case.vacancies, vacancies.evict_for_nan(origin, rules.policy)]
         case = replace(case, vacancies=vacancies.merge_by_slot(vacant), remark=numerical_faults.STANDBY_MESSAGE)
@@ -193,7 +195,7 @@ def _stop_without_progress(
     """
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     steps_made = rules.steps_made(newest, case.first_fault)
-    if wait := rules.wait_if_state_lost(newest, case.state, steps_made, has_failed=True):
+    if wait := wait_if_state_lost(rules, newest, case.state, steps_made, has_failed=True):
         return wait
     return Commit(
         plan=with_state_preserved(rules, newest, plan, case.state, steps_made), settle="brief", failure=reason

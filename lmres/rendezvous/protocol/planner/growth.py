@@ -20,17 +20,13 @@ from lmres.gemini.protocol.inventory import parse_topology
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner import elastic, restarts
+from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import Decision, PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.fallback import DIRECT_AFTER_FAILURES
 from lmres.rendezvous.protocol.planner.planning import RecoveryCase
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import (
-    Vacancy,
-    active_node,
-    assign_standbys,
-    empty_slot,
-    healthy_standbys,
-)
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
+from lmres.rendezvous.protocol.planner.vacancies import Vacancy, active_node, empty_slot
 from lmres.rendezvous.protocol.records import Growth, GrowthDeclined, Unprotected
 from lmres.rendezvous.protocol.view import StoreView
 

@@ -5,7 +5,8 @@ that fails twice, with two resume strategies, is evidence against the host. The 
 """
 
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner import fallback, vacancies
+from lmres.rendezvous.protocol.planner import fallback
+from lmres.rendezvous.protocol.planner.fingerprints import fingerprint_differences, plan_of_snapshot
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
 from lmres.rendezvous.protocol.view import StoreView
 
@@ -20,7 +21,7 @@ def slots_to_vacate(view: StoreView, newest: Plan, cause: Cause | None) -> list[
     differences = _relevant_differences(view, newest, cause)
     if not differences:
         return []
-    snapshot_plan = vacancies.plan_of_snapshot(view, newest)
+    snapshot_plan = plan_of_snapshot(view, newest)
     if snapshot_plan is None:
         return []
 
@@ -67,7 +68,7 @@ def _relevant_differences(view: StoreView, newest: Plan, cause: Cause | None) ->
     """
     if not fallback.is_verification_failure(cause) or not newest.fallback.failures:
         return {}
-    differences = vacancies.fingerprint_differences(view)
+    differences = fingerprint_differences(view)
     by_node = {}
     for node in newest.active:
         relevant = [text for text in differences.get(node.node_id, ()) if not text.startswith(_NO_EFFECT_ON_RESULTS)]

@@ -27,13 +27,8 @@ from lmres.rendezvous.protocol.planner import network, numerical_faults
 from lmres.rendezvous.protocol.planner.blame import ObservedFault
 from lmres.rendezvous.protocol.planner.fallback import is_reshard_refusal, is_verification_failure
 from lmres.rendezvous.protocol.planner.resume import ResumePoint
-from lmres.rendezvous.protocol.planner.vacancies import (
-    SlotChanges,
-    Vacancy,
-    active_node,
-    nodes_to_replace,
-    readmit_advice,
-)
+from lmres.rendezvous.protocol.planner.spares import readmit_advice
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, nodes_to_replace
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import failure_traits

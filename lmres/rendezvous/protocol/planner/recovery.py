@@ -27,6 +27,7 @@ from lmres.rendezvous.protocol.planner.decisions import Decision, Wait
 from lmres.rendezvous.protocol.planner.failures import handle_failure, handle_numerical_fault
 from lmres.rendezvous.protocol.planner.planning import RecoveryCase
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
+from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.planner.update_outcomes import end_trial
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
 from lmres.rendezvous.protocol.records import Rehearsal, Rollback
@@ -219,9 +220,7 @@ def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
         if attempt is not None:
             return growth.grow(rules, newest, attempt)
     may_grow = (
-        is_undersized
-        and vacancies.healthy_standbys(view)
-        and not growth.blocked_reason(view, newest, policy, checkpointing)
+        is_undersized and healthy_standbys(view) and not growth.blocked_reason(view, newest, policy, checkpointing)
     )
     has_stepped = is_formed and observed.step > newest.recovery_step
     if may_grow and has_stepped:

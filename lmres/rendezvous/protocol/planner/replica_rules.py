@@ -19,7 +19,9 @@ from lmres.rendezvous.protocol.groups import (
 )
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, format_names
 from lmres.rendezvous.protocol.planner import blame, preemption, trials
+from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.no_standby import STANDBY_WAIT, handle_no_standby
 from lmres.rendezvous.protocol.planner.planning import (
     RecoveryCase,
     case_without_failure,
@@ -27,15 +29,11 @@ from lmres.rendezvous.protocol.planner.planning import (
     recovery_plan,
 )
 from lmres.rendezvous.protocol.planner.recovery import recover
+from lmres.rendezvous.protocol.planner.restart_plan import plan_restart
 from lmres.rendezvous.protocol.planner.resume import ResumePoint
-from lmres.rendezvous.protocol.planner.rules import STANDBY_WAIT, RecoveryRules, handle_no_standby, plan_restart
+from lmres.rendezvous.protocol.planner.rules import RecoveryRules
 from lmres.rendezvous.protocol.planner.shutdown import plan_shutdown
-from lmres.rendezvous.protocol.planner.vacancies import (
-    SlotChanges,
-    Vacancy,
-    assign_standbys,
-    find_vacancies,
-)
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, find_vacancies
 from lmres.rendezvous.protocol.records import Done, Epoch, Finished, LeaveRequest, TrainingStarted
 from lmres.rendezvous.protocol.view import StoreView
 

@@ -17,6 +17,7 @@ from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import all_slots_live, group_of
 from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner import blame, hang_reports, preemption, restarts, trials, update_wait, updates
+from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.planning import (
     case_without_failure,
@@ -38,7 +39,7 @@ from lmres.rendezvous.protocol.planner.replica_rules import (
     wait_for_all,
 )
 from lmres.rendezvous.protocol.planner.shutdown import wait_to_leave
-from lmres.rendezvous.protocol.planner.vacancies import assign_standbys, empty_slot, find_vacancies
+from lmres.rendezvous.protocol.planner.vacancies import empty_slot, find_vacancies
 from lmres.rendezvous.protocol.records import AwaitingUpdate, Done, Update
 
 _Outcomes: TypeAlias = dict[int, Plan | Wait]

@@ -72,13 +72,10 @@ from lmres.rendezvous.protocol.planner.replica_rules import (
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.shutdown import may_pause, wait_to_leave
+from lmres.rendezvous.protocol.planner.spares import spare_count
 from lmres.rendezvous.protocol.planner.start import plan_start, select_initial_nodes
 from lmres.rendezvous.protocol.planner.start_errors import refuse_to_resume
-from lmres.rendezvous.protocol.planner.vacancies import (
-    Vacancy,
-    empty_slot,
-    spare_count,
-)
+from lmres.rendezvous.protocol.planner.vacancies import Vacancy, empty_slot
 from lmres.rendezvous.protocol.records import Done, Epoch, LeaveRequest, Rehearsal, Stepped
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize

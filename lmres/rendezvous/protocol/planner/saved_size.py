@@ -10,6 +10,7 @@ from dataclasses import replace
 from lmres.gemini.protocol.inventory import parse_topology
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import elastic, fallback, planning, restart_budget, vacancies
+from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.resume import is_from_previous_job
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
@@ -42,7 +43,7 @@ def restore(context: PlannerContext, newest: Plan, case: planning.RecoveryCase) 
     ]
     extra = tuple(Vacancy(node, reason="") for node in newest.active[shape.nodes :])
     vacant = [*(vacancy for vacancy in case.vacancies if vacancy.node.slot < shape.nodes), *missing]
-    slots = replace(vacancies.assign_standbys(context.view, newest, vacant, context.observed.silent), reverted=extra)
+    slots = replace(assign_standbys(context.view, newest, vacant, context.observed.silent), reverted=extra)
     need = f"the state of step {newest.recovery_step} cannot be resharded, and needs {pluralize(shape.nodes, 'node')}"
     if slots.empty:
         if context.observed.wait_over:

@@ -8,6 +8,7 @@ from lmres.rendezvous.protocol.planner.planning import with_plan_id, with_resume
 from lmres.rendezvous.protocol.planner.resume import ResumePoint
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
 from lmres.rendezvous.protocol.planner.start_errors import files_location, refuse_to_resume, startup_failure
+from lmres.rendezvous.protocol.planner.state_waits import wait_for_state
 from lmres.rendezvous.protocol.records import Member
 from lmres.system.formatting import pluralize
 
@@ -133,7 +134,7 @@ def _check_checkpoint_files(
             return refuse_to_resume(rules, f"on {inventory.node_id}, {inventory.unreadable}")
     # Every active node must be able to read the checkpoint. Standbys matter only if they may have a better one.
     needed = {n.node_id for n in active} if state.step and absent is None else None
-    if wait := rules.wait_for_state(None, needed):
+    if wait := wait_for_state(rules, None, needed):
         return wait
     if absent is not None and not state.step:
         return refuse_to_resume(rules, f"{absent.describe(directory)}; {absent.advice(directory)}")

@@ -1,7 +1,7 @@
 """Keep the host of the ``tcp`` store out of the worker group, so that a standby can replace any host that trains.
 
 An agent on that host registers with ``Member.prefers_standby``. The first plan waits a limited time for enough other
-nodes, and gives the slots to them. Afterwards, the store's host is the last standby to be used (``vacancies.py``).
+nodes, and gives the slots to them. Afterwards, the store's host is the last standby to be used (``assignment.py``).
 
 Once the store's host has a slot, it keeps the slot. Moving it would expose a healthy run to the risk of a resume, and
 the loss of that host would still end the run. ``lmres status`` tells the operator how to request the move.

@@ -20,6 +20,7 @@ from lmres.rendezvous.protocol.planner import (
     updates,
     vacancies,
 )
+from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, PlannerContext, Wait
 from lmres.rendezvous.protocol.records import AwaitingUpdate, Update
 from lmres.rendezvous.protocol.view import StoreView
@@ -96,7 +97,7 @@ def wait_on_standbys(context: PlannerContext, newest: Plan, awaited: AwaitingUpd
 
 def _replacement_plan(context: PlannerContext, newest: Plan, case: planning.RecoveryCase) -> Plan | None:
     """Plan to fill the vacant slots. Returns None if there are too few standbys, or if the state is lost."""
-    slots = vacancies.assign_standbys(context.view, newest, case.vacancies, context.observed.silent)
+    slots = assign_standbys(context.view, newest, case.vacancies, context.observed.silent)
     if slots.empty or not slots.filled:
         return None
     active = slots.nodes_after(newest)
@@ -125,7 +126,7 @@ def continue_with_update(context: PlannerContext, newest: Plan, awaited: Awaitin
         return wait
 
     vacant = vacancies.find_vacancies(view, newest, [])
-    slots = vacancies.assign_standbys(view, newest, vacant, observed.silent)
+    slots = assign_standbys(view, newest, vacant, observed.silent)
     if slots.empty:  # Never shrink: if the workers refused to reshard, the smaller run could not use its state.
         problem = f"{slots.empty[0].reason}, and no standby is available; start another agent, and try again"
         return replace(waiting, record=request.declined(problem))

@@ -1,22 +1,16 @@
-"""Find the slots whose nodes must or should be replaced, and assign standbys to them.
+"""Find the slots whose nodes must or should be replaced. ``assignment.py`` chooses the replacements."""
 
-A node that was quarantined only for crashes and hangs is a *reserve*: it takes a slot that would otherwise stay empty.
-It never replaces a node that can still train, so two failing nodes cannot alternate forever.
-"""
-
-from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike, sanitize_text
-from lmres.rendezvous.protocol.planner import blame, ordering
-from lmres.rendezvous.protocol.records import HostFingerprint, Member, Ready
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
+from lmres.rendezvous.protocol.planner import blame
+from lmres.rendezvous.protocol.records import Member, Ready
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import RecordedFailureClass
 
 _STRIKE_MARKER = "process faults"
-_MAX_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,168 +228,6 @@ def without_strike_quarantine(newest: Plan) -> Plan:
     return replace(newest, quarantined=quarantined)
 
 
-def assign_standbys(
-    view: StoreView,
-    newest: Plan,
-    vacancies: Iterable[Vacancy],
-    silent: Collection[str],
-    taken: Collection[str] = (),
-    run_view: StoreView | None = None,
-) -> SlotChanges:
-    """Assign the available standbys to vacant slots, serving hard vacancies first.
-
-    The candidates for a slot, in order of preference, are:
-
-    1. The slot's previous node, if it has rejoined.
-    2. A standby in the same failure domain, unless that domain has failed. This keeps neighbouring ranks close.
-    3. The other standbys in the scheduler's order, and then the store's host. Those in failed domains or with late
-       heartbeats come last.
-    4. A reserve, if the slot would otherwise be empty.
-
-    A node with a different host fingerprint is used only if there are too few other standbys.
-
-    Args:
-        view: The records read from the store.
-        newest: The newest committed plan.
-        vacancies: The slots to fill.
-        silent: The nodes whose heartbeats are late.
-        taken: The nodes that must not be used, for example because other replica groups have claimed them.
-        run_view: The records of the whole run, if ``view`` covers only one replica group.
-    """
-    ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
-    free = [m for m in healthy_standbys(view) if m.node_id not in taken]
-    mismatched = {}
-    if ordered and free:
-        mismatched = fingerprint_differences(run_view or view)
-    preferred = {m.node_id for m in free if m.node_id not in mismatched and m.node_id not in silent}
-    eligible = {m.node_id: m for m in free if m.node_id not in mismatched or len(preferred) < len(ordered)}
-    chosen = {v.node.slot: eligible[v.node.node_id] for v in ordered if v.node.node_id in eligible and not v.quarantine}
-
-    # A domain has failed if several of its nodes are vacated, silent, or were quarantined by the newest plan.
-    affected = {*silent, *(v.node.node_id for v in ordered if v.node.node_id)}
-    affected |= {q.node_id for q in newest.quarantined if q.generation == newest.generation}
-    affected_by_domain = Counter(_domain(view, node_id) for node_id in affected)
-    failed_domains = {domain for domain, count in affected_by_domain.items() if count > 1}
-
-    active = {n.node_id for n in newest.active}
-    pool = ordering.in_scheduler_order([m for m in eligible.values() if m.node_id not in active])
-    pool.sort(key=lambda m: bool(m.prefers_standby))
-    if len(preferred) > len(ordered):  # the store's host is not needed, even in its own failure domain
-        preferred -= {m.node_id for m in pool if m.prefers_standby}
-    pool.sort(key=lambda m: (m.node_id in silent, m.node_id in mismatched, m.failure_domain in failed_domains))
-    for is_hard in (True, False):
-        batch = [v for v in ordered if v.hard == is_hard]
-        for vacancy in batch:
-            domain = _domain(view, vacancy.node.node_id)
-            if vacancy.node.slot in chosen or domain in failed_domains:
-                continue
-            neighbour = next((m for m in pool if m.node_id in preferred and m.failure_domain == domain), None)
-            if neighbour is not None:
-                pool.remove(neighbour)
-                chosen[vacancy.node.slot] = neighbour
-        for vacancy in batch:
-            if pool and vacancy.node.slot not in chosen:
-                chosen[vacancy.node.slot] = pool.pop(0)
-
-    urgent = [v for v in ordered if (v.hard or v.is_leaving) and v.node.slot not in chosen]
-    if urgent:
-        last_resort = [m for m in healthy_reserves(view) if m.node_id not in taken]
-        last_resort.sort(key=lambda m: m.node_id in silent)
-        for vacancy, reserve in zip(urgent, last_resort, strict=False):
-            chosen[vacancy.node.slot] = reserve
-
-    unfilled = [v for v in ordered if v.node.slot not in chosen]
-    return SlotChanges(
-        chosen=chosen,
-        filled=tuple(v for v in ordered if v.node.slot in chosen),
-        kept=tuple(v for v in unfilled if not v.hard),
-        empty=tuple(v for v in unfilled if v.hard),
-    )
-
-
-def healthy_standbys(view: StoreView) -> list[Member]:
-    """Return the healthy standbys in order of registration."""
-    return _eligible(view, view.standbys())
-
-
-def healthy_reserves(view: StoreView) -> list[Member]:
-    """Return the healthy reserves, in the order in which they were quarantined."""
-    return _eligible(view, view.live_among(view.reserve_ids()))
-
-
-def spare_count(view: StoreView) -> int:
-    """Return how many empty slots could be filled now."""
-    return len(healthy_standbys(view)) + len(healthy_reserves(view))
-
-
-def _eligible(view: StoreView, members: Iterable[Member]) -> list[Member]:
-    """Filter out the members that are unhealthy, blamed for a fault, or preempted."""
-    newest = view.newest_plan()
-    faulty = nodes_to_replace(view, newest) if newest is not None else {}
-    healthy = (m for m in members if view.unhealthy_reason(m.node_id) is None and m.node_id not in faulty)
-    return [m for m in healthy if view.preemption_notice(m.node_id) is None]
-
-
-def readmit_advice(view: StoreView) -> str:
-    """Return a clause that names the live nodes that an operator could readmit to fill a slot; empty without any."""
-    newest = view.newest_plan()
-    excluded = set(view.reserve_ids())
-    if newest is not None:
-        excluded.update(node.node_id for node in newest.active)
-
-    clauses = []
-    for member in view.live_members():
-        name = member.node_id
-        reason = view.quarantine_reason(name)
-        if reason is not None and name not in excluded:
-            clauses.append(f"; if {name} is healthy, run 'lmres readmit {name}' (excluded: {sanitize_text(reason)})")
-    return "".join(clauses[:_MAX_NAMED])
-
-
-def fingerprint_differences(view: StoreView) -> dict[str, tuple[str, ...]]:
-    """Describe how each live node's host fingerprint differs from that of most active nodes.
-
-    The lowest slot breaks ties, and a node that was just lost still votes. Unreported values are not differences. After
-    a failed resume, the nodes that took the snapshot vote instead of the active nodes.
-
-    Returns:
-        One description per differing value, by node id. Nodes without differences are omitted.
-    """
-
-    def compare() -> dict[str, tuple[str, ...]]:
-        newest = view.newest_plan()
-        if newest is None:
-            return {}
-        if newest.fallback.failures:
-            newest = plan_of_snapshot(view, newest) or newest
-
-        fingerprints = {(record.node_id, record.incarnation): record.parts for _, record in view.scan(HostFingerprint)}
-        counts: dict[str, Counter[str]] = {}
-        for node in newest.active:
-            for name, value in fingerprints.get((node.node_id, node.incarnation), {}).items():
-                counts.setdefault(name, Counter())[value] += 1
-        majority = {name: max(votes, key=votes.__getitem__) for name, votes in sorted(counts.items())}
-
-        by_node = {}
-        for (node_id, incarnation), parts in fingerprints.items():
-            if not view.is_live(node_id, incarnation):
-                continue
-            differing = [name for name, expected in majority.items() if parts.get(name, expected) != expected]
-            if differing:
-                by_node[node_id] = tuple(f"{name}: {parts[name]} instead of {majority[name]}" for name in differing)
-        return by_node
-
-    return view.memoize("differences", compare)
-
-
-def plan_of_snapshot(view: StoreView, newest: Plan) -> Plan | None:
-    """Return the plan whose workers took the snapshot that ``newest`` restores. None if an earlier job took it."""
-    plan: Plan | None = newest
-    while plan is not None and plan.origin != newest.recovery_origin:
-        plan = view.get(Plan, plan.generation - 1)
-    return plan
-
-
 def silent_neighbours(view: StoreView, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:
     """Return the active nodes that have late heartbeats and share a failure domain with a lost node.
 
@@ -408,12 +240,13 @@ def silent_neighbours(view: StoreView, newest: Plan, vacancies: list[Vacancy], s
         silent: The nodes whose heartbeats are late.
     """
     lost = {v.node.node_id for v in vacancies if v.hard}
-    domains = {_domain(view, node_id) for node_id in lost}
+    domains = {failure_domain(view, node_id) for node_id in lost}
     late = (n.node_id for n in newest.active if n.node_id in silent and n.node_id not in lost)
-    return [node_id for node_id in late if _domain(view, node_id) in domains]
+    return [node_id for node_id in late if failure_domain(view, node_id) in domains]
 
 
-def _domain(view: StoreView, node_id: str) -> str:
+def failure_domain(view: StoreView, node_id: str) -> str:
+    """Return a node's failure domain. A node that is no member counts as a domain of its own."""
     member = view.member(node_id)
     if member is not None:
         return member.failure_domain
