@@ -6,7 +6,7 @@ Each stop plan writes the state that is left to files, so that a later job can c
 from dataclasses import replace
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner import (
     fallback,
     planning,
@@ -70,7 +70,7 @@ def stop_if_out_of_restarts(
 
 
 def stop_instead_of_fallback(
-    context: PlannerContext, newest: Plan, case: RecoveryCase, steps_made: int, *, resume_failed: bool, shrinks: bool
+    context: PlannerContext, newest: Plan, case: RecoveryCase, steps_made: int, *, resume_failed: bool
 ) -> Commit | None:
     """Stop the run if it must not fall back to starting the program without a snapshot.
 
@@ -80,7 +80,6 @@ def stop_instead_of_fallback(
         case: The recovery that is being planned.
         steps_made: The number of steps that the run has completed.
         resume_failed: Whether the snapshot is being abandoned because resuming from it failed.
-        shrinks: Whether the next generation would have fewer nodes.
 
     Returns:
         The stop decision, or None if the fallback is allowed.
@@ -88,10 +87,6 @@ def stop_instead_of_fallback(
     cause = case.cause
     reason = case.fallback.reason
     exact = context.checkpointing.exact
-    if fallback.is_reshard_refusal(cause):
-        is_by_policy = context.policy.on_no_standby == "shrink"
-    else:
-        is_by_policy = shrinks and not resume_failed
     is_inherited_state = is_from_previous_job(context.view, newest, steps_made)
     resume_failure = cause if resume_failed else None
     code = fallback.exit_code_instead_of_fallback(
@@ -99,28 +94,41 @@ def stop_instead_of_fallback(
     )
 
     has_only_copy = case.state is not None and case.state.step > 0 and not context.donors
-    # After a failed resume the program has been restarted, so it is known whether it loads the checkpoints it saves.
-    if resume_failed and not is_by_policy:
-        user_checkpoint = context.view.get(UserCheckpointUse, "loaded")
-    else:
-        user_checkpoint = context.view.get(UserCheckpointUse, "saved")
-    if code is None and has_only_copy and user_checkpoint is None:
-        code = fallback.exit_code_for_unusable_state(resume_failure)
-        reason += "; the run ends rather than train again from step 0"
-    if code is None and has_only_copy and resume_failed and update_wait.replaces_fallback(context, case):
-        code = ExitCode.NO_PROGRESS
+    if code is None and has_only_copy:
+        if not _has_user_checkpoint(context, cause, resume_failed=resume_failed):
+            code = fallback.exit_code_for_unusable_state(resume_failure)
+            reason += "; the run ends rather than train again from step 0"
+        elif resume_failed and update_wait.replaces_fallback(context, case):
+            code = ExitCode.NO_PROGRESS
     if code is None:
         return None
 
     if code == ExitCode.TRAINING_FAILED and exact:
         reason += f"; stopping the run after step {steps_made}, because recovery.accept is exact"
-    is_refused = code == ExitCode.BAD_CONFIGURATION and is_inherited_state  # its only state is the existing checkpoint
-    if is_refused:
-        reason = cannot_resume_message(context, reason)
-    plan = planning.stop_plan(newest, context.observed.generation_ms, reason, code, case)
-    if not is_refused:
+    generation_ms = context.observed.generation_ms
+    if code == ExitCode.BAD_CONFIGURATION and is_inherited_state:  # its only state is the existing checkpoint
+        plan = planning.stop_plan(newest, generation_ms, cannot_resume_message(context, reason), code, case)
+    else:
+        plan = planning.stop_plan(newest, generation_ms, reason, code, case)
         plan = with_state_preserved(context, newest, plan, case.state, steps_made)
-    is_misfit = fallback.is_state_mismatch(cause) or fallback.is_reshard_refusal(cause) or fallback.is_rejected(cause)
-    if resume_failed and context.checkpointing.resumes_unchanged_program and not is_misfit:
+    if resume_failed and _may_resume_if_declared(context, cause):
         plan = with_plan_id(replace(plan, reason=f"{plan.reason.rstrip('.')}. {fallback.DECLARED_ADVICE}"))
     return Commit(plan=plan, settle="window", failure=case.fallback.reason)
+
+
+def _has_user_checkpoint(context: PlannerContext, cause: Cause | None, *, resume_failed: bool) -> bool:
+    """Return whether the program can be expected to continue from a checkpoint of its own.
+
+    After a failed resume the program has been restarted, so it is known whether it loads the checkpoints that it saves.
+    Otherwise it is enough that the program has saved one. That also holds if the resume only failed because the policy
+    has shrunk the group.
+    """
+    is_by_policy = fallback.is_reshard_refusal(cause) and context.policy.on_no_standby == "shrink"
+    use = "loaded" if resume_failed and not is_by_policy else "saved"
+    return context.view.get(UserCheckpointUse, use) is not None
+
+
+def _may_resume_if_declared(context: PlannerContext, cause: Cause | None) -> bool:
+    """Return whether declaring the state could fix a failed resume. It cannot if the state does not fit."""
+    is_misfit = fallback.is_state_mismatch(cause) or fallback.is_reshard_refusal(cause) or fallback.is_rejected(cause)
+    return context.checkpointing.resumes_unchanged_program and not is_misfit

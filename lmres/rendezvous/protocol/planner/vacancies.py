@@ -130,15 +130,7 @@ def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFau
     """Find the slots that are empty, or whose nodes are lost, unhealthy, drained, preempted or suspected of a fault."""
     unfit = {fault.cause.node_id: fault.cause for fault in faults if not fault.fit}
     replaced = nodes_to_replace(view, newest)
-    slots = {n.node_id: n.slot for n in newest.active}
-
-    # To break a tie between two mismatching replicas, a standby takes the higher slot. No node is quarantined for this.
-    swapped = set()
-    for evidence in view.evidence(newest.generation):
-        if evidence.evict and not evidence.attributed:
-            suspects = {suspect.node_id for suspect in evidence.cause.suspects} & slots.keys()
-            if len(suspects) > 1:
-                swapped.add(max(suspects, key=slots.__getitem__))
+    swapped = _nodes_to_swap(view, newest)
 
     vacant = []
     for node in newest.active:
@@ -170,6 +162,18 @@ def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFau
                 )
             )
     return vacant
+
+
+def _nodes_to_swap(view: StoreView, newest: Plan) -> set[str]:
+    """Return the node in the higher slot of each tie between mismatching replicas. It is not quarantined for that."""
+    slots = {n.node_id: n.slot for n in newest.active}
+    swapped = set()
+    for evidence in view.evidence(newest.generation):
+        if evidence.evict and not evidence.attributed:
+            suspects = {suspect.node_id for suspect in evidence.cause.suspects} & slots.keys()
+            if len(suspects) > 1:
+                swapped.add(max(suspects, key=slots.__getitem__))
+    return swapped
 
 
 def nodes_to_replace(view: StoreView, newest: Plan) -> dict[str, Cause]:
