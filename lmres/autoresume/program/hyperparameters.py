@@ -25,7 +25,7 @@ from lmres.adapters.steps.settings import (
     named_instances,
     read_hyperparameters,
 )
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import same_value
 
 _RATE_KEYS = ("lr", "base_lrs")

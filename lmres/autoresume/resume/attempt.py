@@ -32,7 +32,7 @@ from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT, ProgramContents
 from lmres.autoresume.snapshots.stop_cause import LoopStop
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
 from lmres.errors import ResumeError, VaultError

@@ -17,7 +17,7 @@ from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.autoresume.variables.compare import Description, VariableDifference
+from lmres.autoresume.variables.difference import Description, VariableDifference
 from lmres.autoresume.variables.nodes import ATOMS
 
 Token = float | str

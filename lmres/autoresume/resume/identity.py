@@ -32,7 +32,7 @@ from lmres.autoresume.program.outputs import places
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import changed_names, value_digests
 

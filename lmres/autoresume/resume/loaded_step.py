@@ -12,7 +12,7 @@ from lmres.adapters.snapshots.user_checkpoints import optimizer_step_count
 from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.errors import CaptureError
 
 

@@ -57,6 +57,7 @@ from lmres.autoresume.snapshots.contents import (
 )
 from lmres.autoresume.variables import compare, frames, nodes, opaque, package_state, shared_values, views, withheld
 from lmres.autoresume.variables.bytecode import control_flow
+from lmres.autoresume.variables.difference import Description, VariableDifference
 from lmres.autoresume.variables.nodes import ATOMS, GraphNode, Kind
 from lmres.autoresume.variables.opaque import has_opaque_source
 from lmres.autoresume.variables.scopes import scope_of, scopes
@@ -131,7 +132,7 @@ class ProgramWriter(VariableWriter):
         self._donor_rules = donor_rules
         self._is_for_restore_point = True
         self._reread_sources: list[object] = []
-        self._data_changes: Sequence[compare.VariableDifference] = ()
+        self._data_changes: Sequence[VariableDifference] = ()
 
         settings = changes.select(self.setup_differences, "setting")
         self._has_read_resume_step = changes.has_read_resume_step(self.setup_differences)
@@ -219,7 +220,7 @@ class ProgramWriter(VariableWriter):
             output_names,
         )
 
-    def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[compare.VariableDifference]:
+    def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[VariableDifference]:
         """Log and return how a new job differs. ``own_paths`` are user checkpoints of this run, and so no data."""
         data_changes = [
             diff
@@ -267,7 +268,7 @@ class ProgramWriter(VariableWriter):
         if any(name not in captured_globals.get(module, ()) for module, name in self._contents.loaded_globals):
             return False
         data_changes = self._changes.data_changes(self.setup_differences, 0.0, self._parameter_names())
-        has_other_constants = any(isinstance(diff.saved, compare.Description) for diff in data_changes)
+        has_other_constants = any(isinstance(diff.saved, Description) for diff in data_changes)
         return not has_other_constants and not any(map(self._must_reread, self._source_counts))
 
     def for_warmup(self, earlier: SnapshotReader) -> ProgramWriter:
@@ -737,7 +738,7 @@ class ProgramWriter(VariableWriter):
                 self._findings.faults.append(f"the read position of {self._path_of(source.node)} was not restored")
         self._contents.sources.restore_counts(walk, matches, self._source_counts, positioned)
 
-    def _check_settings(self, differences: Sequence[compare.VariableDifference]) -> None:
+    def _check_settings(self, differences: Sequence[VariableDifference]) -> None:
         """Report the settings that differ from those of the captured process."""
         changes = self._changes
         settings = changes.select(differences, "setting")
@@ -802,13 +803,13 @@ class ProgramWriter(VariableWriter):
             if module not in sys.modules and self._changes.new_inputs is None:
                 self._findings.differences.append(f"{module}.{min(names)} could not be restored: it is not imported")
 
-    def _check_variables(self, differences: Sequence[compare.VariableDifference], *, move_iterators: bool) -> None:
+    def _check_variables(self, differences: Sequence[VariableDifference], *, move_iterators: bool) -> None:
         """Report the variables that the training loop had changed and that were not restored."""
         findings = self._findings
         notes = self._captured.metadata
         may_have_skipped_code = self._changes.may_stem_from_checkpoint and self._changes.edit is None
 
-        def is_from_loop(diff: compare.VariableDifference) -> bool:
+        def is_from_loop(diff: VariableDifference) -> bool:
             # With the same settings, a withheld string is missing only if the code that made it has not run.
             is_missing = diff.live is MISSING and withheld.is_withheld(diff.saved)
             return not diff.is_from_setup or (is_missing and (self._rules.has_same_settings or may_have_skipped_code))
@@ -835,18 +836,18 @@ class ProgramWriter(VariableWriter):
             elif diff.is_lost_object and can_rebuild:
                 findings.faults.append(f"{diff.path} ({diff.saved}) could not be created again")
 
-    def _is_renamed(self, diff: compare.VariableDifference) -> bool:
+    def _is_renamed(self, diff: VariableDifference) -> bool:
         if type(diff.saved) is not str:
             return False
         return any(diff.saved.replace(old, new) == diff.live for old, new in self.renames.items())
 
 
-def _as_finding(diff: compare.VariableDifference) -> str:
+def _as_finding(diff: VariableDifference) -> str:
     """Describe a difference that the user has not asked for. A single float is usually a timer or a statistic."""
     return MinorFinding(diff) if type(diff.saved) is float else str(diff)
 
 
-def _list_values(differences: Sequence[compare.VariableDifference]) -> str:
+def _list_values(differences: Sequence[VariableDifference]) -> str:
     text = "; ".join(map(str, differences[:MAX_LISTED_VALUES]))
     if len(differences) > MAX_LISTED_VALUES:
         text += f"; and {len(differences) - MAX_LISTED_VALUES} more"
@@ -863,7 +864,7 @@ def _has_contents(path: str) -> bool:
 
 def _compare_setups(
     captured: SnapshotReader, setup_walk: WalkResult, changes: SetupChanges
-) -> list[compare.VariableDifference]:
+) -> list[VariableDifference]:
     """Reveal the withheld strings of a snapshot as far as possible, and compare the snapshot with this setup."""
     captured.reveal_strings(setup_walk.graph)
     differences = list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))

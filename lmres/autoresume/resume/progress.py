@@ -29,6 +29,7 @@ from lmres.autoresume.program.loaders.passes import LoaderPosition, get_loader_p
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables import compare
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node
 from lmres.autoresume.variables.scopes import user_object_paths
 from lmres.autoresume.variables.walk import WalkResult
@@ -121,7 +122,7 @@ class ProgressRescaler:
         """The old and the new global batch size, if they can be derived from a ``DistributedSampler``."""
         self.remaining_steps: tuple[int, int] | None = None
         """Upper bounds on the remaining steps, at the old and at the new world size."""
-        self.counters: list[compare.VariableDifference] = []
+        self.counters: list[VariableDifference] = []
         self._captured = captured
         self._loops = loops
         self._ratio = ratio
@@ -279,7 +280,7 @@ class ProgressRescaler:
             if names:
                 head.scope.set_parts([names[-1]], new_value)
                 if head is self._loops[0] and done != new_done:
-                    self.counters.append(compare.VariableDifference(names[-1], old_value, new_value))
+                    self.counters.append(VariableDifference(names[-1], old_value, new_value))
         return EpochChange(length, len(new_range), done, new_done)
 
     def _count_remaining_steps(
@@ -367,7 +368,7 @@ class ProgressRescaler:
                 enumerator = next((node for node in chain if node.label == "builtins:enumerate"), None)
             if count != number.value and number.is_as_captured() and (head is None or enumerator is not None):
                 number.set(count)
-                self.counters.append(compare.VariableDifference(number.name, number.value, count))
+                self.counters.append(VariableDifference(number.name, number.value, count))
                 if enumerator is not None:
                     enumerator.set_parts([1], count + 1)  # the ``start`` argument
 

@@ -23,7 +23,7 @@ from lmres.autoresume.resume.progress import ProgressRescaler
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.variables import nodes
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.walk import WalkResult

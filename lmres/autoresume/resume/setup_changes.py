@@ -35,7 +35,7 @@ from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.resume.edit import Edit, setting_name
-from lmres.autoresume.variables.compare import Description, VariableDifference
+from lmres.autoresume.variables.difference import Description, VariableDifference
 from lmres.autoresume.variables.nodes import Kind, reachable_nodes
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.withheld import is_withheld

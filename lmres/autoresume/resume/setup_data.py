@@ -11,7 +11,7 @@ from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.compare import Description, VariableDifference
+from lmres.autoresume.variables.difference import Description, VariableDifference
 from lmres.autoresume.variables.nodes import Graph, Kind
 from lmres.autoresume.variables.orders import ListOrders
 from lmres.autoresume.variables.tensors import TensorNodeData

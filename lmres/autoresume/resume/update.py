@@ -29,7 +29,7 @@ from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.resume.trial_evidence import OBSERVED_STEPS, RateEvidence
 from lmres.autoresume.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
 from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import same_value
 from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import UpdateDiffers

@@ -31,7 +31,7 @@ from lmres.autoresume.program.source import SourceFunction, Statement, function_
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.exit_flags import ExitFlags
 from lmres.autoresume.variables import views
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import NUMBERS, Graph, is_node
 from lmres.autoresume.variables.scopes import scope_of, scopes
 from lmres.autoresume.variables.walk import WalkResult

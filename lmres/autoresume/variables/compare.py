@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import is_user_module
 from lmres.autoresume.variables import nodes
+from lmres.autoresume.variables.difference import RANGE_PREFIX, Description, VariableDifference
 from lmres.autoresume.variables.names import is_walked
 from lmres.autoresume.variables.nodes import (
     IMMUTABLE,
@@ -25,68 +26,10 @@ from lmres.autoresume.variables.scopes import GENERIC_MODULES
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
 from lmres.autoresume.variables.views import WEAK_REFERENCE
-from lmres.autoresume.variables.withheld import is_withheld
-from lmres.system.credentials import must_not_be_shown
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
-_MAX_REPR_CHARS = 80
-_ORDERED_CONTAINERS = ("a list", "a tuple", "a deque", "a dict", "a OrderedDict")
-_RANGE = "a range up to"
 SETS = ("builtins:set", "builtins:frozenset")
 _FIRST_INDEX = re.compile(r"\[\d+\]")
-
-
-class VariableDifference(NamedTuple):
-    """A variable, attribute or item whose current value differs from the captured value.
-
-    Attributes:
-        path: The name of the location, as shown to the user.
-        saved: The captured value: a plain value, or the description of an object.
-        live: The current value.
-        initial: The value at the end of setup in the captured process.
-        is_from_setup: Whether the training loop had left the location unchanged.
-        is_user_code: Whether the location belongs to user code, as opposed to a library.
-        is_lost_object: Whether the loop had stored an object or function here, and nothing of that type is here now.
-        is_unreadable: Whether the loop had changed an object here whose state could not be captured.
-    """
-
-    path: str
-    saved: Any
-    live: Any
-    initial: Any = MISSING
-    is_from_setup: bool = True
-    is_user_code: bool = True
-    is_lost_object: bool = False
-    is_unreadable: bool = False
-
-    @property
-    def is_other_range(self) -> bool:
-        """Whether both values are ranges."""
-        return all(isinstance(value, Description) and value.startswith(_RANGE) for value in (self.saved, self.live))
-
-    def __str__(self) -> str:
-        # If the old string may have been a credential, so may the new one.
-        is_private = is_withheld(self.saved) or any(
-            must_not_be_shown(self.path, value) for value in (self.saved, self.live)
-        )
-        if self.live is MISSING and not self.is_from_setup:
-            if is_private:
-                return f"{self.path} could not be restored"
-            return f"{self.path} ({_short_repr(self.saved)}) could not be restored"
-        if is_private:
-            return f"{self.path} has changed"
-        if isinstance(self.saved, Description) and self.saved == self.live:
-            if self.saved in _ORDERED_CONTAINERS:
-                return f"{self.path} has other items, or another order"
-            return f"{self.path} ({self.saved}) has other contents"
-        return f"{self.path} was {_short_repr(self.saved)}, is {_short_repr(self.live)}"
-
-
-class Description(str):
-    """The description of an object in a message. Its ``repr`` has no quotes."""
-
-    def __repr__(self) -> str:
-        return self
 
 
 def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
@@ -410,13 +353,6 @@ def _describe(graph: Graph, part: Part) -> object:
         return Description(text)
     if node.label == "range":
         _, stop, _ = node.data
-        return Description(f"{_RANGE} {stop}")
+        return Description(f"{RANGE_PREFIX} {stop}")
     class_name = node.label.rpartition(":")[2] or "generator"
     return Description(f"a {class_name}")
-
-
-def _short_repr(value: object) -> str:
-    text = repr(value)
-    if len(text) <= _MAX_REPR_CHARS:
-        return text
-    return text[: _MAX_REPR_CHARS - 3] + "..."

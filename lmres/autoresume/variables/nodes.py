@@ -21,6 +21,8 @@ Atom: TypeAlias = bool | int | float | str | None
 Part: TypeAlias = Atom | list[int]
 PartKey: TypeAlias = str | int | tuple[Atom]
 """The location of a part within a node: an attribute name, an item's position, or ``(key,)`` in a mapping."""
+RecordList = list[dict[Any, Any] | tuple[Any, ...]]
+"""The decoded form of ``Records``."""
 
 NUMBERS = frozenset({type(None), bool, int, float})
 ATOMS = NUMBERS | {str}
@@ -28,6 +30,8 @@ MAX_INLINE_CHARS = 1024
 """Maximum length of a string that is stored as an atom. A longer string gets a separate node."""
 SYNTHETIC_PREFIX = "<"
 """The prefix of attribute names that lmres adds, such as the root's attribute for the list of optimizers."""
+MEMBER_PREFIXES = {".": "_parameters", ":": "_buffers", "/": "_modules"}
+"""The name prefixes under which a module's parameters, buffers and submodules appear as attributes."""
 _LARGE_INT = 1
 _SURROGATE_STRING = 2
 _T = TypeVar("_T")

@@ -35,10 +35,6 @@ class Records(bytes):
     """The older dicts or tuples of a long list or deque, encoded together and stored as the first item of its node."""
 
 
-RecordList = list[dict[Any, Any] | tuple[Any, ...]]
-"""The decoded form of ``Records``."""
-
-
 class StateAccessor(Protocol):
     """Gets and sets the state of a library's objects, which is then captured instead of their attributes."""
 

@@ -34,7 +34,7 @@ from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
 from lmres.autoresume.variables import frames, itertools_state, late_hooks, names, values
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.names import is_walked, label_of
-from lmres.autoresume.variables.nodes import ATOMS, SYNTHETIC_PREFIX, GraphNode, Kind
+from lmres.autoresume.variables.nodes import ATOMS, MEMBER_PREFIXES, SYNTHETIC_PREFIX, GraphNode, Kind
 from lmres.autoresume.variables.scopes import Scope
 
 Viewer = Callable[[Any], GraphNode]
@@ -50,8 +50,6 @@ CODE = f"{SYNTHETIC_PREFIX}code>"
 """The synthetic attribute that holds the code label from which a nested function is recreated."""
 _DEFAULT_PREFIX = "default argument "
 CONTAINERS = (OrderedDict, dict, list, deque, set)
-MEMBER_PREFIXES = {".": "_parameters", ":": "_buffers", "/": "_modules"}
-"""The name prefixes under which a module's parameters, buffers and submodules appear as attributes."""
 HOOKS = (
     "_forward_pre_hooks",
     "_forward_hooks",

@@ -17,9 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from lmres.autoresume.variables import loop_credentials, nodes
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind
-from lmres.autoresume.variables.values import RecordList
-from lmres.autoresume.variables.views import MEMBER_PREFIXES
+from lmres.autoresume.variables.nodes import MEMBER_PREFIXES, Graph, GraphNode, Kind, RecordList
 
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "

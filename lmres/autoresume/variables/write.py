@@ -40,11 +40,13 @@ from lmres.autoresume.variables.counted import unwrap_proxy
 from lmres.autoresume.variables.nodes import (
     ATOMS,
     IMMUTABLE,
+    MEMBER_PREFIXES,
     SYNTHETIC_PREFIX,
     Graph,
     GraphNode,
     Kind,
     Part,
+    RecordList,
     decode,
     is_node,
     same_value,
@@ -799,7 +801,7 @@ class GraphWriter:
 
         keys, items = self._restore_items(node, view, baseline)
         if items and type(items[0]) is values.Records:
-            records = decode(items[0], values.RecordList)
+            records = decode(items[0], RecordList)
             if self._changes_strings:
                 records = [self._renamed_record(record) for record in records]
             items[:1] = records
@@ -855,7 +857,7 @@ class GraphWriter:
 
         if node.kind is Kind.OBJECT and self._depth is _Depth.ALL and not is_new:
             for name in sorted(live_attributes.keys() - set(node.names), reverse=True):
-                if name in old_parts or (is_module and baseline.old is None and name[0] in views.MEMBER_PREFIXES):
+                if name in old_parts or (is_module and baseline.old is None and name[0] in MEMBER_PREFIXES):
                     views.set_attribute(target, name, MISSING)
 
     def _restore_items(

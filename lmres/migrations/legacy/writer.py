@@ -47,7 +47,7 @@ from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, same_value
 from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.walk import WalkResult

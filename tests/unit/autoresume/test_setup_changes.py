@@ -15,7 +15,7 @@ from lmres.autoresume.resume.loaded_step import infer_step_from_counters
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import numeric_cli_options
 from lmres.autoresume.variables import compare
-from lmres.autoresume.variables.compare import Description, VariableDifference
+from lmres.autoresume.variables.difference import Description, VariableDifference
 from tests.unit.autoresume.variables_kit import Program
 
 THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES_RESUME_STEP": "0"}

@@ -6,7 +6,7 @@ import pytest
 
 from lmres.autoresume.variables import withheld
 from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.compare import VariableDifference
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
 from lmres.autoresume.variables.walk import walk
 from lmres.link.environment import KEY_FILES_VARIABLE

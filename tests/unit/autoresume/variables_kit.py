@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from lmres.autoresume.variables import compare, nodes
 from lmres.autoresume.variables.baseline import Baseline
+from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import Graph
 from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.walk import sampled_objects, walk
@@ -35,7 +36,7 @@ class Program:
         graph, first = (nodes.decode(nodes.encode(each), Graph) for each in (found.graph, self.baseline.graph))
         return Capture(graph, first, {name: each.detach().clone() for name, each in found.tensors.items()})
 
-    def restore(self, capture: Capture, **rules: Any) -> list[compare.VariableDifference]:
+    def restore(self, capture: Capture, **rules: Any) -> list[VariableDifference]:
         """Write a state. Return what is not as it was captured."""
         graph, first, tensors = capture
         writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(**rules), first, self.set_up)
@@ -55,7 +56,7 @@ class Capture(NamedTuple):
 class Carried(NamedTuple):
     then: Any
     now: Any
-    differences: list[compare.VariableDifference]
+    differences: list[VariableDifference]
 
 
 def carry(set_up: Callable[[], Any], loop: Callable[[Any], object], new_set_up: Any = None, **rules: Any) -> Carried:
