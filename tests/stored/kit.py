@@ -11,8 +11,7 @@ import msgspec
 
 from lmres.adapters.capture.layout import METADATA_KEY
 from lmres.adapters.capture.state import FORMAT
-from lmres.adapters.snapshots.metadata import INITIAL_RNG
-from lmres.autoresume.snapshots.captured import GRAPH
+from lmres.adapters.schema.metadata import GRAPH, INITIAL_RNG
 from lmres.autoresume.variables import nodes
 from tests.e2e.kit.running import clean_end, running
 from tests.stored.make import HERE, PROGRAMS, RANKS, STEP, settings

@@ -1,34 +1,19 @@
-"""What a snapshot holds in this mode in addition to the training state."""
+"""Read what a snapshot holds in this mode in addition to the training state."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 import msgspec
 import torch
 
 from lmres.adapters.capture import rng
+from lmres.adapters.schema.metadata import DeclaredMetadata
 from lmres.adapters.snapshots.arrival import ArrivingState
-from lmres.adapters.snapshots.metadata import StateMetadata
 
 _EARLY_RNG = "generators before the batch"
 _EARLY_SUFFIX = " (before the batch)"
-
-
-@dataclass(frozen=True, kw_only=True)
-class DeclaredMetadata(StateMetadata):
-    """The metadata of a snapshot, with defaults that describe a snapshot of another mode."""
-
-    is_declared: bool = False
-    """Whether the snapshot was taken in this mode. It then has none of the program's variables."""
-    unregistered: Sequence[str] = ()
-    """What the program's state is known to have beyond the snapshot (``audit``)."""
-    data: Mapping[str, str] = field(default_factory=dict)
-    """Digests of the setup's data (``setup_data``)."""
-    stored_at_exit: Sequence[str] = ()
-    """The registered objects that the program may have changed between ``end_step`` and the snapshot."""
 
 
 class DeclaredReader(ArrivingState):

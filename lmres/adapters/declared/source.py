@@ -9,10 +9,9 @@ from lmres.adapters.capture import rng_seeds
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.declared.audit import Audit, describe_unregistered
-from lmres.adapters.declared.metadata import DeclaredMetadata
 from lmres.adapters.declared.states import named_generators
 from lmres.adapters.detectors.replay import machine
-from lmres.adapters.snapshots.metadata import SetupMetadata
+from lmres.adapters.schema.metadata import DeclaredMetadata, SetupMetadata
 from lmres.adapters.snapshots.source import SnapshotSource
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.steps.engine import StepEngine

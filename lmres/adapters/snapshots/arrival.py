@@ -16,7 +16,8 @@ from typing import ClassVar
 import torch
 
 from lmres.adapters.capture.layout import HeaderEntry, LoadedSnapshot, parse_header, view_as_item
-from lmres.adapters.snapshots.metadata import INITIAL_RNG, StateReader
+from lmres.adapters.schema.metadata import INITIAL_RNG
+from lmres.adapters.snapshots.metadata import StateReader
 from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError, StateError, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot

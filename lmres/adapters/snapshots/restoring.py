@@ -19,8 +19,9 @@ from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.metadata import SetupMetadata
 from lmres.adapters.snapshots.arrival import ArrivingState
-from lmres.adapters.snapshots.metadata import SetupMetadata, StateReader
+from lmres.adapters.snapshots.metadata import StateReader
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.spi.registry import managed_modules

@@ -12,7 +12,7 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, ParameterSample
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.snapshots.metadata import HASH_BYTES, INITIAL_RNG, NEXT_BATCH_HASH, SetupMetadata, StateMetadata
+from lmres.adapters.schema.metadata import HASH_BYTES, INITIAL_RNG, NEXT_BATCH_HASH, SetupMetadata, StateMetadata
 from lmres.adapters.spi.registry import exposed_state, managed_modules
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.registry import REGISTRY_NAMES

@@ -23,8 +23,8 @@ from lmres.adapters.detectors.numbers.monitor import NumericsMonitor
 from lmres.adapters.detectors.numbers.validation import SnapshotVerdict
 from lmres.adapters.detectors.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.metadata import HASH_BYTES, NEXT_BATCH_HASH
 from lmres.adapters.snapshots.held_seal import HeldSeal
-from lmres.adapters.snapshots.metadata import HASH_BYTES, NEXT_BATCH_HASH
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.spi.lookups import cached_lookups
 from lmres.adapters.spi.registry import PLAIN_PYTORCH, compatibility_warnings, framework_of

@@ -18,11 +18,12 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
+from lmres.adapters.schema.position import CallPath, LoopSite, StatementId
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
 from lmres.autoresume.program.loop_end import LoopExit, LoopExitWatcher
 from lmres.autoresume.program.setup_loops import SetupLoopDetector
-from lmres.autoresume.program.source import SourceLoop, Statement, StatementId, function_for_frame
+from lmres.autoresume.program.source import SourceLoop, Statement, function_for_frame
 from lmres.autoresume.variables import frames
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.nodes import NUMBERS
@@ -33,46 +34,6 @@ NO_LOOP_REASON = "the training steps do not run in a for or while loop"
 _IN_COMPREHENSION = "the training steps run in a comprehension"
 _ITERATING_FUNCTIONS = ("map", "starmap", "reduce", "accumulate", "filter")
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
-
-
-class LoopSite(NamedTuple):
-    """Identifies a loop by its statement and by the calls that lead to it."""
-
-    calls: tuple[StatementId, ...]
-    loop: StatementId
-
-    def __str__(self) -> str:
-        scope = self.loop.module if self.loop.function == "<module>" else self.loop.function
-        return f"'{self.loop.text}' in {scope}"
-
-
-class CallPath(NamedTuple):
-    """The position in the program at which a snapshot was taken.
-
-    Attributes:
-        running: The running loops, outermost first. The innermost loop is at its head, unless ``exit`` is set.
-        ended: The training loops that have already ended.
-        exit: The statement at which the innermost loop was about to exit, if any; see ``loop_end``.
-    """
-
-    running: Sequence[LoopSite]
-    ended: Sequence[LoopSite]
-    exit: StatementId | None = None
-
-    @staticmethod
-    def from_stored(stored: Any) -> CallPath:
-        """Build a call path from the nested sequences in a snapshot."""
-        running, ended, *optional = stored
-        exit_statement = StatementId(*optional[0]) if any(optional) else None
-        return CallPath(_read_sites(running), _read_sites(ended), exit_statement)
-
-
-def _read_sites(stored: Any) -> list[LoopSite]:
-    sites = []
-    for stored_calls, stored_loop in stored:
-        calls = tuple(StatementId(*call) for call in stored_calls)
-        sites.append(LoopSite(calls, StatementId(*stored_loop)))
-    return sites
 
 
 class ActiveLoop(NamedTuple):

@@ -16,13 +16,13 @@ import torch
 
 from lmres.adapters.interpose import training_thread
 from lmres.adapters.runtime.call_stack import module_of, program_stack
+from lmres.adapters.schema.position import StatementId
 from lmres.adapters.spi.engine import Running
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
 from lmres.adapters.steps.threads import MULTIPLE_THREADS_REASON
 from lmres.autoresume.program.call_path import LoopTracker
 from lmres.autoresume.program.loop_end import LoopExit
-from lmres.autoresume.program.source import StatementId
 from lmres.autoresume.variables.scopes import scope_of
 
 ITERATION_START_KEY = "steps before the present round of the outermost loop"

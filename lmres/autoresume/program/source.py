@@ -14,10 +14,11 @@ import tokenize
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
 from lmres.adapters.code.session import pinned_path
 from lmres.adapters.runtime.call_stack import module_of
+from lmres.adapters.schema.position import StatementId
 from lmres.autoresume.variables.bytecode import ControlFlow, control_flow
 
 MAX_TEXT_LENGTH = 200
@@ -28,24 +29,6 @@ _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _JUMP_CONDITION_VALUES = {"TRUE": (True, False), "FALSE": (False, True), "NOT_NONE": (True, None), "NONE": (None, True)}
 """For each jump condition, a value that takes the jump and a value that does not."""
 _function_cache: dict[int, SourceFunction] = {}
-
-
-class StatementId(NamedTuple):
-    """Identifies a statement across edits of its function.
-
-    Attributes:
-        text: The normalized source text. For a compound statement, only the header.
-        nth: The statement's index among the function's statements with the same text.
-        number: For a loop, its index among the function's loops.
-        count: For a loop, the number of loops in the function. 0 for other statements.
-    """
-
-    module: str
-    function: str
-    text: str
-    nth: int
-    number: int = 0
-    count: int = 0  # type: ignore[assignment]
 
 
 @dataclass(eq=False, slots=True)

@@ -20,7 +20,8 @@ from typing import NamedTuple
 import torch
 
 from lmres.adapters.capture.program import class_name, walk_modules
-from lmres.autoresume.program.call_path import CallPath
+from lmres.adapters.schema.metadata import StructureChange
+from lmres.adapters.schema.position import CallPath
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.late_objects import LateObjectFinder, can_be_built
 from lmres.autoresume.variables import late_hooks, nodes
@@ -35,25 +36,6 @@ LATE_OBJECT = "an object of the loop"
 """The ``name`` of a ``StructureChange`` that represents a type of late object."""
 CUDA_GRAPH = "a CUDA graph"
 """The ``name`` of a ``StructureChange`` that represents the graphs that were recorded after ``int(now)`` steps."""
-
-
-class StructureChange(NamedTuple):
-    """The initial and current structure of a module or an optimizer.
-
-    Attributes:
-        name: The component's display name, such as "the model".
-        first: Its description when it was first seen, or an empty string if the training loop added it.
-        now: Its current description.
-    """
-
-    name: str
-    first: str
-    now: str
-
-    @property
-    def result(self) -> tuple[str, str]:
-        """The component's name and current description, regardless of its initial structure."""
-        return self.name, self.now
 
 
 class WarmupRange(NamedTuple):

@@ -10,14 +10,13 @@ import torch
 from lmres.adapters.capture.layout import plan_layout, to_byte_tensors
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import writable_view
-from lmres.adapters.snapshots.metadata import INITIAL_RNG
+from lmres.adapters.schema.metadata import BASELINE_GRAPH, GRAPH, INITIAL_RNG
+from lmres.adapters.schema.position import CallPath
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
-from lmres.autoresume.program.call_path import CallPath
 from lmres.autoresume.replica.buckets import BucketOrders
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
-from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH
 from lmres.gemini.client.mapped import RestoredSnapshot
 
 DONOR_WEIGHTS_KEY = "fingerprint of the donor's weights"

@@ -22,13 +22,13 @@ from lmres.adapters.capture import rng
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
 from lmres.adapters.spi.registry import incompatibilities, managed_modules
 from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
-from lmres.autoresume.program.call_path import CallPath, LoopSite
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop

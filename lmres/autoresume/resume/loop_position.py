@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from types import FrameType
 
 from lmres.adapters.runtime.call_stack import module_of, program_stack
-from lmres.autoresume.program.call_path import LoopSite
+from lmres.adapters.schema.position import LoopSite
 from lmres.autoresume.program.loaders.passes import LoaderPosition
 from lmres.autoresume.program.source import function_for_frame
 from lmres.autoresume.variables.bytecode import control_flow

@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 
 from lmres.adapters.capture.nested import MISSING, nested_items
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
@@ -34,7 +35,7 @@ from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.engine import SETUP_DEPTH_KEY
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
-from lmres.autoresume.program.loaders.sources import SourceCount, are_threads_idle
+from lmres.autoresume.program.loaders.sources import are_threads_idle
 from lmres.autoresume.program.outputs import bars, places
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
 from lmres.autoresume.resume import archives, loop_position, restore, setup_data

@@ -14,6 +14,7 @@ from typing import Any
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.runtime import device_waits
+from lmres.adapters.schema.metadata import BASELINE_GRAPH, GRAPH
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state, stepped_optimizer_numbers
 from lmres.adapters.spi.registry import incompatibilities
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -28,7 +29,6 @@ from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, Vari
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.resume.update import ProgramUpdate
 from lmres.autoresume.snapshots import stop_cause
-from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import ReshardRefused, ResumeError

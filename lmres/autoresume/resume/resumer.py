@@ -32,6 +32,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.restoring import describe_host_change, prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
@@ -41,7 +42,6 @@ from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
-from lmres.autoresume.program.call_path import CallPath, LoopSite
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops, reused_names

@@ -20,11 +20,12 @@ from typing import Any, Protocol
 
 from lmres.adapters.interpose import training_thread
 from lmres.adapters.runtime.call_stack import module_of
+from lmres.adapters.schema.position import CallPath, LoopSite, StatementId
 from lmres.autoresume.interpose.line_watcher import preserve_opcode_events
 from lmres.autoresume.interpose.tracing import TraceFunction, TraceHandler, Tracing
 from lmres.autoresume.program import loop_end
-from lmres.autoresume.program.call_path import CallPath, LoopSite, calling_statements
-from lmres.autoresume.program.source import SourceLoop, Statement, StatementId, function_for_frame
+from lmres.autoresume.program.call_path import calling_statements
+from lmres.autoresume.program.source import SourceLoop, Statement, function_for_frame
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.placeholders import skip_instruction
 from lmres.autoresume.resume.sandbox import Sandbox

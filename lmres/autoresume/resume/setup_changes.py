@@ -30,7 +30,7 @@ from typing import Any, Literal
 import torch
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.snapshots.metadata import SetupMetadata
+from lmres.adapters.schema.metadata import SetupMetadata
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.program_text import ProgramText

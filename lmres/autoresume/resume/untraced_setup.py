@@ -16,9 +16,10 @@ import itertools
 from collections.abc import Sequence
 from types import FrameType
 
+from lmres.adapters.schema.position import StatementId
 from lmres.autoresume.interpose.line_watcher import SUSPENDABLE_FLAGS
 from lmres.autoresume.interpose.tracing import PauseToken, Tracing
-from lmres.autoresume.program.source import Statement, StatementId, function_for_frame
+from lmres.autoresume.program.source import Statement, function_for_frame
 from lmres.autoresume.variables import frames
 from lmres.autoresume.variables.bytecode import control_flow
 

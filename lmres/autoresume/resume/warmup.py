@@ -35,6 +35,7 @@ from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import program_stack
+from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.adapters.steps.inference import INFERRED_FORWARDS_KEY
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -42,7 +43,7 @@ from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import SKIP_WARMUP
 from lmres.adapters.verification.verifier import WARMUP_SKIPPED
 from lmres.autoresume.program import loop_end, structure
-from lmres.autoresume.program.call_path import ActiveLoop, CallPath, LoopSite
+from lmres.autoresume.program.call_path import ActiveLoop
 from lmres.autoresume.program.engine import ITERATION_START_KEY, ProgramEngine
 from lmres.autoresume.program.source import SourceLoop, function_for_frame
 from lmres.autoresume.program.structure import WarmupRange

@@ -1,64 +1,26 @@
-"""Extend the metadata of a snapshot by the program's position, and read back the object graphs of ``contents``."""
+"""Read back the program's position and the object graphs that ``contents`` has stored in a snapshot."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Iterator, Mapping
 
 import torch
 
 from lmres.adapters.capture.values import decode
+from lmres.adapters.schema.metadata import (
+    BASELINE_GRAPH,
+    GRAPH,
+    INITIAL_RNG,
+    LIST_ORDERS,
+    SnapshotMetadata,
+)
+from lmres.adapters.schema.position import CallPath
 from lmres.adapters.snapshots.arrival import ArrivingState
-from lmres.adapters.snapshots.metadata import INITIAL_RNG, StateMetadata, StateReader
-from lmres.autoresume.program.call_path import CallPath
-from lmres.autoresume.program.loaders.sources import SourceCount
-from lmres.autoresume.program.structure import StructureChange
+from lmres.adapters.snapshots.metadata import StateReader
 from lmres.autoresume.variables import nodes, withheld
 from lmres.autoresume.variables.nodes import Graph
 from lmres.autoresume.variables.orders import ListOrders
-
-GRAPH = "graph of the variables"
-BASELINE_GRAPH = "graph at the end of the set-up"
-LIST_ORDERS = "orders of the lists of the setup"
-
-
-@dataclass(frozen=True, kw_only=True)
-class SnapshotMetadata(StateMetadata):
-    """The information that the resume of an unchanged program needs in addition to the object graphs."""
-
-    route: CallPath
-    """The call path from the program's entry point to the innermost training loop."""
-    is_in_loop: bool = False
-    changes: Sequence[StructureChange] | None = None
-    """The structural changes that the training loop has made since setup. None before format 11."""
-    taken: Sequence[SourceCount] | None = None
-    """The number of items consumed from each counted data source. None before format 11."""
-    updated: Sequence[tuple[int, int]] = ()
-    """The key and node index of each tensor selected by ``ProgramContents.track_inplace_tensors``."""
-    lifetime: Sequence[float] = ()
-    """Monotonic timestamps, beginning with the process start and the capture. See ``program.process.lifetime``."""
-    settings: Mapping[str, object] = field(default_factory=dict)
-    """The environment variables and torch flags that have changed since setup."""
-    unsought: str = ""
-    """Why the position in the training loop cannot be restored, or an empty string."""
-    graphs: Sequence[Sequence[int]] = ()
-    """The node index of each CUDA graph, with the number of steps before its recording. Empty before format 13."""
-    static: Sequence[int] = ()
-    """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
-    pass_counts: Sequence[Sequence[int]] = ()
-    """The node index of each dataset that counts its passes, with that count. Empty before format 14."""
-
-    @classmethod
-    def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:
-        values = super()._parse(stored)
-        values["route"] = CallPath.from_stored(stored.get("route", ((), ())))
-        if "changes" in stored:
-            values["changes"] = [StructureChange(*entry) for entry in stored["changes"]]
-        if "taken" in stored:
-            values["taken"] = [SourceCount(*entry) for entry in stored["taken"]]
-        return values
 
 
 class SnapshotReader(StateReader):

@@ -32,7 +32,15 @@ from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup, pinned_path
 from lmres.adapters.detectors.replay import machine
 from lmres.adapters.runtime.call_stack import is_user_file
-from lmres.adapters.snapshots.metadata import SetupMetadata
+from lmres.adapters.schema.metadata import (
+    BASELINE_GRAPH,
+    GRAPH,
+    LIST_ORDERS,
+    SetupMetadata,
+    SnapshotMetadata,
+    StructureChange,
+)
+from lmres.adapters.schema.position import CallPath
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
@@ -41,7 +49,6 @@ from lmres.adapters.steps.settings import initial_settings
 from lmres.adapters.verification.first_batch import FirstBatch
 from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.autoresume.program import process
-from lmres.autoresume.program.call_path import CallPath
 from lmres.autoresume.program.engine import ITERATION_START_KEY, SETUP_DEPTH_KEY, ProgramEngine
 from lmres.autoresume.program.inputs import SetupInputs
 from lmres.autoresume.program.loaders.passes import LoaderTracker
@@ -49,8 +56,7 @@ from lmres.autoresume.program.loaders.sources import SourceTracker
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.program.outputs.setup_paths import SetupRecorder
 from lmres.autoresume.program.program_text import ProgramText
-from lmres.autoresume.program.structure import StructureChange, StructureTracker
-from lmres.autoresume.snapshots.captured import BASELINE_GRAPH, GRAPH, LIST_ORDERS, SnapshotMetadata
+from lmres.autoresume.program.structure import StructureTracker
 from lmres.autoresume.snapshots.forecast import Forecast
 from lmres.autoresume.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.autoresume.snapshots.handovers import Handovers

@@ -23,12 +23,12 @@ import torch
 
 from lmres.adapters.detectors.watch.groups import MessageCounts
 from lmres.adapters.runtime import agent_link, step_hooks
+from lmres.adapters.schema.position import StatementId
 from lmres.adapters.snapshots.writer import Assumption
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.call_path import calling_statements
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.program.source import StatementId
 
 PASSIVE_KEY = "how a passive rank counts its steps"
 """Key in ``learned`` for the calls in a step, the peer that is followed, the loop of a step, and the call."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
 
-from lmres.autoresume.program.call_path import CallPath, LoopSite
+from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.autoresume.program.source import function_for_frame
 from lmres.autoresume.resume.sandbox import Sandbox
 from lmres.autoresume.resume.seeker import Seeker

@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 
-from lmres.autoresume.program.call_path import CallPath, LoopSite, LoopTracker
+from lmres.adapters.schema.position import CallPath, LoopSite
+from lmres.autoresume.program.call_path import LoopTracker
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.resume.seeker import Seeker
 from tests.support.messages import mentions

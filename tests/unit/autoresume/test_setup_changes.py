@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.snapshots.metadata import SetupMetadata
+from lmres.adapters.schema.metadata import SetupMetadata
 from lmres.autoresume.program import process
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.resume.loaded_step import infer_step_from_counters

@@ -14,9 +14,10 @@ import types
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from lmres.adapters.capture import rng
+from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.verification.batch_sketch import sketches_match
 from lmres.adapters.verification.step_hashes import HashValue, resolve_hash, sketch_of
@@ -34,31 +35,6 @@ MAX_REQUEUED_ITEMS = 16
 _HOLDER_KINDS = (Kind.SCOPE, Kind.OBJECT, Kind.TUPLE)
 _PLAIN_ITERATOR_MODULES = ("builtins", "itertools", "_csv", "multiprocessing.pool")
 """Modules whose iterators are indistinguishable from a proxy. Other iterators are proxied only in ``for`` loops."""
-
-
-class SourceCount(NamedTuple):
-    """The captured counters of a ``CountedSource``.
-
-    Attributes:
-        node: The source's index in the snapshot's object graph.
-        since: The number of completed steps when counting started.
-        taken: The number of items consumed since then.
-        at_forward: The value of ``taken`` at the last recorded forward.
-        first_batch: The hash of the batch at which counting started, or 0 if it is unknown.
-        first_sketch: A fingerprint of that batch that tolerates rounding errors.
-    """
-
-    node: int
-    since: int
-    taken: int
-    at_forward: int
-    first_batch: int
-    first_sketch: int = 0
-
-    def has_same_first_batch(self, counted: CountedSource) -> bool:
-        """Return whether a live source is known to have produced the same first batch as the captured source."""
-        is_equal = counted.first_batch == self.first_batch != 0
-        return is_equal or sketches_match(counted.first_sketch, self.first_sketch)
 
 
 class SourceTracker:
@@ -155,7 +131,7 @@ class SourceTracker:
         """
         counted = self.counted.get(id(source))
         items_per_step = saved.at_forward / max(1, step - 1 - saved.since)
-        has_same_start = counted is not None and saved.has_same_first_batch(counted)
+        has_same_start = counted is not None and _has_same_first_batch(saved, counted)
         is_moved = user_checkpoint_step > saved.since and not has_same_start
 
         if counted is None:
@@ -185,7 +161,7 @@ class SourceTracker:
         counted = self.counted.get(id(source))
         if counted is None or counted.since != saved.since or not (counted.first_batch and saved.first_batch):
             return False
-        return not saved.has_same_first_batch(counted)
+        return not _has_same_first_batch(saved, counted)
 
     def skip_items(self, source: Any, count: int, name: str, report_progress: Callable[[], None]) -> tuple[str, str]:
         """Consume and discard items from a source.
@@ -357,3 +333,9 @@ def _install_counter(walk: WalkResult, index: int, holder: int, part_key: Any, c
     else:
         return False
     return True
+
+
+def _has_same_first_batch(saved: SourceCount, counted: CountedSource) -> bool:
+    """Return whether a live source is known to have produced the same first batch as the captured source."""
+    is_equal = counted.first_batch == saved.first_batch != 0
+    return is_equal or sketches_match(counted.first_sketch, saved.first_sketch)

@@ -1,0 +1,187 @@
+"""The metadata of a snapshot, and the names of the blobs that are stored beside it.
+
+The metadata is stored as one JSON object whose keys are the names of the dataclass fields, including those of a
+subclass. Changing the fields therefore requires a new format version. Defaults fill in fields that older formats lack.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any, NamedTuple, TypeVar
+
+from lmres.adapters.schema.position import CallPath
+
+INITIAL_RNG = "generators at the first start"
+NEXT_BATCH_HASH = "hash of the next batch"
+"""The blob that the writer fills in when it seals a snapshot (see ``held_seal``). It is 0 if no batch was seen."""
+HASH_BYTES = 8
+GRAPH = "graph of the variables"
+BASELINE_GRAPH = "graph at the end of the set-up"
+LIST_ORDERS = "orders of the lists of the setup"
+_Metadata = TypeVar("_Metadata", bound="StateMetadata")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SetupMetadata:
+    """Information that a process records at the end of setup. The empty record used until then is falsy."""
+
+    built: Mapping[str, object] = field(default_factory=dict)
+    """The hyperparameters with which the optimizers and schedulers were constructed."""
+    numbers: Mapping[str, float] = field(default_factory=dict)
+    """The numeric command-line options, by name."""
+    life: Mapping[str, str] = field(default_factory=dict)
+    """Values that identify this process, such as its pid, host name and ``MASTER_PORT``."""
+    generators: Mapping[str, str] = field(default_factory=dict)
+    """A digest of the seed of each random number generator."""
+    files: Sequence[str] = ()
+    """The files that are open for writing."""
+    source: int | None = None
+    """A combined hash of the program's source files."""
+    sources: Mapping[str, int] | None = None
+    """The hash of each of the program's source files, by module name. None before format 12."""
+    inputs: str | None = None
+    """A digest of the arguments, configuration files and environment variables. None if unknown or before format 13."""
+    machine: str | None = None
+    """The processor type and the library versions."""
+    has_loaded: bool = False
+    """Whether the setup has loaded a user checkpoint. False before format 13."""
+
+    def __bool__(self) -> bool:
+        return bool(self.life)
+
+    @property
+    def node(self) -> str:
+        """The id of the process's node, or its host name if it had no agent. Empty if neither was recorded."""
+        return self.life.get("LMRES_NODE_ID") or self.life.get("host", "")
+
+
+@dataclass(frozen=True, kw_only=True)
+class StateMetadata:
+    """The information that any resume needs in addition to a snapshot's tensors."""
+
+    set_up: SetupMetadata
+    learned: dict[str, Any] = field(default_factory=dict)
+    """Observations about the program that persist across restarts (``StepEngine.learned``)."""
+    lost_times: Sequence[tuple[float, float]] = ()
+    """The intervals whose work was lost in earlier restarts, as (snapshot time, restart time) in Unix seconds."""
+    time: float | None = None
+    """When the snapshot was taken, in Unix seconds."""
+    used: Mapping[str, Sequence[int]]
+    """The step at which each tracked object was last used, by kind of object (models, optimizers and so on)."""
+    stepped: Sequence[int] = ()
+    """The indices of the optimizers that performed the last step, with -1 for each dropped optimizer."""
+    evaluation_counts: bool = False
+    """Whether forwards in evaluation mode count as training."""
+    internals: Sequence[Sequence[Any]] = ()
+    """For each model, the non-tensor state of every framework that manages a part of the model."""
+    process: int = 0
+    """Identifies the capturing process in the log of step hashes."""
+
+    def encode(self) -> str:
+        return json.dumps(vars(self) | {"set_up": vars(self.set_up)}, separators=(",", ":"))
+
+    @classmethod
+    def from_dict(cls: type[_Metadata], stored: Mapping[str, Any]) -> _Metadata:
+        """Build the metadata from decoded JSON. Raises KeyError, TypeError or ValueError if the data is corrupt."""
+        return cls(**cls._parse(stored))
+
+    @classmethod
+    def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:
+        return _known_fields(stored, cls) | {"set_up": SetupMetadata(**_known_fields(stored["set_up"], SetupMetadata))}
+
+
+def _known_fields(stored: Mapping[str, Any], record_type: type[SetupMetadata | StateMetadata]) -> dict[str, Any]:
+    """Select the stored values that are fields of ``record_type``. Another mode or format may have more."""
+    return {spec.name: stored[spec.name] for spec in fields(record_type) if spec.name in stored}
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeclaredMetadata(StateMetadata):
+    """The metadata under ``workers.resume: declared``, with defaults that describe a snapshot of another mode."""
+
+    is_declared: bool = False
+    """Whether the snapshot was taken in this mode. It then has none of the program's variables."""
+    unregistered: Sequence[str] = ()
+    """What the program's state is known to have beyond the snapshot (``declared.audit``)."""
+    data: Mapping[str, str] = field(default_factory=dict)
+    """Digests of the setup's data (``declared.setup_data``)."""
+    stored_at_exit: Sequence[str] = ()
+    """The registered objects that the program may have changed between ``end_step`` and the snapshot."""
+
+
+class StructureChange(NamedTuple):
+    """The initial and current structure of a module or an optimizer.
+
+    Attributes:
+        name: The component's display name, such as "the model".
+        first: Its description when it was first seen, or an empty string if the training loop added it.
+        now: Its current description.
+    """
+
+    name: str
+    first: str
+    now: str
+
+    @property
+    def result(self) -> tuple[str, str]:
+        """The component's name and current description, regardless of its initial structure."""
+        return self.name, self.now
+
+
+class SourceCount(NamedTuple):
+    """The captured counters of a ``CountedSource``.
+
+    Attributes:
+        node: The source's index in the snapshot's object graph.
+        since: The number of completed steps when counting started.
+        taken: The number of items consumed since then.
+        at_forward: The value of ``taken`` at the last recorded forward.
+        first_batch: The hash of the batch at which counting started, or 0 if it is unknown.
+        first_sketch: A fingerprint of that batch that tolerates rounding errors.
+    """
+
+    node: int
+    since: int
+    taken: int
+    at_forward: int
+    first_batch: int
+    first_sketch: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class SnapshotMetadata(StateMetadata):
+    """The information that the resume of an unchanged program needs in addition to the object graphs."""
+
+    route: CallPath
+    """The call path from the program's entry point to the innermost training loop."""
+    is_in_loop: bool = False
+    changes: Sequence[StructureChange] | None = None
+    """The structural changes that the training loop has made since setup. None before format 11."""
+    taken: Sequence[SourceCount] | None = None
+    """The number of items consumed from each counted data source. None before format 11."""
+    updated: Sequence[tuple[int, int]] = ()
+    """The key and node index of each tensor selected by ``ProgramContents.track_inplace_tensors``."""
+    lifetime: Sequence[float] = ()
+    """Monotonic timestamps, beginning with the process start and the capture. See ``program.process.lifetime``."""
+    settings: Mapping[str, object] = field(default_factory=dict)
+    """The environment variables and torch flags that have changed since setup."""
+    unsought: str = ""
+    """Why the position in the training loop cannot be restored, or an empty string."""
+    graphs: Sequence[Sequence[int]] = ()
+    """The node index of each CUDA graph, with the number of steps before its recording. Empty before format 13."""
+    static: Sequence[int] = ()
+    """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
+    pass_counts: Sequence[Sequence[int]] = ()
+    """The node index of each dataset that counts its passes, with that count. Empty before format 14."""
+
+    @classmethod
+    def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:
+        values = super()._parse(stored)
+        values["route"] = CallPath.from_stored(stored.get("route", ((), ())))
+        if "changes" in stored:
+            values["changes"] = [StructureChange(*entry) for entry in stored["changes"]]
+        if "taken" in stored:
+            values["taken"] = [SourceCount(*entry) for entry in stored["taken"]]
+        return values
