@@ -50,8 +50,7 @@ def measure(folder: Path, count: int, total_bytes: int, *, clears: bool) -> tupl
         path.parent.mkdir(exist_ok=True)
         with path.open("wb") as file:
             file.truncate(total_bytes // count)
-    (encoded,) = engine.learned.values()
-    record = OutputRecord.decode(encoded)
+    record = OutputRecord.decode(engine.notes.output_record)
 
     start_s = time.perf_counter()
     (kept,) = stash.keep(SETTINGS.run_id, record)

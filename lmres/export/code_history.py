@@ -4,20 +4,20 @@ import json
 
 import msgspec
 
+from lmres.adapters.schema.notes import Notes
 from lmres.errors import StateError
 from lmres.gemini.reading import StepSource
-from lmres.link.version_history import HISTORY_KEY, MAX_SPANS, VersionSpan
+from lmres.link.version_history import MAX_SPANS, VersionSpan
+from lmres.migrations.notes import upgrade_notes
 
 _LENGTH_BYTES = 8
 _MAX_HEADER_BYTES = 256 << 20
 
 
-class _Learned(msgspec.Struct):
-    history: list[VersionSpan] = msgspec.field(name=HISTORY_KEY, default_factory=list)
+class _Metadata(msgspec.Struct):
+    """The part of ``StateMetadata`` that can be read without the snapshot's tensors."""
 
-
-class _SnapshotMetadata(msgspec.Struct):
-    learned: _Learned = msgspec.field(default_factory=_Learned)
+    notes: Notes = msgspec.field(default_factory=Notes)
 
 
 def read_code_history(source: StepSource) -> list[VersionSpan]:
@@ -38,9 +38,10 @@ def read_code_history(source: StepSource) -> list[VersionSpan]:
     header = bytearray(length)
     source.read(0, "own", _LENGTH_BYTES, memoryview(header))
     try:
-        extra = json.loads(json.loads(header)["__metadata__"]["lmres"])["extra"]
-        if not isinstance(extra, str):
+        meta = json.loads(json.loads(header)["__metadata__"]["lmres"])
+        upgrade_notes(meta)
+        if not isinstance(meta["extra"], str):
             return []
-        return msgspec.convert(json.loads(extra), _SnapshotMetadata).learned.history[-MAX_SPANS:]
-    except (msgspec.ValidationError, LookupError, TypeError, ValueError, RecursionError) as error:
+        return msgspec.convert(json.loads(meta["extra"]), _Metadata).notes.code_versions[-MAX_SPANS:]
+    except (msgspec.ValidationError, AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
         raise StateError(f"the header of rank 0 is not valid: {error!s:.200}") from error

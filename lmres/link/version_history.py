@@ -7,8 +7,6 @@ a rollback discards the entries of the steps that it discards. It holds no file 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-HISTORY_KEY = "code versions"
-"""The key of the history in ``ProgramEngine.learned``. Present in snapshots since format 12."""
 MAX_SPANS = 64
 
 

@@ -22,7 +22,8 @@ format release     differences from the next row
 14     0.10.0      no next batch, orders of lists, record of outputs or globals of packages; no large containers;
                    snapshots without variables are from the next forward pass (``declared.metadata``); no history of
                    the variables in quorum mode (``replica.variable_history``)
-15     0.11.0
+15                 an untyped dict ``learned`` instead of ``Notes``; findings as sentences
+16     0.11.0
 ====== =========== ===================================================================================================
 
 Two releases wrote format 1, so the snapshot's contents distinguish them. This module spells out the names of the notes,
@@ -44,19 +45,12 @@ from lmres.adapters.capture.state import FORMAT, StateDictInfo
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import encode
 from lmres.errors import CaptureError
+from lmres.migrations.notes import upgrade_notes
 
 GENERATORS = "states of the generators"
 BASELINE_VALUES = "values when the loop began"
 BASELINE_SAMPLES = "samples of tensors when the loop began"
 _INITIAL_RNG = "generators at the first start"
-_RETAINED_KEY_PREFIXES = (
-    "time",
-    "highest step in ",
-    "processes that wrote to",
-    "version of Lightning's log",
-    "rows of ",
-)
-"""Prefixes of the keys in the ``learned`` note that this version still reads."""
 _SETUP = "settings of the set-up"
 _MSGPACK_PREFIX = b"\x95"
 """The MessagePack marker for an array of five elements.
@@ -107,6 +101,7 @@ def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
             _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{},"shapes":""}')
     if meta["format"] < 5 and BASELINE_VALUES in dict(meta["extra_tensors"]):
         _upgrade_v4_notes(meta, tensors)
+    upgrade_notes(meta)
     meta["format"] = FORMAT
 
 
@@ -270,7 +265,6 @@ def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 
     notes |= {
         "set_up": setup | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
-        "learned": {key: value for key, value in notes["learned"].items() if key.startswith(_RETAINED_KEY_PREFIXES)},
         "used": last_used_steps,
         "route": [[], []],
         "lifetime": [],

@@ -82,6 +82,7 @@ def structure(manifest: Path) -> dict[str, Any]:
         "manifest": _types(fields, 3),
         "meta": _types({**meta, "extra_tensors": None}, 4),
         "notes": _types(notes, 1),
+        "fields of the notes": sorted(notes["notes"]),
         "set-up": _types(notes["set_up"], 1),
         "route": _types(notes["route"][0][:1], 4),
         "nodes": sorted({(int(node.kind), node.kind.name) for node in graph}),

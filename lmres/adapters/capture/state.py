@@ -7,7 +7,7 @@ from typing import Any, TypeAlias, TypedDict, TypeVar
 import msgspec
 import torch
 
-FORMAT = 15
+FORMAT = 16
 """The format version of snapshots and their notes. Any format change needs a new version and a migration."""
 _T = TypeVar("_T")
 

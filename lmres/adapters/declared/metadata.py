@@ -21,7 +21,7 @@ class DeclaredReader(ArrivingState):
 
     @functools.cached_property
     def metadata(self) -> DeclaredMetadata:
-        return DeclaredMetadata.from_dict(self.raw_metadata)
+        return DeclaredMetadata.decode(self.raw_metadata)
 
     @property
     def is_declared(self) -> bool:

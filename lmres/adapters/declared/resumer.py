@@ -16,7 +16,6 @@ from lmres.adapters.declared.states import named_generators, prepare_resize
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.snapshots import restoring
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.spi.registry import incompatibilities
 from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.verification import ranks
@@ -107,7 +106,7 @@ class DeclaredResumer(ResumeListener):
             self._captured.await_on_all_ranks()
             step = steps.agree_on_own_step(own_step, has_snapshot=True)
             if step > self._step and not self._settings.must_use_snapshot:
-                self._engine.learned[NO_REPEATED_STEPS_KEY] = True
+                self._engine.notes.repeats_no_steps = True
                 self._attachment.verifier.report_user_checkpoint(step, self._step)
                 self._engine.start_training(step)
             else:

@@ -9,7 +9,6 @@ from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
-from lmres.adapters.steps.inference import INFERRED_FORWARDS_KEY
 from lmres.adapters.steps.listeners import NEVER, StepListener
 
 
@@ -92,7 +91,7 @@ class NumericsChecks(StepListener):
         self._run(lambda: self.monitor.review_update(self._engine.steps, optimizer))
 
     def on_step(self, step: int) -> None:
-        if step == self._second_step and INFERRED_FORWARDS_KEY in self._engine.learned:
+        if step == self._second_step and self._engine.notes.has_inferred_forwards:
             self._guard.run(self.monitor.report_missing_loss)
 
     def on_new_model(self) -> None:

@@ -33,7 +33,7 @@ from lmres.adapters.runtime.any_source import any_source
 from lmres.adapters.runtime.call_stack import treat_as_installed
 from lmres.adapters.spi import hints
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Engine, Forwards, Memory
+from lmres.adapters.spi.engine import Engine, Forwards, Memory
 from lmres.adapters.spi.framework import Framework
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
@@ -136,10 +136,11 @@ def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterato
 
     @patches.replacing(table.LIGHTNING_LOGGERS, logger_class, "_get_next_version")
     def _get_next_version(self: object, *args: object, **kwargs: object) -> object:
-        key = f"version of Lightning's log {next(logger_ids)}"
-        if key not in engine.learned:
-            engine.learned[key] = original(self, *args, **kwargs)
-        return engine.learned[key]
+        versions = engine.notes.lightning_versions
+        key = str(next(logger_ids))
+        if key not in versions:
+            versions[key] = original(self, *args, **kwargs)
+        return versions[key]
 
 
 def _patch_file_exists(engine: Engine, compatibility: AdapterCompatibility, module: ModuleType) -> None:
@@ -171,7 +172,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
         return engine.resume_step > 0 and engine.phase != "live"
 
     def keeps_existing_file() -> bool:
-        return is_resuming() or NO_REPEATED_STEPS_KEY in engine.learned
+        return is_resuming() or engine.notes.repeats_no_steps
 
     @patches.replacing(table.LIGHTNING_LOGGERS, writer_class, "__init__")
     def patched_init(self: object, *args: object, **kwargs: object) -> None:
@@ -179,7 +180,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
         if not keeps_existing_file():
             synced_writers.add(self)
             with compatibility.tried("logs"):
-                engine.learned[_row_count_key(self)] = 0
+                engine.notes.lightning_rows[_row_count_key(self)] = 0
 
     @patches.replacing(table.LIGHTNING_LOGGERS, writer_class, "save")
     def patched_save(self: Any, *args: object, **kwargs: object) -> object:
@@ -199,7 +200,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
 
         result = original_save(self, *args, **kwargs)
         if key:
-            engine.learned[key] = engine.learned.get(key, 0) + new_rows
+            engine.notes.lightning_rows[key] = engine.notes.lightning_rows.get(key, 0) + new_rows
         return result
 
     if original_check is not None:
@@ -214,7 +215,7 @@ def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, write
 
 
 def _row_count_key(writer: Any) -> str:
-    return f"rows of {writer.metrics_file_path}"
+    return str(writer.metrics_file_path)
 
 
 def _resume_csv_file(engine: Memory, writer: Any) -> None:
@@ -226,10 +227,10 @@ def _resume_csv_file(engine: Memory, writer: Any) -> None:
         columns, *rows = csv.reader(file)
     writer.metrics_keys = columns  # may include columns that were added in lost steps
 
-    captured_rows = engine.learned.get(key, len(rows))
+    captured_rows = engine.notes.lightning_rows.get(key, len(rows))
     rows_to_keep = len(rows)
     # A joining replica repeats no steps, and neither does a program that loaded a newer user checkpoint.
-    if not engine.is_followed and NO_REPEATED_STEPS_KEY not in engine.learned:
+    if not (engine.is_followed or engine.notes.repeats_no_steps):
         first_metrics = writer.metrics[0]
         for index in range(captured_rows, len(rows)):
             if _matches_row(first_metrics, columns, rows[index]):
@@ -240,7 +241,7 @@ def _resume_csv_file(engine: Memory, writer: Any) -> None:
         with filesystem.open(f"{path}.new", "w", newline="") as file:  # a crash here must not corrupt the original
             csv.writer(file).writerows([columns, *rows[:rows_to_keep]])
         filesystem.mv(f"{path}.new", path)
-    engine.learned[key] = max(captured_rows, rows_to_keep)
+    engine.notes.lightning_rows[key] = max(captured_rows, rows_to_keep)
 
 
 def _matches_row(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:

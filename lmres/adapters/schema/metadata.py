@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, is_dataclass
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
+
+from lmres.adapters.schema.notes import Notes
 from lmres.adapters.schema.position import CallPath
 
 INITIAL_RNG = "generators at the first start"
@@ -27,9 +30,9 @@ _Metadata = TypeVar("_Metadata", bound="StateMetadata")
 class SetupMetadata:
     """Information that a process records at the end of setup. The empty record used until then is falsy."""
 
-    built: Mapping[str, object] = field(default_factory=dict)
+    built: Mapping[str, Any] = field(default_factory=dict)
     """The hyperparameters with which the optimizers and schedulers were constructed."""
-    numbers: Mapping[str, float] = field(default_factory=dict)
+    numbers: Mapping[str, int | float] = field(default_factory=dict)
     """The numeric command-line options, by name."""
     life: Mapping[str, str] = field(default_factory=dict)
     """Values that identify this process, such as its pid, host name and ``MASTER_PORT``."""
@@ -62,8 +65,7 @@ class StateMetadata:
     """The information that any resume needs in addition to a snapshot's tensors."""
 
     set_up: SetupMetadata
-    learned: dict[str, Any] = field(default_factory=dict)
-    """Observations about the program that persist across restarts (``StepEngine.learned``)."""
+    notes: Notes = field(default_factory=Notes)
     lost_times: Sequence[tuple[float, float]] = ()
     """The intervals whose work was lost in earlier restarts, as (snapshot time, restart time) in Unix seconds."""
     time: float | None = None
@@ -80,21 +82,26 @@ class StateMetadata:
     """Identifies the capturing process in the log of step hashes."""
 
     def encode(self) -> str:
-        return json.dumps(vars(self) | {"set_up": vars(self.set_up)}, separators=(",", ":"))
+        # Unlike msgspec's encoder, this one keeps NaN, and the surrogates of file names that are not UTF-8.
+        return json.dumps(self, default=_field_values, separators=(",", ":"))
 
     @classmethod
-    def from_dict(cls: type[_Metadata], stored: Mapping[str, Any]) -> _Metadata:
-        """Build the metadata from decoded JSON. Raises KeyError, TypeError or ValueError if the data is corrupt."""
-        return cls(**cls._parse(stored))
+    def decode(cls: type[_Metadata], stored: Mapping[str, Any]) -> _Metadata:
+        """Build the metadata from parsed JSON, and ignore the fields of other subclasses.
 
-    @classmethod
-    def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:
-        return _known_fields(stored, cls) | {"set_up": SetupMetadata(**_known_fields(stored["set_up"], SetupMetadata))}
+        Raises:
+            ValueError: A value has the wrong type, or a required one is missing. The message names its path.
+        """
+        try:
+            return msgspec.convert(stored, cls)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"the snapshot's metadata is invalid: {error}") from error
 
 
-def _known_fields(stored: Mapping[str, Any], record_type: type[SetupMetadata | StateMetadata]) -> dict[str, Any]:
-    """Select the stored values that are fields of ``record_type``. Another mode or format may have more."""
-    return {spec.name: stored[spec.name] for spec in fields(record_type) if spec.name in stored}
+def _field_values(record: Any) -> dict[str, object]:
+    if not is_dataclass(record):
+        raise TypeError(f"an object of type {type(record).__name__} cannot be stored as JSON")
+    return {name: getattr(record, name) for name in record.__dataclass_fields__}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,7 +161,7 @@ class SourceCount(NamedTuple):
 class SnapshotMetadata(StateMetadata):
     """The information that the resume of an unchanged program needs in addition to the object graphs."""
 
-    route: CallPath
+    route: CallPath = field(default_factory=lambda: CallPath((), ()))
     """The call path from the program's entry point to the innermost training loop."""
     is_in_loop: bool = False
     changes: Sequence[StructureChange] | None = None
@@ -165,7 +172,7 @@ class SnapshotMetadata(StateMetadata):
     """The key and node index of each tensor selected by ``ProgramContents.track_inplace_tensors``."""
     lifetime: Sequence[float] = ()
     """Monotonic timestamps, beginning with the process start and the capture. See ``program.process.lifetime``."""
-    settings: Mapping[str, object] = field(default_factory=dict)
+    settings: Mapping[str, Any] = field(default_factory=dict)
     """The environment variables and torch flags that have changed since setup."""
     unsought: str = ""
     """Why the position in the training loop cannot be restored, or an empty string."""
@@ -175,13 +182,3 @@ class SnapshotMetadata(StateMetadata):
     """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
     pass_counts: Sequence[Sequence[int]] = ()
     """The node index of each dataset that counts its passes, with that count. Empty before format 14."""
-
-    @classmethod
-    def _parse(cls, stored: Mapping[str, Any]) -> dict[str, Any]:
-        values = super()._parse(stored)
-        values["route"] = CallPath.from_stored(stored.get("route", ((), ())))
-        if "changes" in stored:
-            values["changes"] = [StructureChange(*entry) for entry in stored["changes"]]
-        if "taken" in stored:
-            values["taken"] = [SourceCount(*entry) for entry in stored["taken"]]
-        return values

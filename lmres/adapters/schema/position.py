@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 
 class StatementId(NamedTuple):
@@ -47,18 +47,3 @@ class CallPath(NamedTuple):
     running: Sequence[LoopSite]
     ended: Sequence[LoopSite]
     exit: StatementId | None = None
-
-    @staticmethod
-    def from_stored(stored: Any) -> CallPath:
-        """Build a call path from the nested sequences in a snapshot."""
-        running, ended, *optional = stored
-        exit_statement = StatementId(*optional[0]) if any(optional) else None
-        return CallPath(_read_sites(running), _read_sites(ended), exit_statement)
-
-
-def _read_sites(stored: Any) -> list[LoopSite]:
-    sites = []
-    for stored_calls, stored_loop in stored:
-        calls = tuple(StatementId(*call) for call in stored_calls)
-        sites.append(LoopSite(calls, StatementId(*stored_loop)))
-    return sites

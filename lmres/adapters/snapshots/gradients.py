@@ -10,9 +10,6 @@ from lmres.adapters.capture.tensors import is_zero, plain_tensor_ops
 from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.steps.engine import StepEngine
 
-_DROPS_GRADIENTS_KEY = "the loop begins by dropping its gradients"
-"""The key in ``StepEngine.learned`` under which ``GradientDropTracker`` stores its result."""
-
 
 class GradientDropTracker:
     """Learns whether the training loop discards its gradients between the loop head and the first forward pass.
@@ -37,7 +34,7 @@ class GradientDropTracker:
                 return True
             self._first_check.verify()
             self._first_check = None
-        return self.is_check_pending and _DROPS_GRADIENTS_KEY not in self._engine.learned
+        return self.is_check_pending and self._engine.notes.drops_gradients is None
 
     def should_omit(self, *, if_unknown: bool) -> bool:
         """Return whether a snapshot at this loop head should omit the gradients.
@@ -45,7 +42,7 @@ class GradientDropTracker:
         Args:
             if_unknown: Whether to omit them if the loop's behavior has not been observed yet.
         """
-        are_dropped = self._engine.learned.get(_DROPS_GRADIENTS_KEY)
+        are_dropped = self._engine.notes.drops_gradients
         self.is_check_pending = are_dropped is not False and next(self._gradients(), None) is not None
         if are_dropped is None:
             are_dropped = if_unknown
@@ -60,27 +57,29 @@ class GradientDropTracker:
             gradients on a GPU are zero, the assumption that they are.
         """
         self.is_check_pending = False
-        learned = self._engine.learned
-        is_first_check = _DROPS_GRADIENTS_KEY not in learned
+        notes = self._engine.notes
+        is_first_check = notes.drops_gradients is None
         gradients = list(self._gradients())
         may_be_zero = all(gradient.is_cuda and gradient.layout is torch.strided for gradient in gradients)
-        learned[_DROPS_GRADIENTS_KEY] = may_be_zero
+        notes.drops_gradients = may_be_zero
         if not gradients or not may_be_zero:
             return may_be_zero or not self._were_omitted
 
         with plain_tensor_ops():
             readings = read_any_bits(primary_tensor(gradient, "a gradient") for gradient in gradients)
-        assumption = DeviceAssumption(
-            readings=readings, confirms=is_zero, on_violation=lambda: learned.update({_DROPS_GRADIENTS_KEY: False})
-        )
+
+        def on_violation() -> None:
+            notes.drops_gradients = False
+
+        assumption = DeviceAssumption(readings=readings, confirms=is_zero, on_violation=on_violation)
         if is_first_check:
             self._first_check = assumption
         return assumption if self._were_omitted else True
 
     def reconsider(self) -> None:
         """Forget that the loop keeps its gradients, because a newly recorded graph may overwrite them."""
-        if self._engine.learned.get(_DROPS_GRADIENTS_KEY) is False:
-            del self._engine.learned[_DROPS_GRADIENTS_KEY]
+        if self._engine.notes.drops_gradients is False:
+            self._engine.notes.drops_gradients = None
 
     def _gradients(self) -> Iterator[torch.Tensor]:
         """Yield the existing gradients, except those that a graph is about to overwrite."""

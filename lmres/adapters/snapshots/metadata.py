@@ -20,7 +20,7 @@ from lmres.gemini.client.mapped import RestoredSnapshot
 class StateReader:
     """Provides access to the tensors and the metadata of a restored snapshot.
 
-    The metadata is decoded on first access, which raises KeyError, TypeError or ValueError if it is corrupt.
+    The metadata is decoded on first access, which raises TypeError or ValueError if it is corrupt.
 
     Args:
         restored: The snapshot's raw bytes and step.
@@ -51,7 +51,7 @@ class StateReader:
 
     @functools.cached_property
     def metadata(self) -> StateMetadata:
-        return StateMetadata.from_dict(self.raw_metadata)
+        return StateMetadata.decode(self.raw_metadata)
 
     @property
     def initial_rng(self) -> bytes:

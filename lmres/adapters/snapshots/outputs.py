@@ -23,8 +23,6 @@ from lmres.link.settings import ResumeSettings
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
-RECORD_KEY = "where the program writes"
-"""Key in ``learned``: the encoded ``OutputRecord``."""
 OTHER_SETUPS_TIMEOUT_S = 20.0
 """How long missing files wait for the other ranks' setups, which may fail if files appear under them."""
 MAX_EXAMINED_FILES = 4096
@@ -174,7 +172,7 @@ class OutputKeeper(StepListener):
                     kept.release()
 
     def _read_record(self) -> OutputRecord | None:
-        stored = self._engine.learned.get(RECORD_KEY)
+        stored = self._engine.notes.output_record
         on_node = record.read_job_files(self._state_dir, self._settings.job_began_s) if self._state_dir else None
         return record.merged([on_node, OutputRecord.decode(stored) if stored else None])
 
@@ -212,7 +210,7 @@ class OutputKeeper(StepListener):
             if path not in self._entries or self._entries[path].is_from_setup(known)  # else it gets the loop's version
         }
         known = replace(known, setup_files=written).merge(known)
-        self._engine.learned[RECORD_KEY] = replace(known, launched_s=0.0).encode()
+        self._engine.notes.output_record = replace(known, launched_s=0.0).encode()
         self._publish(known)
 
 

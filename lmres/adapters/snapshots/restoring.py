@@ -23,12 +23,10 @@ from lmres.adapters.schema.metadata import SetupMetadata
 from lmres.adapters.snapshots.arrival import ArrivingState
 from lmres.adapters.snapshots.metadata import StateReader
 from lmres.adapters.snapshots.state import StateContents
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.spi.registry import managed_modules
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.first_batch import FIRST_BATCH_KEY
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import ReshardRefused, StateMismatch
@@ -82,23 +80,23 @@ def restore_engine_state(
 
     Args:
         captured: The snapshot.
-        engine: Receives what the earlier processes have learned.
+        engine: Receives the notes of the earlier processes.
         contents: Restores the initial RNG state.
         verifier: Receives the results that the repeated steps must have.
         is_resharded: Whether the snapshot was taken with a different world size.
         is_shared: Whether another rank continues from the same snapshot.
     """
-    notes = captured.metadata
+    metadata = captured.metadata
     now_s = mtime_barrier()
-    captured_s = now_s if notes.time is None else notes.time
-    engine.restore_metadata(notes.learned, [*notes.lost_times, (captured_s, now_s)])
-    engine.set_eval_is_training(enabled=notes.evaluation_counts)
-    engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
+    captured_s = now_s if metadata.time is None else metadata.time
+    engine.restore_metadata(metadata.notes, [*metadata.lost_times, (captured_s, now_s)])
+    engine.set_eval_is_training(enabled=metadata.evaluation_counts)
+    engine.notes.repeats_no_steps = False
 
     if not is_resharded:
-        verifier.load_expected(notes.process, 0 if is_shared else captured.next_batch_hash)
+        verifier.load_expected(metadata.process, 0 if is_shared else captured.next_batch_hash)
     if is_resharded or is_shared:  # the hash is not of this rank's data
-        engine.learned.pop(FIRST_BATCH_KEY, None)
+        engine.notes.first_batch_hash = 0
     if not is_shared:  # otherwise two ranks would draw the same random numbers
         contents.restore_initial_rng(captured.initial_rng)
 

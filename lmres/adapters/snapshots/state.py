@@ -50,7 +50,7 @@ class StateContents:
         objects = engine.objects
         metadata = StateMetadata(
             set_up=replace(self.setup_metadata, has_loaded=self.has_loaded_checkpoint()),
-            learned=engine.learned,
+            notes=engine.notes,
             lost_times=engine.lost_times,
             time=time.time(),
             used={kind: [last_used for _, last_used, _ in getattr(objects, kind).entries()] for kind in REGISTRY_NAMES},

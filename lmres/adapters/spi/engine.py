@@ -1,6 +1,6 @@
 """The protocols through which a framework adapter accesses the engine.
 
-The engine (``steps.engine``) tracks the program's steps. It implements the properties below as plain attributes, so
+The engine (``steps.engine``) tracks the program's steps. It implements most properties below as plain attributes, so
 reading them costs no function call. Adapters must not assign to them.
 """
 
@@ -11,14 +11,13 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 
+from lmres.adapters.schema.notes import Notes
+
 _R = TypeVar("_R")
 
 Phase = Literal["setup", "seek", "live"]
 Running = Sequence[tuple[str, Mapping[str, Any]]]
 """The name and the local variables of each function on the stack, outermost first."""
-
-NO_REPEATED_STEPS_KEY = "the program has continued from a newer checkpoint of its own"
-"""The key in ``learned`` that indicates that this process does not repeat any lost steps."""
 
 
 class Position(Protocol):
@@ -66,6 +65,10 @@ class Memory(Position, Protocol):
         Use this for values that depend on the environment, such as the unused directory name that the first start
         chose.
         """
+
+    @property
+    def notes(self) -> Notes:
+        """What lmres and its built-in adapters preserve across restarts. The fields are internal."""
 
     @property
     def lost_times(self) -> Sequence[tuple[float, float]]:

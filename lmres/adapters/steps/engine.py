@@ -35,6 +35,7 @@ import torch
 from lmres.adapters.interpose import patches
 from lmres.adapters.runtime import device_waits, step_hooks
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.notes import Notes
 from lmres.adapters.spi.engine import AddedStates, Phase, Running
 from lmres.adapters.steps.boundaries import (
     CROSSED_BOUNDARY_REASON,
@@ -42,7 +43,7 @@ from lmres.adapters.steps.boundaries import (
     NO_STEP_REASON,
     BoundaryTracker,
 )
-from lmres.adapters.steps.inference import INFERRED_FORWARDS_KEY, ForwardInference
+from lmres.adapters.steps.inference import ForwardInference
 from lmres.adapters.steps.internal import DISABLED_DEPTH, InternalCode
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
 from lmres.adapters.steps.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
@@ -113,7 +114,7 @@ class StepEngine(InternalCode):
     ) -> None:
         super().__init__(limit)
         self.resume_step = resume_step
-        self.learned: dict[str, Any] = {}
+        self.notes = Notes()
         self.lost_times: Sequence[tuple[float, float]] = []
         self.hooks = SimpleNamespace(restored=[])
         self.phase: Phase = "setup"
@@ -194,9 +195,13 @@ class StepEngine(InternalCode):
     def schedulers(self) -> WeakRegistry:
         return self.objects.schedulers
 
-    def restore_metadata(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
-        """Restore ``learned`` and ``lost_times`` from the previous process."""
-        self.learned = learned
+    @property
+    def learned(self) -> dict[str, Any]:
+        return self.notes.adapter_values
+
+    def restore_metadata(self, notes: Notes, lost_times: Sequence[tuple[float, float]]) -> None:
+        """Restore ``notes`` and ``lost_times`` from the previous process."""
+        self.notes = notes
         self.lost_times = lost_times
 
     def set_resume_step(self, step: int) -> None:
@@ -360,12 +365,12 @@ class StepEngine(InternalCode):
         if state.has_forward or not self.objects.optimizers:
             return
         if self.resumer is not None:
-            if INFERRED_FORWARDS_KEY not in self.learned or (self.phase == "setup" and not state.attempts):
+            if not self.notes.has_inferred_forwards or (self.phase == "setup" and not state.attempts):
                 return
         elif not self._inference.has_evidence() or (optimizer is not None and not self._begins_step(optimizer)):
             return
         for model in self._inference.models(optimizer):
-            self.learned[INFERRED_FORWARDS_KEY] = True
+            self.notes.has_inferred_forwards = True
             self.on_forward(model, ((), {}), is_inferred=True)
 
     def _register_model(self, module: torch.nn.Module) -> None:

@@ -9,9 +9,6 @@ from lmres.adapters.steps.model_search import find_owners
 from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.steps.state import EngineStepState
 
-INFERRED_FORWARDS_KEY = "steps run without a visible forward"
-"""Key in ``learned`` that is set once the engine has inferred a forward."""
-
 
 class ForwardInference:
     """Decides whether a step without a visible forward is training, and finds the models that it trains.

@@ -18,8 +18,6 @@ from lmres.adapters.verification.step_hashes import (
     stored_form,
 )
 
-FIRST_BATCH_KEY = "hash of the first batch"
-"""Key in ``learned``."""
 _Arguments = tuple[Sequence[object], Mapping[str, object]]
 
 
@@ -41,12 +39,12 @@ class FirstBatch:
             self._is_unstored = not self._engine.lost_times  # only the run's first process has no earlier hash
         if self._is_unstored and cuda_graphs.recording is None and is_hash_ready(self._hash):
             self._is_unstored = False
-            self._engine.learned[FIRST_BATCH_KEY] = stored_form(self._hash)
+            self._engine.notes.first_batch_hash = stored_form(self._hash)
         self.is_pending = self._is_unstored
 
     def is_unchanged(self) -> bool | None:
         """Return whether this process has begun with the same batch as the run, or None if either is unknown."""
-        expected = self._engine.learned.get(FIRST_BATCH_KEY)
+        expected = self._engine.notes.first_batch_hash
         if not expected or self._hash is None or not resolve_hash(self._hash):
             return None
         return is_same_batch(self._hash, expected)

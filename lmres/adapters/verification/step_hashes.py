@@ -44,10 +44,6 @@ _ANY_PROCESS = 1
 _SEED_TAG_BITS = 16
 MAX_COPIED_ELEMENTS = 1 << 22
 RETRY_HINTS_BYTES = 1024
-REREAD_DATA = "a resume reads the data again"
-"""Key in ``learned``, stored with each snapshot: resumes must reread the data up to its position."""
-SKIP_WARMUP = "a resume runs no round"
-"""Key in ``learned``, stored with each snapshot: resumes must not run warm-up iterations."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,19 +42,13 @@ from lmres.adapters.capture.fingerprint import AsyncFingerprint, signature_eleme
 from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.notes import VerifiedResume
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.verification import host_data, ranks, step_hashes
 from lmres.adapters.verification.comparison import MIN_MATCHING_STEPS, ComparedStep, StepComparison
 from lmres.adapters.verification.host_data import DataReport
 from lmres.adapters.verification.ranks import encode_flag
-from lmres.adapters.verification.step_hashes import (
-    REREAD_DATA,
-    HashKind,
-    HashValue,
-    PendingHash,
-    StepHashes,
-    resolve_hash,
-)
+from lmres.adapters.verification.step_hashes import HashKind, HashValue, PendingHash, StepHashes, resolve_hash
 from lmres.adapters.verification.stored_findings import upgrade_finding
 from lmres.errors import Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
 from lmres.link.settings import Acceptance, ResumeSettings
@@ -67,10 +61,6 @@ MAX_BATCHES = 16
 MAX_LOSSES = 8
 ROUNDING_ULPS = 4
 """A tensor that changed by at most this many ULPs may stay unchanged in a repeated step, due to GPU rounding."""
-VERIFIED_STRATEGY = "how the resume was proved"
-"""Key in ``learned`` for the resume strategy that passed verification, and the findings that proved harmless."""
-NONDETERMINISTIC = "the program does not repeat itself"
-"""Key in ``learned`` that is set once two attempts have deviated in different ways."""
 WARMUP_SKIPPED = "the warm-up iteration was skipped, so lazy initialization may be missing"
 _NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
 """Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
@@ -139,7 +129,7 @@ class _Vote(NamedTuple):
     """One rank's result for a repeated step.
 
     All fields are strings, so that ``ranks.first_nonempty`` can combine the votes. The first three are joined
-    ``ResumeFindings``, and the last six encode flags of ``ComparedStep``.
+    ``ResumeFindings``, and the last seven encode flags of ``ComparedStep``.
 
     Attributes:
         differences: The differences and the equivalences.
@@ -172,6 +162,7 @@ class _Vote(NamedTuple):
     redrawn_data: str
     unchanged_data: str
     explained: str
+    is_nondeterministic: str
     is_equal: str
     has_same_bits: str
     has_same_batch: str
@@ -216,7 +207,7 @@ class ResumeVerifier:
     """Records the steps after each snapshot. After a restore, verifies the repeated steps and reports the level.
 
     Args:
-        engine: Provides the step count, and the ``learned`` metadata that is stored with each snapshot.
+        engine: Provides the step count, and the notes that are stored with each snapshot.
         hashes: This rank's table of step hashes.
         settings: This worker's resume settings.
         reporter: Reports the resume level and the result of the verification.
@@ -386,7 +377,7 @@ class ResumeVerifier:
         if self._verification is not None:
             result = self._comparison.compare(step, hashes, self._batches)
             if result.has_different_batch:
-                self._engine.learned.pop(REREAD_DATA, None)  # if the data was reread, that did not help
+                self._engine.notes.rereads_data = False  # if the data was reread, that did not help
                 result = result._replace(is_nondeterministic=self._is_third_batch(step, self._verification))
             self._verification.last_result = result
 
@@ -453,7 +444,7 @@ class ResumeVerifier:
             or (self.accept == "any" and bool(findings.deviation_advice))
             or (data_may_differ and not can_retry_data)
             or self.is_local_only
-            or NONDETERMINISTIC in self._engine.learned
+            or self._engine.notes.is_nondeterministic
         )
 
         differences = ""
@@ -479,7 +470,8 @@ class ResumeVerifier:
             matched=findings.matched,
             host_change=self._on_new_host(findings.machine_change or _UNCOMPARED_BATCH),
             **findings.data.encode(findings.host_change),
-            explained=NONDETERMINISTIC if outcome.is_nondeterministic else encode_flag(is_explained),
+            explained=encode_flag(outcome.is_nondeterministic or is_explained),
+            is_nondeterministic=encode_flag(outcome.is_nondeterministic),
             is_equal=encode_flag(outcome.is_equal),
             has_same_bits=encode_flag(outcome.has_same_bits),
             has_same_batch=encode_flag(outcome.has_same_batch),
@@ -504,7 +496,7 @@ class ResumeVerifier:
                 write_log_line(
                     f"lmres: failed to compare the resume on all ranks: {error}; using only this rank's result"
                 )
-                vote = vote._replace(has_next="", explained=encode_flag(True))
+                vote = vote._replace(has_next="", explained=encode_flag(True), is_nondeterministic="")
         self._apply_vote(verification, vote)
 
     def follow_votes(self) -> None:
@@ -531,26 +523,25 @@ class ResumeVerifier:
         return [finding for finding in self.findings.unverified if finding not in harmless]
 
     def _harmless_findings(self) -> list[str]:
-        _, stored_findings = self._engine.learned.get(VERIFIED_STRATEGY, ("", ()))
-        return [upgrade_finding(finding) for finding in stored_findings]
+        return [upgrade_finding(finding) for finding in self._engine.notes.verified.harmless]
 
     def _apply_vote(self, verification: _Verification, vote: _Vote) -> None:
         """Fail the attempt or report the resume level, given the result of all ranks for a step.
 
         The verification continues if the level is ``exact`` and the next step can also be compared.
         """
-        learned = self._engine.learned
+        notes = self._engine.notes
         step = self._comparison.restored_step
         unverified = self._unverified_findings()
-        verified_strategy, _ = learned.get(VERIFIED_STRATEGY, ("", ()))
+        verified_strategy = notes.verified.strategy
         if self._settings.must_repeat_results:
             self._require_same_results(verification, vote)
         if self.accept != "any":
             self._require_same_data(vote)
         if vote.deviation:
             self._require_explanation(vote)
-        if vote.explained == NONDETERMINISTIC:
-            learned[NONDETERMINISTIC] = True
+        if vote.is_nondeterministic:
+            notes.is_nondeterministic = True
         if vote.is_equal:
             verification.equal_steps += 1
         if vote.has_same_bits:
@@ -581,7 +572,7 @@ class ResumeVerifier:
             self._reporter.report_resume_level("exact", step, "", verified)
         if is_verified and (verified_strategy != verification.strategy or unverified):
             verified_strategy = verification.strategy
-            learned[VERIFIED_STRATEGY] = verified_strategy, [*self._harmless_findings(), *unverified][-MAX_BATCHES:]
+            notes.verified = VerifiedResume(verified_strategy, [*self._harmless_findings(), *unverified][-MAX_BATCHES:])
 
         if vote.has_next:
             self._verification = verification
@@ -593,7 +584,7 @@ class ResumeVerifier:
     def _require_same_data(self, vote: _Vote) -> None:
         """Fail if a rank reads other data than before, and neither the user nor the program's chance is the cause."""
         evidence = host_data.blame_host(vote.moved_data, vote.stayed_data, vote.unchanged_data)
-        is_random = vote.explained == NONDETERMINISTIC or NONDETERMINISTIC in self._engine.learned
+        is_random = bool(vote.is_nondeterministic) or self._engine.notes.is_nondeterministic
         is_unexplained = bool(vote.deviation) and not (vote.differences or vote.explained)
         if not (evidence or is_random) and (vote.has_other_data or (is_unexplained and self._is_host_suspect(vote))):
             evidence = join_findings(list(filter(None, [vote.host_evidence or vote.suspected_host, vote.deviation])))
@@ -653,7 +644,7 @@ class ResumeVerifier:
     def _downgrade(self, reasons: Sequence[str], verified: str = "none") -> None:
         """Lower the resume level to ``state``, or fail if the policy does not accept that."""
         self._comparison.reset()
-        self._engine.learned.pop(VERIFIED_STRATEGY, None)
+        self._engine.notes.verified = VerifiedResume()
         self._require_accepted(reasons)
         if reasons:
             self._level = "state"

@@ -16,6 +16,7 @@ import torch
 
 from lmres.adapters.interpose import training_thread
 from lmres.adapters.runtime.call_stack import module_of, program_stack
+from lmres.adapters.schema.notes import Notes
 from lmres.adapters.schema.position import StatementId
 from lmres.adapters.spi.engine import Running
 from lmres.adapters.steps.engine import StepEngine
@@ -25,10 +26,6 @@ from lmres.autoresume.program.call_path import LoopTracker
 from lmres.autoresume.program.loop_end import LoopExit
 from lmres.autoresume.variables.scopes import scope_of
 
-ITERATION_START_KEY = "steps before the present round of the outermost loop"
-"""Key in ``learned`` for the step count at the start of the outermost loop's current iteration."""
-SETUP_DEPTH_KEY = "frames that run only setup loops"
-"""Key in ``learned`` for the number of outer frames that run only setup loops."""
 _LOOP_INSPECTION_FAILED = "failed to inspect the training loop"
 
 
@@ -99,9 +96,9 @@ class ProgramEngine(StepEngine):
     def has_loop_started(self) -> bool:
         return super().has_loop_started if self.has_declared_steps else self.loops.has_started
 
-    def restore_metadata(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
-        super().restore_metadata(learned, lost_times)
-        self.loops.setup.max_depth = learned.get(SETUP_DEPTH_KEY, 0)
+    def restore_metadata(self, notes: Notes, lost_times: Sequence[tuple[float, float]]) -> None:
+        super().restore_metadata(notes, lost_times)
+        self.loops.setup.max_depth = notes.setup_depth or 0
 
     def running(self, module: str) -> Running:
         frames = (frame for frame in program_stack(sys._getframe()) if module_of(frame) == module)
@@ -177,8 +174,8 @@ class ProgramEngine(StepEngine):
         should_watch_exit = self.is_protected and self.resumer is None
         is_in_loop = loops.on_step(frame, should_watch_exit)
 
-        if not self.resume_step and loops.exit_watcher.is_watching:
-            self.learned.setdefault(ITERATION_START_KEY, self.steps)
+        if not self.resume_step and loops.exit_watcher.is_watching and self.notes.iteration_start_step is None:
+            self.notes.iteration_start_step = self.steps
 
         is_loop_elsewhere = loops.is_driven_from_outside or not loops.has_started
         if is_loop_elsewhere and self.steps and not training_thread.is_main():
@@ -203,7 +200,7 @@ class ProgramEngine(StepEngine):
             self.loops.stop_at_head(self._reach_boundary)
 
     def _on_header(self, frame: FrameType | None) -> None:
-        self.learned[ITERATION_START_KEY] = self.steps
+        self.notes.iteration_start_step = self.steps
         if self.replica is not None and frame is not None and len(self.loops.training_loops) > 1:
             with self.ours:
                 self.replica.on_outer_head(frame)

@@ -29,8 +29,6 @@ from lmres.autoresume.variables.names import LOGGING_PACKAGES, clear_class_cache
 from lmres.autoresume.variables.views import NAMED
 from lmres.autoresume.variables.walk import WalkResult
 
-WARMUP_RANGES_KEY = "rounds that have changed the structure"
-"""Key in ``learned`` for the packed list of ``WarmupRange`` records."""
 MAX_WARMUP_RANGES = 8
 LATE_OBJECT = "an object of the loop"
 """The ``name`` of a ``StructureChange`` that represents a type of late object."""
@@ -61,7 +59,7 @@ class WarmupRange(NamedTuple):
 
 
 def pack(ranges: Sequence[WarmupRange]) -> str:
-    """Encode warm-up ranges as a compressed string, for storage in ``learned``."""
+    """Encode warm-up ranges as a compressed string, for storage in the notes."""
     if not ranges:
         return ""
     return base64.b64encode(zlib.compress(nodes.encode(ranges), 1)).decode()
@@ -172,14 +170,14 @@ class StructureTracker:
 
     def _record_range(self, new_range: WarmupRange, changes: list[StructureChange]) -> None:
         """Append a warm-up range, or drop the obsolete ranges if the structure has reverted to an earlier state."""
-        ranges = unpack(self._engine.learned.get(WARMUP_RANGES_KEY, ""))
+        ranges = unpack(self._engine.notes.warmup_ranges)
         reverted = [index for index, old_range in enumerate(ranges) if list(old_range.changes) == changes]
         if reverted:
             ranges = ranges[: reverted[0]]
         else:
             ranges = _without_replaced_graphs([*ranges, new_range], changes)
             ranges = ranges[-MAX_WARMUP_RANGES - len(graph_steps_of(changes)) :]
-        self._engine.learned[WARMUP_RANGES_KEY] = pack(ranges)
+        self._engine.notes.warmup_ranges = pack(ranges)
 
     def differences(
         self, changes: Sequence[StructureChange], walk_result: WalkResult | None, *, has_new_settings: bool

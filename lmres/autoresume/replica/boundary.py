@@ -19,10 +19,6 @@ from lmres.autoresume.replica.buckets import BucketOrders
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
 from lmres.gemini.client.mapped import RestoredSnapshot
 
-DONOR_WEIGHTS_KEY = "fingerprint of the donor's weights"
-"""Key in ``learned``, only in a state that a donor sends. The healed replica compares its weights with it."""
-NEEDS_KEY = "steps after which all replicas were needed"
-"""Key in ``learned`` for the last step boundaries that preceded an evaluation. A healed replica takes its donor's."""
 MAX_VARIABLE_BYTES = 1 << 20
 """Tensors in the program's variables that exceed this size are only sent with the complete state."""
 
@@ -97,11 +93,11 @@ class StepBoundary:
         attachment = self._attachment
         if self._variables is not None:
             self._variables.update(attachment.engine.steps, self.frame)
-        attachment.engine.learned[DONOR_WEIGHTS_KEY] = resolve_hash(attachment.contents.fingerprint())
+        attachment.engine.notes.donor_weights = resolve_hash(attachment.contents.fingerprint())
         try:
             return LiveSnapshot(attachment.checkpointer.collection.collect((self.frame, self.arguments)))
         finally:
-            del attachment.engine.learned[DONOR_WEIGHTS_KEY]
+            attachment.engine.notes.donor_weights = 0
 
 
 class DonorState(NamedTuple):

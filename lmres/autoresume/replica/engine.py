@@ -4,7 +4,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from types import FrameType
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import torch
 
@@ -16,6 +16,7 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.call_stack import is_user_file, module_of
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.adapters.schema.notes import Notes
 from lmres.adapters.snapshots.user_checkpoints import optimizer_step_count
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.autoresume.attachment import ProgramAttachment
@@ -33,8 +34,6 @@ from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.settings import ResumeSettings
 
-TIMELINE_ID_KEY = "quorum_timeline_id"
-"""Key in ``learned`` for the id of the quorum's timeline. Present in snapshots since format 14."""
 _NO_VAULT_SETTINGS = ResumeSettings(
     vault="",
     run_id="",
@@ -180,9 +179,9 @@ class ReplicaEngine:
         return self._is_updating and self._engine.step_state.has_forward
 
     @property
-    def learned(self) -> dict[str, Any]:
-        """Plain values that are stored with each snapshot, and that a donor sends along."""
-        return self._engine.learned
+    def notes(self) -> Notes:
+        """The notes that are stored with each snapshot, and that a donor sends along."""
+        return self._engine.notes
 
     @property
     def lost_samples(self) -> str:
@@ -324,12 +323,11 @@ class ReplicaEngine:
         """Return the timeline id in ``stored_snapshot``, or None if there is no snapshot or it has no id."""
         if self.stored_snapshot is None:
             return None
-        timeline_id: int | None = SnapshotReader(self.stored_snapshot).metadata.learned.get(TIMELINE_ID_KEY)
-        return timeline_id
+        return SnapshotReader(self.stored_snapshot).metadata.notes.timeline_id
 
     def set_timeline_id(self, timeline_id: int) -> None:
         """Store this id with all later snapshots. Call this after ``resume_together`` or ``catch_up``."""
-        self._engine.learned[TIMELINE_ID_KEY] = timeline_id
+        self._engine.notes.timeline_id = timeline_id
 
     def ignore_snapshot_until(self, step: int) -> None:
         """Heal without the stored snapshot if it is not newer than ``step``, because another code version took it."""

@@ -16,6 +16,7 @@ from dataclasses import replace
 from types import FrameType
 from typing import Any, NoReturn, Protocol
 
+import msgspec
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture import rng
@@ -33,7 +34,7 @@ from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.replica import buckets
-from lmres.autoresume.replica.boundary import DONOR_WEIGHTS_KEY, NEEDS_KEY, DonorState, StepBoundary
+from lmres.autoresume.replica.boundary import DonorState, StepBoundary
 from lmres.autoresume.replica.current_item import rewind_loop
 from lmres.autoresume.replica.own_values import OwnValues
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
@@ -159,7 +160,7 @@ class JoiningReplica(ResumeListener):
         # The other replicas publish their call path after their first step, which may require this replica to join.
         published_path = None if self._has_joined else donors.call_path()
         if published_path is not None:
-            self._call_path = CallPath.from_stored(published_path)
+            self._call_path = msgspec.convert(published_path, CallPath)
         else:
             self._join()
             state = self._donor_state.as_restored() if self._donor_state is not None else stored
@@ -181,7 +182,7 @@ class JoiningReplica(ResumeListener):
         if self._local_snapshot is not None:
             metadata = self._local_snapshot.metadata
             now_s = mtime_barrier()
-            engine.restore_metadata(metadata.learned, [*metadata.lost_times, (now_s, now_s)])  # no steps were lost
+            engine.restore_metadata(metadata.notes, [*metadata.lost_times, (now_s, now_s)])  # no steps were lost
             attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
 
         clearing.protect_outputs(engine, attachment.outputs, lambda: self._sandbox.is_in_setup)
@@ -622,8 +623,8 @@ class JoiningReplica(ResumeListener):
 
         duration_ms = (time.perf_counter() - start_s) * 1000
         self._reporter.report_restored(captured.step, restored.source, restored.bytes, duration_ms)
-        engine.learned[NEEDS_KEY] = captured.metadata.learned.get(NEEDS_KEY, [])
-        donor_weights = captured.metadata.learned.get(DONOR_WEIGHTS_KEY)
+        engine.notes.evaluation_steps = captured.metadata.notes.evaluation_steps
+        donor_weights = captured.metadata.notes.donor_weights
         if donor_weights and donor_weights == resolve_hash(contents.fingerprint()):
             verifier.findings.matched = "weights"
         if captured is self._local_snapshot:

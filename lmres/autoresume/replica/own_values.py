@@ -57,7 +57,7 @@ class OwnValues:
         self._record = record
         self._rank = rank
         self._local_step = 0 if local is None else local.step
-        self._local = VariableHistory() if local is None else VariableHistory.read(local.metadata.learned)
+        self._local = VariableHistory() if local is None else VariableHistory.read(local.metadata.notes)
         self._newest = record.history if record.history.step else self._local
         """The rank's newest history. It is written to the store before it is in a snapshot."""
         self._donor = VariableHistory()
@@ -72,7 +72,7 @@ class OwnValues:
 
     def observe(self, donor: SnapshotReader) -> None:
         """Take the history of a new donor state, and add what this rank had found."""
-        self._donor = VariableHistory.read(donor.metadata.learned)
+        self._donor = VariableHistory.read(donor.metadata.notes)
         self._donor_graph = donor.graph
         trained_until = min(donor.step, max(self._newest.step, self._local_step))
         self._donor.differing |= self._newest.differing | self._donor.differing_from(self._newest, trained_until)

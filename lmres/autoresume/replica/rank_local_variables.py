@@ -152,7 +152,7 @@ class RankLocalVariables:
             self._header_step = step
             self._header_s = now_s
             if self._digests:
-                self._history.write(self._engine.learned)
+                self._history.write(self._engine.notes)
         if self._history.rank_local_samples or self._has_own_items:
             self._run(self._record_inputs, step, frame)
 
@@ -173,7 +173,7 @@ class RankLocalVariables:
         return self.lost_samples and f"a missing replica could not get its own value of {self.lost_samples}"
 
     def update(self, step: int, frame: FrameType) -> None:
-        """Bring the history in ``learned`` up to date, because another replica may be healed from this step."""
+        """Bring the history in the notes up to date, because another replica may be healed from this step."""
         if self._history.step != step or not self._digests:
             self._run(lambda: self._scan(step, VariableScan(self._contents, frame)))
 
@@ -184,7 +184,7 @@ class RankLocalVariables:
             variable: Change(scan.digests.get(variable, change.digest), change.since)
             for variable, change in history.changes.items()
         }
-        history.write(self._engine.learned)
+        history.write(self._engine.notes)
         self._scan(history.step, scan)
 
     def _run(self, work: Callable[..., None], *arguments: object) -> None:
@@ -213,9 +213,9 @@ class RankLocalVariables:
     def _scan(self, step: int, scan: VariableScan) -> None:
         """Add a scan to the history."""
         is_first = not self._digests
-        if is_first:  # a resume has restored ``learned`` by now
+        if is_first:  # a resume has restored the notes by now
             outer = self._history.outer
-            self._history = VariableHistory.read(self._engine.learned)
+            self._history = VariableHistory.read(self._engine.notes)
             self._history.first_step = step
             if outer.number:
                 self._history.outer = OuterIteration(self._history.outer.number + outer.number)
@@ -250,7 +250,7 @@ class RankLocalVariables:
 
         self._on_new_samples(scan, changed & history.samples)
         self._watch(scan)
-        history.write(self._engine.learned)
+        history.write(self._engine.notes)
 
     def _find_samples(self, scan: VariableScan, changed: set[int]) -> None:
         """Update the history's ``samples``, and the ``volatile`` variables that are none."""

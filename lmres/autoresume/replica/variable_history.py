@@ -5,12 +5,11 @@ part of each snapshot and of each donor state, and a ``RankRecord`` is written t
 """
 
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
-HISTORY_KEY = "history of the variables"
-"""Key in ``learned`` for the ``VariableHistory`` as JSON. Present in quorum mode since format 15."""
+from lmres.adapters.schema.notes import Notes
+
 MAX_EARLY_VALUES = 3
 
 
@@ -69,11 +68,11 @@ class VariableHistory(msgspec.Struct):
     outer_s: float = 0.0
 
     @staticmethod
-    def read(learned: Mapping[str, Any]) -> "VariableHistory":
-        return msgspec.json.decode(learned.get(HISTORY_KEY, "{}"), type=VariableHistory)
+    def read(notes: Notes) -> "VariableHistory":
+        return msgspec.json.decode(notes.variable_history, type=VariableHistory)
 
-    def write(self, learned: dict[str, Any]) -> None:
-        learned[HISTORY_KEY] = msgspec.json.encode(self).decode()
+    def write(self, notes: Notes) -> None:
+        notes.variable_history = msgspec.json.encode(self).decode()
 
     def is_rank_local(self, variable: int) -> bool:
         """Return whether a variable differs between ranks. Samples are assumed to, until they have been compared."""

@@ -17,6 +17,7 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.notes import LoopStop
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
@@ -31,7 +32,7 @@ from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT, ProgramContents
-from lmres.autoresume.snapshots.stop_cause import LoopStop
+from lmres.autoresume.snapshots.stop_cause import recorded_stop
 from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
@@ -78,8 +79,8 @@ class ResumeAttempt:
     @property
     def stop(self) -> LoopStop:
         """Why the previous job left its training loop at the snapshot's step."""
-        learned = self.engine.learned if self.settings.is_new_job else {}
-        return LoopStop.from_learned(learned, self.captured.step)
+        step = self.captured.step
+        return recorded_stop(self.engine.notes, step) if self.settings.is_new_job else LoopStop(step)
 
     @contextlib.contextmanager
     def best_effort(self, label: str, *, required: bool = False) -> Iterator[None]:

@@ -9,13 +9,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.schema.notes import Strategy
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.outputs import path_calls, places, setup_paths
 from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
 from lmres.autoresume.program.outputs.leftovers import LeftoverHider
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.strategy import Strategy, continues_run
+from lmres.autoresume.resume.strategy import continues_run
 from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import write_log_line
 
@@ -43,13 +44,14 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy) -> None:
     """Prepare a setup that leads to a restore."""
     engine = attempt.engine
     settings = attempt.settings
-    is_same_run = continues_run(settings, engine.learned)
-    record = SetupRecord(engine.learned.get(setup_paths.RECORD_KEY, "") if is_same_run else "")
+    is_same_run = continues_run(settings, engine.notes)
+    record = SetupRecord(engine.notes.setup_record if is_same_run else "")
     hints = attempt.hashes.retry_hints
     if record.text and (fact := hints.previous.get("series")):
         record.add(f"{fact}\n")
     attempt.contents.paths.on_series = lambda fact: hints.record(series=fact)
-    _, began_s = engine.learned.get(places.RUN_START_KEY, (None, settings.job_began_s))
+    run_start = engine.notes.run_start
+    began_s = run_start.began_s if run_start else settings.job_began_s
 
     def is_in_setup() -> bool:
         return attempt.sandbox.is_in_setup

@@ -31,7 +31,7 @@ from lmres.autoresume.program.inputs import ARGUMENT_PREFIX, hash_files
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.setup_changes import SetupChanges
-from lmres.autoresume.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
+from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.autoresume.variables.difference import VariableDifference
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import changed_names, value_digests
@@ -60,8 +60,7 @@ class IdentityCheck:
         self._variables = [diff for diff in variables if diff.is_from_setup]
         self._inputs = attempt.contents.inputs
         self._current = describe_setup(attempt.engine.objects, self._inputs, with_weights=not attempt.deferred_reads)
-        stored = attempt.engine.learned.get(IDENTITY_KEY)
-        self._original = None if stored is None else TrainingIdentity(**stored)
+        self._original = attempt.engine.notes.identity
         self._is_built = self._current.seed is not None
         self._input_values: dict[str, str] = {}
         self._changed_variables: list[str] = []

@@ -9,7 +9,7 @@ from lmres.adapters.capture.fingerprint import pick_evenly
 from lmres.adapters.verification import ranks
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.snapshots.contents import optimizer_state_tensors
-from lmres.autoresume.snapshots.identity import IDENTITY_KEY, TrainingIdentity, sample_values, sampled_parameters
+from lmres.autoresume.snapshots.identity import sample_values, sampled_parameters
 
 
 def has_initial_weights(attempt: ResumeAttempt) -> bool:
@@ -19,17 +19,16 @@ def has_initial_weights(attempt: ResumeAttempt) -> bool:
     """
     objects = attempt.engine.objects
     reads = attempt.deferred_reads
-    stored = attempt.engine.learned.get(IDENTITY_KEY)
+    original = attempt.engine.notes.identity
     trained = [parameter for parameter in objects.parameters(()) if parameter.requires_grad]
     states = [state for optimizer in objects.optimizers for state, _ in optimizer_state_tensors(optimizer, 0)]
-    if stored is None or not reads.is_limited_to([*trained, *states]):
+    if original is None or not reads.is_limited_to([*trained, *states]):
         return False
 
     unread_states = pick_evenly([state for state in states if reads.is_unread(state)])
     if any(len(set(sample_values(state))) != 1 for state in unread_states):  # an optimizer begins with constants
         return False
 
-    original = TrainingIdentity(**stored)
     parameters = sampled_parameters(objects)
     if original.rank != ranks.env_rank() or len(original.weights) != len(parameters):
         return False

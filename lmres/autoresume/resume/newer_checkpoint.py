@@ -25,8 +25,6 @@ from lmres.link.settings import ResumeSettings
 log = logging.getLogger("lmres")
 
 RECORD_NAME = ".saved-by-program"
-ADOPTED_STEP_KEY = "the step of the user checkpoint from which the run has continued"
-"""Key in ``learned``. The snapshots before that step do not lead to the program's later checkpoints."""
 MAX_UNRECORDED_STEPS = 4
 """A checkpoint that is at most this far ahead needs no record. It is typically the program's response to a signal."""
 
@@ -46,7 +44,7 @@ def record_save(settings: ResumeSettings, engine: Memory, step: int) -> None:
     draft = path.with_name(f"{RECORD_NAME}.draft")
     try:
         draft.unlink(missing_ok=True)
-        mount.create_file(draft, msgspec.json.encode(_Record(engine.learned.get(ADOPTED_STEP_KEY, 0), step)))
+        mount.create_file(draft, msgspec.json.encode(_Record(engine.notes.adopted_step, step)))
         draft.replace(path)
     except FileNotFoundError:  # the run has no checkpoint yet, so the next job has nothing to choose
         pass

@@ -28,11 +28,10 @@ from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.step_hashes import REREAD_DATA, hash_batch, resolve_hash
+from lmres.adapters.verification.step_hashes import hash_batch, resolve_hash
 from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
-from lmres.autoresume.program.engine import SETUP_DEPTH_KEY
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.autoresume.program.loaders.sources import are_threads_idle
@@ -45,7 +44,7 @@ from lmres.autoresume.resume.placeholders import PLACEHOLDER
 from lmres.autoresume.resume.progress import CapturedLoop
 from lmres.autoresume.resume.resizing import ResizeRules
 from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import MAX_VARYING, VARYING_KEY, SetupChanges, is_data
+from lmres.autoresume.resume.setup_changes import MAX_VARYING, SetupChanges, is_data
 from lmres.autoresume.resume.warmup_objects import WarmupObjects
 from lmres.autoresume.snapshots import handovers
 from lmres.autoresume.snapshots.captured import SnapshotReader
@@ -107,7 +106,7 @@ class ProgramWriter(VariableWriter):
         is_last_attempt: bool = False,
         rank0_output_names: Sequence[str] = (),
     ) -> None:
-        self._reread_all_data = REREAD_DATA in engine.learned
+        self._reread_all_data = engine.notes.rereads_data
         """Whether to reread all streams, loaders and counted sources instead of trusting their saved state."""
         has_loaded = changes.before_load is not None
         mover = LoaderRestorer(
@@ -124,7 +123,7 @@ class ProgramWriter(VariableWriter):
         """The live object for each root of the snapshot, from the latest write. Empty before the first write."""
         self.setup_differences = compare.merge_reorderings(_compare_setups(captured, setup_walk, changes))
         changes.find_measured(self.setup_differences, setup_walk)
-        self._learned = engine.learned
+        self._notes = engine.notes
         self._captured = captured
         self._contents = contents
         self._changes = changes
@@ -723,8 +722,8 @@ class ProgramWriter(VariableWriter):
 
     def _check_cuda_graphs(self, walk: WalkResult, matches: dict[int, int]) -> None:
         """Report the CUDA graphs that were not recorded anew. The program may still do that when it needs them."""
-        notes = self._captured.metadata
-        for index in self._contents.graph_memory.continue_from(walk, matches, notes.graphs, notes.static):
+        metadata = self._captured.metadata
+        for index in self._contents.graph_memory.continue_from(walk, matches, metadata.graphs, metadata.static):
             self._findings.unverified.append(f"the CUDA graph {self._path_of(index)} was not recorded again")
 
     def _check_sources(self, walk: WalkResult, matches: dict[int, int]) -> None:
@@ -745,8 +744,8 @@ class ProgramWriter(VariableWriter):
         settings = changes.select(differences, "setting")
         if settings and not self._contents.has_changed_inputs(changes.old_setup):
             plain = (diff.path for diff in settings if not is_data(diff))
-            paths = dict.fromkeys([*self._learned.get(VARYING_KEY, ()), *plain])
-            self._learned[VARYING_KEY] = list(paths)[:MAX_VARYING]
+            paths = dict.fromkeys([*self._notes.varying_paths, *plain])
+            self._notes.varying_paths = list(paths)[:MAX_VARYING]
         if not changes.is_new_job:  # within one job, a difference is more often accidental than a change by the user
             findings = self._findings
             data_findings = findings.host_differences if findings.host_change else findings.possible_differences
@@ -807,7 +806,7 @@ class ProgramWriter(VariableWriter):
     def _check_variables(self, differences: Sequence[VariableDifference], *, move_iterators: bool) -> None:
         """Report the variables that the training loop had changed and that were not restored."""
         findings = self._findings
-        notes = self._captured.metadata
+        metadata = self._captured.metadata
         may_have_skipped_code = self._changes.may_stem_from_checkpoint and self._changes.edit is None
 
         def is_from_loop(diff: VariableDifference) -> bool:
@@ -830,7 +829,7 @@ class ProgramWriter(VariableWriter):
             findings.misfits.extend(self._writer.problems)
 
         # Without the setup's depth it is unknown which iteration has created an object, so no attempt could do better.
-        can_rebuild = SETUP_DEPTH_KEY in notes.learned and move_iterators and not notes.unsought
+        can_rebuild = metadata.notes.setup_depth is not None and move_iterators and not metadata.unsought
         for diff in unrestored:
             if diff.live == _PLACEHOLDER_DESCRIPTION:
                 findings.faults.append(f"{diff.path} holds the result of a call that was skipped during the resume")

@@ -36,11 +36,10 @@ from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.restoring import describe_host_change, prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
+from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
@@ -55,12 +54,13 @@ from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.restore_point import RestorePoint
 from lmres.autoresume.resume.sandbox import Sandbox
 from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import VARYING_KEY, SetupChanges
-from lmres.autoresume.resume.strategy import choose_strategy
+from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.strategy import choose_strategy, remember_strategy
 from lmres.autoresume.resume.update import ProgramUpdate, read_edit
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot
 from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state_tensors
+from lmres.autoresume.snapshots.stop_cause import needs_user_checkpoint
 from lmres.autoresume.variables.nodes import Kind
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
@@ -200,7 +200,7 @@ class Resumer(ResumeListener):
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
         clearing.protect_outputs(engine, outputs, lambda: sandbox.is_in_setup)
-        self._strategy = choose_strategy(settings, hashes.retry_hints, engine.learned)
+        self._strategy = choose_strategy(settings, hashes.retry_hints, engine.notes)
         if not attempt.is_snapshot_shared:
             stateful_files.back_up_before_setup(
                 captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
@@ -507,9 +507,7 @@ class Resumer(ResumeListener):
             return  # the earlier job stopped itself, and after loading its checkpoint the program chose not to train
         # A program that ends without an optimizer has only printed its usage, unless it has met the run's leftovers.
         was_training = not has_stopped_itself and not self._attempt.captured.call_path.exit
-        may_have_refused = (
-            was_training and self._strategy.sees_leftovers and places.is_same_command(self._engine.learned)
-        )
+        may_have_refused = was_training and self._strategy.sees_leftovers and places.is_same_command(self._engine.notes)
         if may_have_refused or self._engine.objects.optimizers.count or self._engine.phase != "setup":
             self._on_failure(self._early_exit_error("ended"))
 
@@ -669,7 +667,7 @@ class Resumer(ResumeListener):
         is_at_loop_exit = step == self._step and attempt.captured.call_path.exit
         if is_at_loop_exit and writer is not None and self._move_iterators and not attempt.settings.must_use_snapshot:
             # The program must begin as under plain torchrun if the snapshot would end its loop.
-            is_needed = ranks.is_primary() and attempt.stop.needs_user_checkpoint(writer.setup_differences)
+            is_needed = ranks.is_primary() and needs_user_checkpoint(attempt.stop, writer.setup_differences)
             (any_rank_needs_it,) = ranks.reduce_any([is_needed], "stop")
             return any_rank_needs_it
         return step > self._step
@@ -686,7 +684,7 @@ class Resumer(ResumeListener):
         elif self._settings.is_new_job and contents.has_changed_inputs(earlier):
             changes = replace(changes, new_inputs=contents.text)
         if changes.expects_new_settings:
-            changes.varying.update(self._engine.learned.get(VARYING_KEY, ()))
+            changes.varying.update(self._engine.notes.varying_paths)
         return changes
 
     def _compare_jobs(self, writer: VariableWriter, changes: SetupChanges) -> None:
@@ -782,8 +780,8 @@ class Resumer(ResumeListener):
     def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
         """End the resume without restoring the snapshot, and train from the user checkpoint of ``step``."""
         self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
-        self._engine.learned[NO_REPEATED_STEPS_KEY] = True
-        self._engine.learned[newer_checkpoint.ADOPTED_STEP_KEY] = step
+        self._engine.notes.repeats_no_steps = True
+        self._engine.notes.adopted_step = step
         newer_checkpoint.record_save(self._settings, self._engine, step)
         self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
         self._start_training(step, [])
@@ -828,7 +826,7 @@ class Resumer(ResumeListener):
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
         places.record_loop_start(self._engine)
-        self._strategy.remember(self._engine.learned)
+        remember_strategy(self._strategy, self._engine.notes)
         repeated_file_ops.install(self._engine, is_on_new_host=bool(self._attempt.verifier.findings.host_change))
         if self._attempt.resize_rules is not None:
             self._attempt.resize_rules.record_lowered_counters(self._engine)
@@ -874,7 +872,7 @@ def _restore_engine_state(attempt: ResumeAttempt) -> None:
         is_shared=attempt.is_snapshot_shared,
     )
     if attempt.hashes.retry_hints.previous.get("other_data"):
-        attempt.engine.learned[REREAD_DATA] = True
+        attempt.engine.notes.rereads_data = True
 
 
 def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:

@@ -46,8 +46,6 @@ _LAST_NAME = re.compile(r"(\w+)\W*$")
 _INITIAL_VALUES = (None, 0, -1, math.inf, -math.inf)
 MIN_DISTINCTIVE_LENGTH = 4
 """Minimum number of characters for a process identifier to be recognized by its value alone."""
-VARYING_KEY = "values that vary between starts"
-"""Key in ``learned`` for the locations whose values have differed between two starts with the same inputs."""
 MAX_VARYING = 64
 
 

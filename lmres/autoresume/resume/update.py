@@ -27,7 +27,7 @@ from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.edit import Edit
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.resume.trial_evidence import OBSERVED_STEPS, RateEvidence
-from lmres.autoresume.snapshots.identity import IDENTITY_KEY, TrainingIdentity, describe_setup
+from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.autoresume.variables import compare, nodes
 from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import same_value
@@ -99,15 +99,14 @@ class ProgramUpdate:
     def _renew_identity(self) -> None:
         """Record the edited files as the training's inputs, so that a requeued job is not taken for another one."""
         attempt = self._attempt
-        learned = attempt.engine.learned
-        if IDENTITY_KEY not in learned:
+        original = attempt.engine.notes.identity
+        if original is None:
             return
-        original = TrainingIdentity(**learned[IDENTITY_KEY])
         with_weights = not (self._has_loaded_progress or attempt.deferred_reads)
         current = describe_setup(attempt.engine.objects, attempt.contents.inputs, with_weights=with_weights)
         if not with_weights:
             current = replace(original, files=hash_files(original.files), sources=current.sources)
-        learned[IDENTITY_KEY] = vars(current)
+        attempt.engine.notes.identity = current
 
     def apply(self, frame: FrameType) -> None:
         """Apply the new hyperparameters to the restored state, and report all changed settings to the agent.

@@ -37,14 +37,12 @@ from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
-from lmres.adapters.steps.inference import INFERRED_FORWARDS_KEY
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.step_hashes import SKIP_WARMUP
 from lmres.adapters.verification.verifier import WARMUP_SKIPPED
 from lmres.autoresume.program import loop_end, structure
 from lmres.autoresume.program.call_path import ActiveLoop
-from lmres.autoresume.program.engine import ITERATION_START_KEY, ProgramEngine
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.source import SourceLoop, function_for_frame
 from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume.attempt import ResumeAttempt
@@ -55,7 +53,6 @@ from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.sandbox import wrap_call
 from lmres.autoresume.resume.seeker import Seeker, matches_loop
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.snapshots.passive_ranks import PASSIVE_KEY
 from lmres.autoresume.variables import frames, nodes
 from lmres.autoresume.variables.bytecode import ITERATOR_SLOTS, control_flow, starts_yield_from
 from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
@@ -144,7 +141,7 @@ class WarmupController:
             setup_walk: The object graph at the end of this rank's setup.
         """
         attempt = self._attempt
-        learned = self._engine.learned
+        notes = self._engine.notes
         has_parameters = any(issubclass(type(obj), torch.nn.Parameter) for obj in setup_walk.objects)
         if not (has_parameters or self._engine.objects.optimizers) and len(self._captured.call_path.running) > 1:
             self._loop_builds_model = True  # the captured baseline includes the model of the first fold or trial
@@ -154,7 +151,7 @@ class WarmupController:
         hints = attempt.hashes.retry_hints.previous
         failures = attempt.settings.failures
         caused_last_failure = bool(failures and (hints.get("in_round") or hints.get("other_structure")))
-        has_failed = caused_last_failure or SKIP_WARMUP in learned
+        has_failed = caused_last_failure or notes.skips_warmup
 
         is_at_step = self._user_checkpoint_step == self._captured.step
         may_keep_training = not is_at_step and (failures or self._final_writer.has_new_settings)
@@ -166,13 +163,13 @@ class WarmupController:
         would_overshoot = is_at_step and self._final_writer.warmup_consumes_source
 
         parameters = self._engine.objects.parameters(())
-        is_frozen = INFERRED_FORWARDS_KEY in learned and not any(parameter.requires_grad for parameter in parameters)
+        is_frozen = notes.has_inferred_forwards and not any(parameter.requires_grad for parameter in parameters)
 
-        flags = [has_failed, would_overshoot, is_finished, needs_objects, is_frozen or PASSIVE_KEY in learned]
+        flags = [has_failed, would_overshoot, is_finished, needs_objects, is_frozen or notes.passive_rhythm is not None]
         any_failed, any_would_overshoot, any_finished, any_needs_objects, any_frozen = self._vote(flags)
         self.runner.shortens_evaluations = not any_frozen
         if any_failed:
-            learned[SKIP_WARMUP] = True
+            notes.skips_warmup = True
         is_needed = any_needs_objects or not any_finished
         if is_needed and not (any_failed or any_would_overshoot):
             if self.uses_initial_weights:
@@ -363,7 +360,8 @@ class WarmupController:
             running: The running loops.
             reached_step: The step before the last one that the warm-up has run.
         """
-        has_begun = self._captured.metadata.learned.get(ITERATION_START_KEY, reached_step + 1) <= reached_step
+        start_step = self._captured.metadata.notes.iteration_start_step
+        has_begun = start_step is not None and start_step <= reached_step
         matches = [self._final_writer.is_in_captured_iteration(frame, outer.loop) for frame, outer in running[:-1]]
         if matches and matches[0] is None:  # the snapshot has the start step only for the outermost loop
             matches[0] = has_begun
@@ -375,18 +373,18 @@ class WarmupController:
         Each rank's snapshot has the ranges of that rank's structure changes. All ranks use the ranges of one rank that
         still lacks a change.
         """
-        notes = self._captured.metadata
-        changes = notes.changes or ()
+        notes = self._captured.metadata.notes
+        changes = self._captured.metadata.changes or ()
         differences = self._contents.structure_differences(
             changes, frame, has_new_settings=self._final_writer.has_new_settings
         )
         if differences or structure.graph_steps_of(changes) or self._lacks_objects(frame):
-            local_ranges = notes.learned.get(structure.WARMUP_RANGES_KEY, "")
+            local_ranges = notes.warmup_ranges
         else:
             local_ranges = ""
 
         (packed,) = ranks.first_nonempty([local_ranges], "stretches", long_timeout=True)
-        first_step = notes.learned.get(ITERATION_START_KEY, 0) if self._loop_builds_model else 0
+        first_step = (notes.iteration_start_step or 0) if self._loop_builds_model else 0
         return [step_range for step_range in structure.unpack(packed) if step_range.step >= first_step]
 
     def _lacks_objects(self, frame: FrameType) -> bool:

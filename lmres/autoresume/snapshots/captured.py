@@ -35,11 +35,11 @@ class SnapshotReader(StateReader):
 
     @functools.cached_property
     def metadata(self) -> SnapshotMetadata:
-        return SnapshotMetadata.from_dict(self.raw_metadata)
+        return SnapshotMetadata.decode(self.raw_metadata)
 
     def validate_metadata(self) -> None:
         """Raise KeyError if a required field is missing, since its default would hide the damage."""
-        for name in ("learned", "lost_times", "lifetime", "settings"):
+        for name in ("notes", "lost_times", "lifetime", "settings"):
             if name not in self.raw_metadata:
                 raise KeyError(name)
 

@@ -49,7 +49,7 @@ from lmres.adapters.steps.settings import initial_settings
 from lmres.adapters.verification.first_batch import FirstBatch
 from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.autoresume.program import process
-from lmres.autoresume.program.engine import ITERATION_START_KEY, SETUP_DEPTH_KEY, ProgramEngine
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.inputs import SetupInputs
 from lmres.autoresume.program.loaders.passes import LoaderTracker
 from lmres.autoresume.program.loaders.sources import SourceTracker
@@ -88,8 +88,6 @@ PER_PROCESS_ENV_VARS = (
     "LM_RESILIENCY_GENERATION",
 )
 MAX_INPLACE_TENSOR_BYTES = 1 << 20
-TRANSACTIONS_KEY = "state of the database connections"
-"""Key in ``learned``: the result of ``transactions.capture``, if the program has a connection."""
 
 
 class ProgramContents(StateContents):
@@ -201,7 +199,7 @@ class ProgramContents(StateContents):
     def watch_sources(self, frame: FrameType, arguments: ForwardArguments) -> None:
         """Look for new data sources of the loop. Call it at the first forward pass of a step, if that is needed."""
         engine = self._engine
-        if len(engine.loops.training_loops) > 1 and engine.learned.get(ITERATION_START_KEY) == engine.steps:
+        if len(engine.loops.training_loops) > 1 and engine.notes.iteration_start_step == engine.steps:
             if engine.steps > self._epoch_start_step + 1:  # an outer iteration with a single step is not an epoch
                 self.sources.on_new_epoch()
             self._epoch_start_step = engine.steps
@@ -334,18 +332,18 @@ class ProgramContents(StateContents):
         return self.assemble(metadata, blobs, tensors=walked.tensors, device_rows=walked.parts)
 
     def _record_transactions(self, walked: WalkResult) -> None:
-        self._engine.learned.pop(TRANSACTIONS_KEY, None)
+        self._engine.notes.transactions = ""
         if "sqlite3" in sys.modules:
             from lmres.autoresume.program.outputs import transactions
 
-            if encoded := transactions.capture(walked.objects):
-                self._engine.learned[TRANSACTIONS_KEY] = encoded
+            self._engine.notes.transactions = transactions.capture(walked.objects)
 
     def restore_transactions(self, frame: FrameType) -> None:
         """Repeat what the program's database connections had not committed at the restored snapshot."""
-        if encoded := self._engine.learned.pop(TRANSACTIONS_KEY, None):
+        if encoded := self._engine.notes.transactions:
             from lmres.autoresume.program.outputs import transactions
 
+            self._engine.notes.transactions = ""
             transactions.restore(encoded, self.walk(scopes(frame), []).objects)
 
     def name_variables(self, message: str, frame: FrameType) -> str:
@@ -376,7 +374,7 @@ class ProgramContents(StateContents):
     def _select_baseline(self) -> None:
         """Switch to the baseline that matches the current number of setup calls."""
         depth = len(self._engine.loops.setup.calls)
-        self._engine.learned[SETUP_DEPTH_KEY] = depth
+        self._engine.notes.setup_depth = depth
         if depth in self._baselines_by_depth:
             self.baseline = self._baselines_by_depth.pop(depth)
             self._encoded_baseline = self.baseline.encode()

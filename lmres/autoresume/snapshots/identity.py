@@ -5,43 +5,19 @@ Every snapshot carries the identity from the first start of the run.
 
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 import torch
 
 from lmres.adapters.capture.fingerprint import pick_evenly, signature_elements, strided_sample
 from lmres.adapters.capture.tensors import plain_tensor_ops
+from lmres.adapters.schema.notes import TrainingIdentity
 from lmres.adapters.steps.registry import ProgramObjects
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.inputs import MAX_FILES, SetupInputs, hash_files
 from lmres.errors import CaptureError
 from lmres.link.referenced_env import value_digests
 
-IDENTITY_KEY = "identity of the training"
-"""The key of the identity in ``ProgramEngine.learned``. Present in snapshots since format 12."""
 SAMPLED_ELEMENTS = 4
-
-
-@dataclass(frozen=True, kw_only=True)
-class TrainingIdentity:
-    """A summary of the initial weights and the inputs of one rank's setup.
-
-    Attributes:
-        rank: The rank that this record describes. A healed replica carries the record of another rank.
-        seed: The seed of torch's default generator when the first optimizer was built. The loop may reseed it later.
-        weights: A few elements from each of several trained parameters.
-        variables: Digests of ``SetupInputs.variables``, or None if the inputs were not tracked.
-        files: Digests of the files that the setup read, by path.
-        sources: Digests of the program's source files, by path.
-    """
-
-    rank: int
-    seed: int | None
-    weights: Sequence[Sequence[float]]
-    variables: Mapping[str, str] | None
-    files: Mapping[str, str]
-    sources: Mapping[str, str]
 
 
 def describe_setup(objects: ProgramObjects, inputs: SetupInputs, *, with_weights: bool = True) -> TrainingIdentity:

@@ -23,6 +23,7 @@ import torch
 
 from lmres.adapters.detectors.watch.groups import MessageCounts
 from lmres.adapters.runtime import agent_link, step_hooks
+from lmres.adapters.schema.notes import PassiveRhythm
 from lmres.adapters.schema.position import StatementId
 from lmres.adapters.snapshots.writer import Assumption
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -30,8 +31,6 @@ from lmres.adapters.verification import ranks
 from lmres.autoresume.program.call_path import calling_statements
 from lmres.autoresume.program.engine import ProgramEngine
 
-PASSIVE_KEY = "how a passive rank counts its steps"
-"""Key in ``learned`` for the calls in a step, the peer that is followed, the loop of a step, and the call."""
 FIRST_CUTS = 8
 MAX_PUBLISHED_CUTS = 16
 MAX_CALLS = 4096
@@ -97,7 +96,7 @@ class StepAlignment:
     def on_call(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
         """Handle a module call that is not a training forward, on a rank that has not trained."""
         engine = self._engine
-        if engine.resumer is not None and PASSIVE_KEY not in engine.learned:
+        if engine.resumer is not None and engine.notes.passive_rhythm is None:
             return
         call = engine.run_or_give_up("failed to follow the steps of the other ranks", self._note_call)
         rhythm = self._rhythm
@@ -129,7 +128,7 @@ class StepAlignment:
         self._call_counts[site] += 1
         self._calls.append(call)
 
-        if engine.resume_step and PASSIVE_KEY in engine.learned:
+        if engine.resume_step and engine.notes.passive_rhythm is not None:
             self._continue_rhythm(call)
         elif self._rhythm is None and has_communicated:
             self._find_rhythm()
@@ -148,13 +147,14 @@ class StepAlignment:
     def _continue_rhythm(self, call: _Call) -> None:
         """Start counting calls at the first one of a warm-up iteration, and again after the restore."""
         engine = self._engine
-        calls_per_step, peer, loop, site = engine.learned[PASSIVE_KEY]
+        assert engine.notes.passive_rhythm is not None
+        calls_per_step, peer, loop, site = engine.notes.passive_rhythm
         if self._rhythm is None:
             ranks.announce_passive_rank()
-            self._set_rhythm(_Rhythm(peer=peer, calls_per_step=calls_per_step), StatementId(*loop))
+            self._set_rhythm(_Rhythm(peer=peer, calls_per_step=calls_per_step), loop)
         rhythm = self._rhythm
         assert rhythm is not None
-        if call.site[-1] == StatementId(*site) and (rhythm.site is None or engine.phase != self._phase):
+        if call.site[-1] == site and (rhythm.site is None or engine.phase != self._phase):
             self._phase = engine.phase
             rhythm.site = call.site
             rhythm.step = engine.steps
@@ -187,7 +187,8 @@ class StepAlignment:
         rhythm.step = cut.step
         rhythm.calls = call.number
         loop = self._engine.loops.step_loop
-        self._engine.learned[PASSIVE_KEY] = rhythm.calls_per_step, rhythm.peer, loop, call.site[-1]
+        assert loop is not None
+        self._engine.notes.passive_rhythm = PassiveRhythm(rhythm.calls_per_step, rhythm.peer, loop, call.site[-1])
 
     def assumptions_at(self, step: int) -> list[Assumption]:
         """Return the assumption that this loop head is the peer's cut of ``step``, unless this rank trains."""
@@ -239,4 +240,4 @@ def _message_counts() -> MessageCounts | None:
 
 
 def _read_cuts(peer: int) -> list[_Cut]:
-    return [_Cut(step, MessageCounts(*counts), StatementId(*loop)) for step, counts, loop in ranks.read_cuts(peer)]
+    return [_Cut(step, MessageCounts(*counts), loop) for step, counts, loop in ranks.read_cuts(peer)]

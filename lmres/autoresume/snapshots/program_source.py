@@ -11,11 +11,11 @@ from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments, StepListener
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.autoresume.program.call_path import UnsoughtLoop
-from lmres.autoresume.program.engine import ITERATION_START_KEY, ProgramEngine
+from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.snapshots.background import BackgroundWork
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.snapshots.identity import IDENTITY_KEY, describe_setup
+from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.autoresume.snapshots.passive_ranks import StepAlignment
 from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
 from lmres.autoresume.variables.scopes import scope_of
@@ -79,8 +79,8 @@ class ProgramSource(SnapshotSource):
     def _end_setup(self, frame: FrameType) -> None:
         """Record the baseline, the training identity and the start of the loop at the end of setup."""
         self._contents.take_baseline(frame)
-        if IDENTITY_KEY not in self._engine.learned:
-            self._engine.learned[IDENTITY_KEY] = vars(describe_setup(self._engine.objects, self._contents.inputs))
+        if self._engine.notes.identity is None:
+            self._engine.notes.identity = describe_setup(self._engine.objects, self._contents.inputs)
         places.record_loop_start(self._engine)
 
     def training_state(self, capture_point: CapturePoint, assumptions: list[DeviceAssumption] | None) -> TrainingState:
@@ -150,9 +150,7 @@ class DataSourceCounting(StepListener):
         contents = self._contents
         if not is_in_loop or engine.replica is not None or engine.captures_at_forward:
             return
-        is_at_outer_head = (
-            len(engine.loops.training_loops) > 1 and engine.learned.get(ITERATION_START_KEY) == engine.steps
-        )
+        is_at_outer_head = len(engine.loops.training_loops) > 1 and engine.notes.iteration_start_step == engine.steps
         if contents.sources.needs_scan or contents.first_batch.is_pending or is_at_outer_head:
             self._guard.run(lambda: contents.watch_sources(frame, arguments))
         if contents.sources.counted:

@@ -16,12 +16,13 @@ from __future__ import annotations
 
 import ast
 import contextlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from types import FrameType
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 import torch
 
+from lmres.adapters.schema.notes import LoopStop, Notes
 from lmres.adapters.spi.registry import has_finished
 from lmres.autoresume.program.call_path import calling_statements
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer, expression_name, named_children
@@ -36,52 +37,38 @@ from lmres.autoresume.variables.nodes import NUMBERS, Graph, is_node
 from lmres.autoresume.variables.scopes import scope_of, scopes
 from lmres.autoresume.variables.walk import WalkResult
 
-STOP_CAUSE_KEY = "why the loop has ended"
-"""The key of the last ``LoopStop`` in ``ProgramEngine.learned``."""
 MAX_DEPTH = 4
 ValuesByVariable = dict[tuple[str, str], Any]
 """Variable values, keyed by the owning class or function and the variable's name."""
 
 
-class LoopStop(NamedTuple):
-    """The reason why a training loop ended.
+def recorded_stop(notes: Notes, step: int) -> LoopStop:
+    """Return the stop that the notes record for ``step``, or a stop with an empty cause."""
+    stop = notes.loop_stop
+    return stop if stop is not None and stop.step == step else LoopStop(step)
 
-    Attributes:
-        step: The last completed step.
-        cause: The kind of exit condition. Empty if the loop finished normally or no exit was recorded.
-        names: For "clock", the clock-dependent variables. For "limit", the variables in the comparison.
+
+def needs_user_checkpoint(stop: LoopStop, setup_differences: Collection[VariableDifference]) -> bool:
+    """Return whether training can continue only from the user checkpoint, because a restored loop would exit.
+
+    The setup has loaded a user checkpoint of the same step. An integer that still differs from the snapshot is
+    therefore specific to one job, such as the job's first step. Counters may be off by one.
+
+    Args:
+        stop: Why the loop has ended.
+        setup_differences: The variables whose values after setup differ from the snapshot.
     """
+    if stop.cause != "limit":
+        return stop.cause == "other"
 
-    step: int
-    cause: Literal["", "limit", "clock", "other"] = ""
-    names: Collection[str] = ()
-
-    @staticmethod
-    def from_learned(learned: Mapping[str, Any], step: int) -> LoopStop:
-        """Return the stop that ``learned`` records for ``step``, or a stop with an empty cause."""
-        stop = LoopStop(*learned.get(STOP_CAUSE_KEY, (step,)))
-        return stop if stop.step == step else LoopStop(step)
-
-    def needs_user_checkpoint(self, setup_differences: Collection[VariableDifference]) -> bool:
-        """Return whether training can continue only from the user checkpoint, because a restored loop would exit.
-
-        The setup has loaded a user checkpoint of the same step. An integer that still differs from the snapshot is
-        therefore specific to one job, such as the job's first step. Counters may be off by one.
-
-        Args:
-            setup_differences: The variables whose values after setup differ from the snapshot.
-        """
-        if self.cause != "limit":
-            return self.cause == "other"
-
-        limit_names = {name.lstrip(".") for name in self.names}
-        for variable in setup_differences:
-            is_integer = type(variable.saved) is type(variable.live) is int
-            if is_integer and abs(variable.saved - variable.live) > 1:
-                _, _, name = variable.path.replace(" ", ".").rpartition(".")
-                if name in limit_names:
-                    return True
-        return False
+    limit_names = {name.lstrip(".") for name in stop.names}
+    for variable in setup_differences:
+        is_integer = type(variable.saved) is type(variable.live) is int
+        if is_integer and abs(variable.saved - variable.live) > 1:
+            _, _, name = variable.path.replace(" ", ".").rpartition(".")
+            if name in limit_names:
+                return True
+    return False
 
 
 class LoopStopClassifier:

@@ -14,12 +14,13 @@ from types import FrameType
 from lmres.adapters.detectors.numerics import NumericsChecks
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.signals import SignalDeferrer
+from lmres.adapters.schema.notes import LoopStop
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.loop_end import LoopExit
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
-from lmres.autoresume.snapshots.stop_cause import STOP_CAUSE_KEY, LoopStop, LoopStopClassifier
+from lmres.autoresume.snapshots.stop_cause import LoopStopClassifier, recorded_stop
 
 
 class TrainingEndHandler:
@@ -95,9 +96,7 @@ class TrainingEndHandler:
         if made_no_steps:
             self.notify_empty_loop()
         if made_no_steps and self.has_vault:
-            self._reporter.report_loop_end(
-                step, is_stopped=LoopStop.from_learned(engine.learned, step).cause == "clock"
-            )
+            self._reporter.report_loop_end(step, is_stopped=recorded_stop(engine.notes, step).cause == "clock")
         elif self._captured_step != step:
             self._capture_final_step(self._classifier.classify, frame, loop_exit)
 
@@ -124,7 +123,7 @@ class TrainingEndHandler:
         engine = self._engine
         stop = engine.run_or_give_up("failed to inspect the training loop", classify, frame, loop_exit, engine.steps)
         if stop is not None and self.has_vault:
-            engine.learned[STOP_CAUSE_KEY] = stop
+            engine.notes.loop_stop = stop
             if self._checkpointer.capture_now(stop.step, (frame, None)):
                 self._captured_step = stop.step if loop_exit.is_inner else -1
                 self._reporter.report_loop_end(stop.step, is_stopped=stop.cause == "clock")

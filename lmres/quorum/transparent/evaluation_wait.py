@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from itertools import pairwise
 
-from lmres.autoresume.replica.boundary import NEEDS_KEY, StepBoundary
+from lmres.autoresume.replica.boundary import StepBoundary
 from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gloo import call_as_peer_wait
 from lmres.quorum.collectives.replicas import QuorumSession
@@ -57,15 +57,15 @@ class EvaluationWait:
 
     def record_need(self) -> None:
         """Record that a collective after the last step boundary needs all replicas."""
-        boundaries = self._engine.learned.get(NEEDS_KEY, [])
+        boundaries = self._engine.notes.evaluation_steps
         if self._replicas.step not in boundaries:
-            self._engine.learned[NEEDS_KEY] = [*boundaries, self._replicas.step][-_REMEMBERED_NEEDS:]
+            self._engine.notes.evaluation_steps = [*boundaries, self._replicas.step][-_REMEMBERED_NEEDS:]
 
     def wait_if_due(self, step: int, boundary: StepBoundary) -> None:
         """Block at this boundary until no replica is missing, if the next step is expected to need all of them."""
         replicas = self._replicas
         num_slots = replicas.config.num_slots
-        is_due = self._is_enabled and next_need(self._engine.learned.get(NEEDS_KEY, [])) == step
+        is_due = self._is_enabled and next_need(self._engine.notes.evaluation_steps) == step
         if not is_due or step % replicas.config.sync_every:  # between two averagings, no replica can be healed
             return
         if len(replicas.contributors.slots) == num_slots or not call_as_peer_wait(self._agree, step):

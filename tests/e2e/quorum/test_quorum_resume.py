@@ -13,7 +13,6 @@ import pytest
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from lmres.adapters.capture.layout import parse_header
-from lmres.autoresume.replica.engine import TIMELINE_ID_KEY
 from lmres.export.directory import CheckpointDirectory
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
@@ -64,7 +63,7 @@ def stored_timeline_ids(states: Path) -> list[int]:
             own = memoryview(bytearray(source.snapshot_info(0).own.length))
             source.read(0, "own", 0, own)
         metadata, _ = parse_header(bytes(own[8 : 8 + int.from_bytes(own[:8], "little")]))
-        ids.append(json.loads(metadata["extra"])["learned"][TIMELINE_ID_KEY])
+        ids.append(json.loads(metadata["extra"])["notes"]["timeline_id"])
     return ids
 
 

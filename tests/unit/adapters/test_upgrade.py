@@ -78,7 +78,7 @@ def test_pickled_notes_are_dropped(tmp_path):
     notes = json.loads(loaded.meta["extra"]) | {"learned": kept | dict.fromkeys(pickled, "80")}
     meta = loaded.meta | {"format": 4, "extra": json.dumps(notes)}
     snapshots.upgrade(meta, dict(loaded.tensors))
-    assert json.loads(meta["extra"])["learned"] == kept
+    assert json.loads(meta["extra"])["notes"] == {"loop_start_s": 1.0, "lightning_versions": {"1": 0}}
 
 
 def test_values_are_written_by_their_paths():

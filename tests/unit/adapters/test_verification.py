@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 
+from lmres.adapters.schema.notes import Notes
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, encode_loss, hash_batch
 from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
@@ -43,7 +44,7 @@ class Restarted:
         report: Any = SimpleNamespace(
             report_resume_level=lambda *told: self.reports.append(told), report_verified=lambda *_: None
         )
-        self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
+        self.engine: Any = SimpleNamespace(notes=after.engine.notes if after else Notes(), steps=0)
         self.proof = ResumeVerifier(self.engine, StepHashes(memory), given, report, fail)
         self.proof.load_expected(earlier.process_id, next_batch)
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from lmres.adapters.schema.position import CallPath, LoopSite
@@ -56,7 +57,7 @@ def watched(path: Path | None, source: str, steps: int = 1) -> tuple[CallPath | 
     watch, made, found = LoopTracker(lambda frame, found: None, lambda: None), [], []
 
     def at_head(frame: FrameType) -> None:
-        found.append(CallPath.from_stored(json.loads(json.dumps(watch.get_call_path(frame)[0]))))
+        found.append(msgspec.convert(json.loads(json.dumps(watch.get_call_path(frame)[0])), CallPath))
 
     def step(frame: FrameType, name: str) -> None:
         if len(made) == steps:

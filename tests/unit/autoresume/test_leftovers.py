@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.schema.notes import Notes
 from lmres.autoresume.program.outputs import setup_paths
 from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
 from lmres.autoresume.program.outputs.leftovers import LeftoverHider
@@ -28,14 +29,14 @@ class Setup:
 
     def first(self, source, journal=None, record=None):
         self._program.write_text(f"import _posixshmem, glob, os, pathlib, shutil, subprocess, sys\n{source}\n")
-        engine = SimpleNamespace(learned={})
+        engine = SimpleNamespace(notes=Notes())
         recorder = SetupRecorder(engine)
         recorder.start(record or SetupRecord(), journal)
         try:
             return runpy.run_path(str(self._program), run_name="train")
         finally:
             recorder.finish()
-            self.record = SetupRecord(engine.learned[setup_paths.RECORD_KEY])
+            self.record = SetupRecord(engine.notes.setup_record)
 
     def plain(self):
         return runpy.run_path(str(self._program), run_name="train")

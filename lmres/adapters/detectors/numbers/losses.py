@@ -21,8 +21,6 @@ NONFINITE_WARN_STEPS = 100
 MAX_BUFFERED_LOSSES = 256
 SEND_INTERVAL_S = 1.0
 _MAX_REPORTED_UPDATE = 1e18
-SPIKE_DETECTOR_KEY = "the level of the loss"
-"""The key of the spike detector's state in ``StepEngine.learned``."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -141,8 +139,8 @@ class LossMonitor:
         if metrics.loss is not None and not self._is_detector_rank_known:
             self._is_detector_rank_known = True
             if ranks.is_loss_rank():
-                self._detector = spikes.SpikeDetector(**self._engine.learned.get(SPIKE_DETECTOR_KEY, {}))
-                self._engine.learned[SPIKE_DETECTOR_KEY] = vars(self._detector)
+                self._detector = self._engine.notes.spike_detector or spikes.SpikeDetector()
+                self._engine.notes.spike_detector = self._detector
         return self._detector
 
     def _warn_once(self, fault: NumericalFault, detail: str) -> None:

@@ -30,7 +30,7 @@ def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> N
 
 def protect_outputs(engine: Memory, outputs: OutputKeeper, is_in_setup: Callable[[], bool]) -> None:
     """Stash the outputs, and guard the others until ``table.SANDBOX`` is removed. Needs the restored metadata."""
-    outputs.keep(engine.learned.get(places.LOOP_START_KEY))
+    outputs.keep(engine.notes.loop_start_s)
     kept_dirs: set[str] = set()
     cleared_dirs: set[str] = set()
 

@@ -10,8 +10,6 @@ from pathlib import Path
 
 from lmres.adapters.spi.engine import Memory
 
-FOLDERS_KEY = "output folders that share files"
-"""Key in ``learned``: for each present output folder, its earlier ones."""
 MAX_EARLIER_FOLDERS = 64
 
 
@@ -26,9 +24,9 @@ def try_link(old: Path, new: Path) -> bool:
 
 
 def record_folders(engine: Memory, old: Path, new: Path) -> None:
-    folders = dict(engine.learned.get(FOLDERS_KEY, {}))
+    folders = dict(engine.notes.linked_folders)  # another thread may iterate over the old one
     earlier = [*folders.pop(str(old.resolve()), ()), str(old.resolve())]
-    engine.learned[FOLDERS_KEY] = folders | {str(new.resolve()): earlier[-MAX_EARLIER_FOLDERS:]}
+    engine.notes.linked_folders = folders | {str(new.resolve()): earlier[-MAX_EARLIER_FOLDERS:]}
 
 
 def remove_earlier_links(engine: Memory, path: Path, inode: int) -> None:
@@ -39,7 +37,7 @@ def remove_earlier_links(engine: Memory, path: Path, inode: int) -> None:
         path: The deleted file's resolved path.
         inode: The deleted file's inode.
     """
-    for new, earlier in engine.learned[FOLDERS_KEY].items():
+    for new, earlier in engine.notes.linked_folders.items():
         if not path.is_relative_to(new):
             continue
         relative = path.relative_to(new)

@@ -34,10 +34,10 @@ import zipfile
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
+from lmres.adapters.schema.notes import Notes, RunStart
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program import process
 from lmres.autoresume.program.outputs import linked_files, tensorboard
@@ -49,13 +49,6 @@ from lmres.link.outputs.stash import DATABASE_LOGS, has_database_signature
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
-RUN_START_KEY = "the command line, and when it was first started"
-LOOP_START_KEY = "time at which the loop first began"
-SETUP_INTERVALS_KEY = "times of the later set-ups"
-ENVIRONMENT_PATHS_KEY = "paths in the environment"
-WORKING_DIRS_KEY = "working directories at the start and in the loop"
-CREATED_DIRS_KEY = "folders that the loop has made"
-"""The keys under which this module stores its state in ``learned``."""
 _LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl")
 MAX_SETUP_INTERVALS = 16
 MAX_FILES = 32
@@ -77,33 +70,33 @@ _Copy = Callable[[Path, Path], None]
 def record_loop_start(engine: Memory) -> None:
     """Record the time, the working directories and the paths in the environment when training starts or resumes."""
     now_s = mtime_barrier()
-    engine.learned.setdefault(LOOP_START_KEY, now_s)
-    _, began_s = engine.learned.get(RUN_START_KEY, (None, now_s - process.age_s() - START_MARGIN_S))
-    engine.learned[RUN_START_KEY] = [command_digest(), began_s]
+    notes = engine.notes
+    if notes.loop_start_s is None:
+        notes.loop_start_s = now_s
+    began_s = notes.run_start.began_s if notes.run_start else now_s - process.age_s() - START_MARGIN_S
+    notes.run_start = RunStart(command_digest(), began_s)
 
     # Only variables that the running source files mention can be output paths. Other values may be secrets.
     files = {frame.f_code.co_filename for frame in program_stack(sys._getframe())}
     source = "".join(line for file in filter(is_user_file, files) for line in linecache.getlines(file))
     quoted_names = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
-    engine.learned[ENVIRONMENT_PATHS_KEY] = {
+    notes.environment_paths = {
         name: value for name, value in os.environ.items() if name in quoted_names and _looks_like_path(value)
     }
-    engine.learned[WORKING_DIRS_KEY] = _working_folders()
+    notes.working_dirs = _working_folders()
 
     if engine.lost_times:
         _, restart_s = engine.lost_times[-1]
-        setup_intervals = [*engine.learned.get(SETUP_INTERVALS_KEY, ()), (restart_s, now_s)]
-        engine.learned[SETUP_INTERVALS_KEY] = setup_intervals[-MAX_SETUP_INTERVALS:]
+        notes.setup_intervals = [*notes.setup_intervals, (restart_s, now_s)][-MAX_SETUP_INTERVALS:]
 
 
 def command_digest() -> int:
     return zlib.crc32(repr(sys.orig_argv[1:]).encode())
 
 
-def is_same_command(learned: Mapping[str, Any]) -> bool:
+def is_same_command(notes: Notes) -> bool:
     """Return whether this process has the command line of the process that took the snapshot."""
-    digest, _ = learned.get(RUN_START_KEY, (None, 0.0))
-    return bool(digest == command_digest())
+    return notes.run_start is not None and notes.run_start.command_digest == command_digest()
 
 
 def _looks_like_path(value: str) -> bool:
@@ -111,10 +104,10 @@ def _looks_like_path(value: str) -> bool:
     return os.path.lexists(parent or value)
 
 
-def _working_folders() -> list[str]:
+def _working_folders() -> tuple[str, str]:
     """Return the worker's initial and current working directories."""
     cwd = os.path.realpath("/proc/self/cwd")
-    return [getattr(agent_link.current(), "start_folder", cwd), cwd]
+    return getattr(agent_link.current(), "start_folder", cwd), cwd
 
 
 def texts_in(graph: Graph) -> Iterator[str]:
@@ -140,7 +133,7 @@ def record_created_dirs(engine: Memory, pending: list[str]) -> None:
     created = [path for path in pending if os.path.isdir(path)]  # noqa: PTH112
     for path in created:
         pending.remove(path)
-        engine.learned[CREATED_DIRS_KEY] = sorted({*engine.learned.get(CREATED_DIRS_KEY, ()), path})
+        engine.notes.created_dirs = sorted({*engine.notes.created_dirs, path})
 
 
 def is_loop_output(engine: Memory, path: str | Path) -> bool:
@@ -149,10 +142,10 @@ def is_loop_output(engine: Memory, path: str | Path) -> bool:
         modified_s = os.lstat(path).st_mtime
     except (OSError, ValueError):
         return False
-    if modified_s < engine.learned.get(LOOP_START_KEY, math.inf):
+    if engine.notes.loop_start_s is None or modified_s < engine.notes.loop_start_s:
         return False
 
-    setup_intervals = list(engine.learned.get(SETUP_INTERVALS_KEY, ()))
+    setup_intervals = list(engine.notes.setup_intervals)
     if engine.lost_times:
         _, restart_s = engine.lost_times[-1]
         setup_intervals.append((restart_s, math.inf))
@@ -234,9 +227,9 @@ def find_moved_paths(
     Returns:
         A mapping from old to new strings, with the longest old string first.
     """
-    paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT_PATHS_KEY, {}).items()}
+    paths = {old: os.environ.get(name, old) for name, old in engine.notes.environment_paths.items()}
     start_dir, cwd = _working_folders()
-    old_start_dir, old_cwd = engine.learned.get(WORKING_DIRS_KEY, (start_dir, cwd))
+    old_start_dir, old_cwd = engine.notes.working_dirs or (start_dir, cwd)
     if start_dir == old_start_dir:  # any difference then comes from a ``chdir`` by the program, as with Hydra
         paths[old_cwd] = cwd
 
@@ -288,11 +281,9 @@ def copy_previous_outputs(
             write_log_line(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
             break
 
-    engine.learned[CREATED_DIRS_KEY] = [
-        moves.get(folder, folder) for folder in engine.learned.get(CREATED_DIRS_KEY, ())
-    ]
+    engine.notes.created_dirs = [moves.get(folder, folder) for folder in engine.notes.created_dirs]
     # The restored program assumes that these directories exist, but this host may lack them.
-    for folder in engine.learned[CREATED_DIRS_KEY]:
+    for folder in engine.notes.created_dirs:
         with contextlib.suppress(OSError):  # the program will get the error when it uses the directory
             Path(folder).mkdir(parents=True, exist_ok=True)
 
@@ -372,7 +363,7 @@ def _copy_missing(engine: Memory, old: Path, new: Path, *, may_link: bool) -> in
 
 def _plan_copies(engine: Memory, old: Path, new: Path, *, is_same_output: bool) -> Iterator[tuple[_Copy, Path, Path]]:
     """Yield the operations that bring the output in ``old`` to ``new``, as (function, source, target)."""
-    loop_start_s = engine.learned.get(LOOP_START_KEY, 0)
+    loop_start_s = engine.notes.loop_start_s or 0
     is_input = new.is_dir() and any(
         entry.is_file() and entry.lstat().st_ctime < loop_start_s for entry in new.iterdir()
     )

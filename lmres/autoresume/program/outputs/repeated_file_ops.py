@@ -29,8 +29,6 @@ from lmres.autoresume.program.outputs import clearing, linked_files
 from lmres.autoresume.program.outputs.handled_errors import expects_missing_file
 from lmres.system.log_output import write_log_line
 
-CHANGED_HOSTS_KEY = "the rank has changed hosts"
-"""Key in ``learned``, set once a restore has left the files on a local disk behind."""
 MAX_LOGGED_PATHS = 16
 MAX_SKIPS_PER_STEP = 10_000
 """Ends a loop that deletes numbered files until one is missing."""
@@ -41,8 +39,8 @@ _CREATING_FUNCTIONS = {"mkdir": 0, "rename": 1, "replace": 1, "link": 1, "symlin
 def install(engine: Memory, *, is_on_new_host: bool) -> None:
     """Patch the functions that create, rename and delete paths, for the rest of this process."""
     if is_on_new_host:
-        engine.learned[CHANGED_HOSTS_KEY] = True
-    if linked_files.FOLDERS_KEY in engine.learned:
+        engine.notes.has_changed_hosts = True
+    if engine.notes.linked_folders:
         for name in ("remove", "unlink"):
             clearing.patch_os(table.REPEATED_FILE_OPS, name, functools.partial(_unlink_everywhere, engine))
 
@@ -123,7 +121,7 @@ class _Tolerance:
 
     def _may_skip(self, path: Path, *, has_trace: bool) -> bool:
         """Return whether a restore explains why a path is missing, and the program is not prepared for the error."""
-        if os.path.lexists(path) or not (has_trace or CHANGED_HOSTS_KEY in self._engine.learned):
+        if os.path.lexists(path) or not (has_trace or self._engine.notes.has_changed_hosts):
             return False
         if self._last_skip_step == self._engine.steps and self._skips_in_step >= MAX_SKIPS_PER_STEP:
             return False

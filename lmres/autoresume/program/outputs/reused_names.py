@@ -9,7 +9,6 @@ import builtins
 import contextlib
 import functools
 import io
-import math
 import os
 import re
 from collections.abc import Callable
@@ -18,27 +17,26 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.schema.notes import LoweredCounter
 from lmres.adapters.spi.engine import Memory
-from lmres.autoresume.program.outputs import clearing, places
+from lmres.autoresume.program.outputs import clearing
 from lmres.link.outputs.put_back import backup_names
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
-RESIZE_KEY = "when a resize has lowered a counter, and the numbers that recur"
-"""Key in ``learned``: a Unix time, and the lowest and the highest number."""
 WRITERS = {"torch.serialization": ("_open_zipfile_writer", 0), "safetensors.torch": ("serialize_file", 1)}
 """By module, the function through which a save bypasses ``open``, and the index of its path argument."""
 _NUMBER = re.compile(r"\d+")
 
 
 def record_lowered_counter(engine: Memory, old_value: int, new_value: int) -> None:
-    _, lowest, highest = engine.learned.get(RESIZE_KEY, (0.0, new_value, old_value))
-    engine.learned[RESIZE_KEY] = [mtime_barrier(), min(lowest, new_value), max(highest, old_value)]
+    _, lowest, highest = engine.notes.lowered_counter or (0.0, new_value, old_value)
+    engine.notes.lowered_counter = LoweredCounter(mtime_barrier(), min(lowest, new_value), max(highest, old_value))
 
 
 def install(engine: Memory) -> None:
     """Patch the functions that overwrite files, for the rest of this process, if a counter was ever lowered."""
-    if RESIZE_KEY not in engine.learned:
+    if engine.notes.lowered_counter is None:
         return
 
     def before_write(position: int, original: Callable[..., object], *args: Any, **kwargs: Any) -> object:
@@ -67,15 +65,16 @@ def install(engine: Memory) -> None:
 
 def _keep_earlier(engine: Memory, target: object) -> None:
     """Rename ``target`` if it is a numbered output from before the resize."""
-    if not isinstance(target, (str, os.PathLike)):
+    notes = engine.notes
+    if notes.lowered_counter is None or notes.loop_start_s is None or not isinstance(target, (str, os.PathLike)):
         return
-    resized_s, lowest, highest = engine.learned[RESIZE_KEY]
+    resized_s, lowest, highest = notes.lowered_counter
     try:
         modified_s = os.lstat(target).st_mtime
     except (OSError, ValueError):
         return
     path = Path(os.fsdecode(target))
-    is_earlier = engine.learned.get(places.LOOP_START_KEY, math.inf) <= modified_s < resized_s
+    is_earlier = notes.loop_start_s <= modified_s < resized_s
     if not is_earlier or path.is_symlink() or not _is_numbered(path, range(lowest, highest + 1)):
         return
 

@@ -4,7 +4,7 @@ The record says which paths were missing, which ones the setup has created, and 
 text with one fact on each line, and has digests in place of names. ``leftovers`` reads it. A later setup adds only the
 paths that are new, such as those of another host.
 
-Snapshots carry the record in ``learned``. For a failure before the first snapshot, it is also appended to a file in the
+Snapshots carry the record in their notes. For a failure before the first snapshot, it is also appended to a file in the
 agent's state directory.
 """
 
@@ -24,8 +24,6 @@ from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import path_calls
 from lmres.autoresume.program.outputs.path_calls import Access, PathCall
 
-RECORD_KEY = "what the setup has found on the disk"
-"""Key in ``learned``."""
 MAX_RECORD_CHARS = 1 << 16
 MAX_PATHS_PER_FOLDER = 64
 """Keeps the files of a dataset from filling the record."""
@@ -135,7 +133,7 @@ class SetupRecorder(path_calls.PathListener):
     def finish(self) -> None:
         """Stop recording at the end of the setup, and add the record to the snapshots."""
         if self._record is not None:
-            self._engine.learned[RECORD_KEY] = self._record.text
+            self._engine.notes.setup_record = self._record.text
         self.stop()
 
     def stop(self) -> None:

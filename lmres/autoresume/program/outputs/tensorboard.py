@@ -22,14 +22,13 @@ from typing import Any
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Memory
+from lmres.adapters.schema.notes import LoggedStep
+from lmres.adapters.spi.engine import Memory
 
 MAX_EVENTS = 64
 MAX_EVENT_BYTES = 256
 MAX_SCAN_BYTES = 1 << 20
 """The maximum total size of other writers' files to scan. Exceeding it prevents the purge."""
-_MAX_STEP_KEY_PREFIX = "highest step in "
-_WRITERS_KEY = "processes that wrote to TensorBoard"
 _HEADER_BYTES = 12
 _FOOTER_BYTES = 4
 """Each event in a file has a header with an 8-byte length and a checksum, and a footer with another checksum."""
@@ -44,19 +43,15 @@ def install(engine: Memory) -> None:
 
 def update_log_dirs(engine: Memory, moves: Mapping[Path, Path]) -> None:
     """Transfer the recorded steps from old to new log directories, so that the copied events are purged."""
-    keys = [key for key in engine.learned if key.startswith(_MAX_STEP_KEY_PREFIX)]
-    for key in keys:
-        log_dir = Path(os.path.abspath(key.removeprefix(_MAX_STEP_KEY_PREFIX)))  # noqa: PTH100
+    logged_steps = engine.notes.tensorboard_steps
+    for key in list(logged_steps):
+        log_dir = Path(os.path.abspath(key))  # noqa: PTH100
         for old, new in moves.items():
             if log_dir.is_relative_to(old):
                 new_log_dir = str(new / log_dir.relative_to(old))
-                entry = engine.learned.pop(key)
-                engine.learned.update(
-                    {
-                        _MAX_STEP_KEY_PREFIX + new_log_dir: entry,
-                        _MAX_STEP_KEY_PREFIX + os.path.relpath(new_log_dir): entry,
-                    }
-                )
+                logged = logged_steps.pop(key)
+                logged_steps[new_log_dir] = logged
+                logged_steps[os.path.relpath(new_log_dir)] = logged
                 break
 
 
@@ -75,9 +70,10 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         if engine.phase == "seek":  # the event was already logged before the snapshot
             return None
 
-        key = _MAX_STEP_KEY_PREFIX + os.path.normpath(self.get_logdir())
+        notes = engine.notes
+        key = os.path.normpath(self.get_logdir())
         step = int(step)
-        max_step, events = engine.learned.get(key, (-1, None))
+        max_step, events = notes.tensorboard_steps.get(key, (-1, None))
         if engine.phase == "setup":
             if step == 0 and max_step >= 0:
                 return None
@@ -87,18 +83,17 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         if step < max_step or (step == max_step and events is None):
             return original(self, event, step, walltime)
 
-        if step != max_step:
+        if step != max_step or events is None:
             events = []
         if not resumed_keys:
-            writers = engine.learned.setdefault(_WRITERS_KEY, {})
-            writers.setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
+            notes.tensorboard_writers.setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
 
-        is_repeated = key in engine.learned and key not in resumed_keys and NO_REPEATED_STEPS_KEY not in engine.learned
+        is_repeated = key in notes.tensorboard_steps and key not in resumed_keys and not notes.repeats_no_steps
         is_past_setup = max_setup_steps.get(key, -1) < step
         if (
             is_repeated
             and is_past_setup
-            and _is_safe_to_purge(module, self.get_logdir(), step, engine.learned[_WRITERS_KEY])
+            and _is_safe_to_purge(module, self.get_logdir(), step, notes.tensorboard_writers)
         ):
             for _ in range(2):  # one of TensorBoard's readers ignores the first START event in a directory
                 original(self, module.Event(session_log=session_start), step)
@@ -108,9 +103,9 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
 
         original(self, event, step, walltime)
         if step > 0 and len(events) < MAX_EVENTS and event.ByteSize() <= MAX_EVENT_BYTES:
-            engine.learned[key] = (step, [*events, event.SerializeToString().hex()])
+            notes.tensorboard_steps[key] = LoggedStep(step, [*events, event.SerializeToString().hex()])
         else:
-            engine.learned[key] = (step, None)
+            notes.tensorboard_steps[key] = LoggedStep(step, None)
         return None
 
 

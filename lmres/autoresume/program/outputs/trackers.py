@@ -35,14 +35,14 @@ class ExperimentTrackers:
         when_imported("mlflow", self._patch_mlflow, "MLflow will start a new run after each restart")
 
     def _find_previous_run(self, caller: FrameType) -> tuple[str, str]:
-        """Return the call site's key in ``learned``, and the id of the run to resume or an empty string."""
+        """Return the call site's key in ``Notes.tracker_runs``, and the id of the run to resume or an empty string."""
         statement = function_for_frame(caller).statement_at(caller.f_lineno)
         source_text = statement.id.text if statement else ""
-        key = f"tracker in {caller.f_code.co_name}: {source_text}"
+        key = f"{caller.f_code.co_name}: {source_text}"
         if key in self._seen_call_sites:
             return key, ""
         self._seen_call_sites.add(key)
-        return key, self._engine.learned.get(key, "")
+        return key, self._engine.notes.tracker_runs.get(key, "")
 
     def _patch_wandb(self, wandb: ModuleType) -> None:
         os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", WANDB_FLUSH_INTERVAL_S)
@@ -59,7 +59,7 @@ class ExperimentTrackers:
                 run = _resume_wandb(wandb, previous_id, functools.partial(original, *args, **kwargs))
             if run is None:
                 run = original(*args, **kwargs)
-            self._engine.learned[key] = str(getattr(run, "id", ""))
+            self._engine.notes.tracker_runs[key] = str(getattr(run, "id", ""))
             return run
 
     def _patch_mlflow(self, mlflow: ModuleType) -> None:
@@ -83,7 +83,7 @@ class ExperimentTrackers:
                 self._logged_params[run.info.run_id] = set(run.data.params)
             if not run:
                 run = original(*args, **kwargs)
-            self._engine.learned[key] = run.info.run_id
+            self._engine.notes.tracker_runs[key] = run.info.run_id
             return run
 
 

@@ -1,0 +1,226 @@
+"""The notes: what the processes of a run have observed about the program, and pass on through their snapshots.
+
+The engine holds the live ``Notes``. Each snapshot stores them in its metadata, and a restore replaces them before the
+program starts.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple
+
+from lmres.adapters.schema.position import StatementId
+from lmres.link.version_history import VersionSpan
+from lmres.scout.spikes import SpikeDetector
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingIdentity:
+    """A summary of the initial weights and the inputs of one rank's setup.
+
+    Attributes:
+        rank: The rank that this record describes. A healed replica carries the record of another rank.
+        seed: The seed of torch's default generator when the first optimizer was built. The loop may reseed it later.
+        weights: A few elements from each of several trained parameters.
+        variables: Digests of ``SetupInputs.variables``, or None if the inputs were not tracked.
+        files: Digests of the files that the setup read, by path.
+        sources: Digests of the program's source files, by path.
+    """
+
+    rank: int
+    seed: int | None
+    weights: Sequence[Sequence[float]]
+    variables: Mapping[str, str] | None
+    files: Mapping[str, str]
+    sources: Mapping[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Strategy:
+    """The choices of one attempt to resume. The defaults are those of a first attempt.
+
+    Attributes:
+        is_cautious: Whether loops match regardless of their callers, and a user checkpoint is read at once.
+        writes_objects_early: Whether objects are also written at outer loop heads.
+        hides_leftovers: Whether the setup finds the disk as the first setup did.
+        hides_checkpoints: Whether the setup runs without seeing the checkpoints that the loop has saved.
+        refused_folder: The key of another folder that is hidden with them, because the setup may have refused it.
+    """
+
+    is_cautious: bool = False
+    writes_objects_early: bool = True
+    hides_leftovers: bool = False
+    hides_checkpoints: bool = False
+    refused_folder: str = ""
+
+    @property
+    def sees_leftovers(self) -> bool:
+        return not (self.hides_leftovers or self.hides_checkpoints)
+
+
+class KnownStrategy(NamedTuple):
+    """A strategy that has worked, and the digest of the command line with which it did."""
+
+    command_digest: int
+    strategy: Strategy
+
+
+class VerifiedResume(NamedTuple):
+    """The result of the last verification that confirmed a resume.
+
+    Attributes:
+        strategy: The resume strategy that passed.
+        harmless: The unverified findings that have not changed the repeated steps.
+    """
+
+    strategy: str = ""
+    harmless: Sequence[str] = ()
+
+
+class LoopStop(NamedTuple):
+    """The reason why a training loop ended.
+
+    Attributes:
+        step: The last completed step.
+        cause: The kind of exit condition. Empty if the loop finished normally or no exit was recorded.
+        names: For "clock", the clock-dependent variables. For "limit", the variables in the comparison.
+    """
+
+    step: int
+    cause: Literal["", "limit", "clock", "other"] = ""
+    names: Sequence[str] = ()
+
+
+class PassiveRhythm(NamedTuple):
+    """How a passive rank counts its steps.
+
+    Attributes:
+        calls_per_step: The number of calls in a step.
+        peer: The rank that is followed.
+        loop: The loop of which one iteration is a step.
+        call: The statement whose calls are counted.
+    """
+
+    calls_per_step: int
+    peer: int
+    loop: StatementId
+    call: StatementId
+
+
+class RunStart(NamedTuple):
+    """The digest of the latest command line, and the Unix time at which the run was first started."""
+
+    command_digest: int
+    began_s: float
+
+
+class LoweredCounter(NamedTuple):
+    """The Unix time at which a resize has lowered a counter, and the range of the numbers that therefore recur."""
+
+    resized_s: float
+    lowest: int
+    highest: int
+
+
+class LoggedStep(NamedTuple):
+    """The highest step in a TensorBoard directory, and its events in hexadecimal. None if they are too large."""
+
+    step: int
+    events: Sequence[str] | None
+
+
+@dataclass(slots=True, kw_only=True)
+class Notes:
+    """The notes of one rank. Each default means that nothing has been observed."""
+
+    adapter_values: dict[str, Any] = field(default_factory=dict)
+    """The plain values of the user's own adapters, which see them as ``engine.learned``."""
+
+    # -- the training --------------------------------------------------------------------------------------------------
+
+    identity: TrainingIdentity | None = None
+    code_versions: list[VersionSpan] = field(default_factory=list)
+    """Which code version made which steps."""
+    first_batch_hash: int = 0
+    spike_detector: SpikeDetector | None = None
+    """The live detector, on the rank that runs it."""
+
+    # -- the loop ------------------------------------------------------------------------------------------------------
+
+    drops_gradients: bool | None = None
+    """Whether the loop discards its gradients between its head and the first forward pass."""
+    has_inferred_forwards: bool = False
+    """Whether steps run without a visible forward pass."""
+    iteration_start_step: int | None = None
+    """The step count at the start of the outermost loop's current iteration."""
+    setup_depth: int | None = None
+    """The number of outer frames that run only setup loops."""
+    warmup_ranges: str = ""
+    """The iterations that have changed the structure of the model, from ``program.structure.pack``."""
+    passive_rhythm: PassiveRhythm | None = None
+    loop_stop: LoopStop | None = None
+    """Why a training loop has last ended."""
+
+    # -- earlier resumes -----------------------------------------------------------------------------------------------
+
+    known_strategy: KnownStrategy | None = None
+    verified: VerifiedResume = field(default_factory=VerifiedResume)
+    rereads_data: bool = False
+    """Whether a resume must read the data again up to its position."""
+    skips_warmup: bool = False
+    """Whether a resume must not run warm-up iterations."""
+    is_nondeterministic: bool = False
+    """Whether two attempts have deviated in different ways."""
+    varying_paths: list[str] = field(default_factory=list)
+    """The locations whose values have differed between two starts with the same inputs."""
+    repeats_no_steps: bool = False
+    """Whether this process has continued from a newer user checkpoint. A restore clears it."""
+    adopted_step: int = 0
+    """The step of the user checkpoint from which the run has continued. Earlier snapshots do not lead to later ones."""
+
+    # -- the program's files -------------------------------------------------------------------------------------------
+
+    run_start: RunStart | None = None
+    loop_start_s: float | None = None
+    """The Unix time at which the loop first began."""
+    setup_intervals: list[tuple[float, float]] = field(default_factory=list)
+    """When each later setup began and ended, in Unix seconds."""
+    setup_record: str = ""
+    """What the first setup has found on the disk: the text of a ``SetupRecord``."""
+    output_record: str = ""
+    """Where the program writes: an encoded ``OutputRecord``."""
+    environment_paths: dict[str, str] = field(default_factory=dict)
+    """The environment variables that the program mentions and whose values are paths."""
+    working_dirs: tuple[str, str] | None = None
+    """The working directories at the start of the process and in the loop."""
+    created_dirs: list[str] = field(default_factory=list)
+    """The directories that the setup has named and the loop has created."""
+    linked_folders: dict[str, list[str]] = field(default_factory=dict)
+    """For each present output folder, the earlier ones with which it shares files."""
+    lowered_counter: LoweredCounter | None = None
+    has_changed_hosts: bool = False
+    """Whether a restore has left the files on a local disk behind."""
+    transactions: str = ""
+    """The state of the program's database connections, from ``outputs.transactions.capture``."""
+
+    # -- loggers and trackers ------------------------------------------------------------------------------------------
+
+    tensorboard_steps: dict[str, LoggedStep] = field(default_factory=dict)
+    """By log directory."""
+    tensorboard_writers: dict[str, int] = field(default_factory=dict)
+    """The Unix time at which each process of rank 0 imported the writer, by "hostname.pid"."""
+    tracker_runs: dict[str, str] = field(default_factory=dict)
+    """The id of each run of W&B or MLflow, by the "function: statement" that started it."""
+    lightning_versions: dict[str, int] = field(default_factory=dict)
+    """The version that each of Lightning's loggers has chosen, by the logger's number."""
+    lightning_rows: dict[str, int] = field(default_factory=dict)
+    """The number of rows in each file of Lightning's ``CSVLogger``, by path."""
+
+    # -- quorum mode ---------------------------------------------------------------------------------------------------
+
+    timeline_id: int | None = None
+    evaluation_steps: list[int] = field(default_factory=list)
+    """The last step boundaries that preceded an evaluation. A healed replica takes its donor's."""
+    variable_history: str = "{}"
+    """A ``VariableHistory`` as JSON."""
+    donor_weights: int = 0
+    """Only in a state that a donor sends: the fingerprint with which the healed replica compares its weights."""

@@ -1,0 +1,87 @@
+"""Convert the notes of formats up to 15, a dict named ``learned`` with phrases as keys, to ``schema.notes.Notes``.
+
+This module imports no torch, because the command line reads the notes too. It checks no values: the reader does.
+"""
+
+import json
+from typing import Any
+
+_FIELDS = {
+    "identity of the training": "identity",
+    "code versions": "code_versions",
+    "hash of the first batch": "first_batch_hash",
+    "the level of the loss": "spike_detector",
+    "the loop begins by dropping its gradients": "drops_gradients",
+    "steps run without a visible forward": "has_inferred_forwards",
+    "steps before the present round of the outermost loop": "iteration_start_step",
+    "frames that run only setup loops": "setup_depth",
+    "rounds that have changed the structure": "warmup_ranges",
+    "how a passive rank counts its steps": "passive_rhythm",
+    "why the loop has ended": "loop_stop",
+    "the resume strategy that has worked": "known_strategy",
+    "how the resume was proved": "verified",
+    "a resume reads the data again": "rereads_data",
+    "a resume runs no round": "skips_warmup",
+    "the program does not repeat itself": "is_nondeterministic",
+    "values that vary between starts": "varying_paths",
+    "the program has continued from a newer checkpoint of its own": "repeats_no_steps",
+    "the step of the user checkpoint from which the run has continued": "adopted_step",
+    "the command line, and when it was first started": "run_start",
+    "time at which the loop first began": "loop_start_s",
+    "times of the later set-ups": "setup_intervals",
+    "what the setup has found on the disk": "setup_record",
+    "where the program writes": "output_record",
+    "paths in the environment": "environment_paths",
+    "working directories at the start and in the loop": "working_dirs",
+    "folders that the loop has made": "created_dirs",
+    "output folders that share files": "linked_folders",
+    "when a resize has lowered a counter, and the numbers that recur": "lowered_counter",
+    "the rank has changed hosts": "has_changed_hosts",
+    "state of the database connections": "transactions",
+    "processes that wrote to TensorBoard": "tensorboard_writers",
+    "quorum_timeline_id": "timeline_id",
+    "steps after which all replicas were needed": "evaluation_steps",
+    "history of the variables": "variable_history",
+    "fingerprint of the donor's weights": "donor_weights",
+}
+_DICT_FIELDS = {
+    "highest step in ": "tensorboard_steps",
+    "tracker in ": "tracker_runs",
+    "version of Lightning's log ": "lightning_versions",
+    "rows of ": "lightning_rows",
+}
+"""The fields whose entries were keys of their own, by the prefix of these keys."""
+_KEPT_LEGACY_PREFIXES = (
+    "time",
+    "processes that wrote to",
+    "highest step in ",
+    "version of Lightning's log",
+    "rows of ",
+)
+"""The prefixes of the keys that are read from formats 1 to 4. Their other notes, some of them pickled, are dropped."""
+
+
+def upgrade_notes(meta: dict[str, Any]) -> None:
+    """Convert the notes in a snapshot's header in place, if it has any and its format is older than 16."""
+    if meta["format"] >= 16 or not isinstance(meta["extra"], str):
+        return
+    metadata = json.loads(meta["extra"])
+    if "learned" not in metadata:
+        return
+    learned = metadata.pop("learned")
+    if meta["format"] < 5:
+        learned = {key: value for key, value in learned.items() if key.startswith(_KEPT_LEGACY_PREFIXES)}
+    meta["extra"] = json.dumps(metadata | {"notes": _to_fields(learned)})
+
+
+def _to_fields(learned: dict[str, Any]) -> dict[str, Any]:
+    notes: dict[str, Any] = {}
+    for key, value in learned.items():
+        prefix = next(filter(key.startswith, _DICT_FIELDS), None)
+        if key in _FIELDS:
+            notes[_FIELDS[key]] = value
+        elif prefix is not None:
+            notes.setdefault(_DICT_FIELDS[prefix], {})[key.removeprefix(prefix)] = value
+        else:
+            notes.setdefault("adapter_values", {})[key] = value
+    return notes
