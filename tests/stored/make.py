@@ -41,6 +41,8 @@ def write(source: Path, scratch: Path, files: Path) -> None:
             print(ends_of_logs(cluster.folder))
     for folder in sorted(files.glob("durable/*/step-*"))[:-1]:  # the early one, for replay
         shutil.rmtree(folder)
+    for folder in files.glob("durable/*/.history"):  # the records of the jobs name this host's paths
+        shutil.rmtree(folder)
     if any(source.glob("lmres/*/enabled")):
         command = [sys.executable, str(PROGRAMS / "enabled.py"), str(files / "enabled")]
         subprocess.run(command, env={**os.environ, **env}, check=True, timeout=60)

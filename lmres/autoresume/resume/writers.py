@@ -1,8 +1,9 @@
 """Choose the ``VariableWriter`` for a snapshot, which hides from all other code how the variables are stored."""
 
+from lmres.adapters.schema.metadata import GRAPH
 from lmres.autoresume.resume.attempt import VariableWriter
 from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.snapshots.captured import GRAPH, SnapshotReader
+from lmres.autoresume.snapshots.captured import SnapshotReader
 
 
 def choose_writer(captured: SnapshotReader) -> type[VariableWriter]:
