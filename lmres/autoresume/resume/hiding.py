@@ -12,8 +12,9 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.schema.notes import Strategy
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.outputs import path_calls, places, setup_paths
-from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
-from lmres.autoresume.program.outputs.leftovers import LeftoverHider
+from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
+from lmres.autoresume.program.outputs.hider import hide
+from lmres.autoresume.program.outputs.leftovers import Leftovers
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.strategy import continues_run
@@ -34,7 +35,7 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     record = SetupRecord(setup_paths.read_journal(journal))
     has_trained = settings.steps_made or settings.reached_step or settings.run_s > MAX_UNTRAINED_S
     if settings.has_set_up_failed and record.text and not has_trained:
-        LeftoverHider(record, settings.job_began_s - places.START_MARGIN_S, lambda: True).install()
+        hide(Leftovers(record, settings.job_began_s - places.START_MARGIN_S))
         recorder.on_stop.append(lambda: patches.remove(table.HIDDEN_OUTPUTS))
         _log_retry(settings, _FIRST_SETUP)
     recorder.start(record, journal)
@@ -61,10 +62,10 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy) -> None:
         return is_suspect or places.is_unfinished_save(engine, attempt.captured.step, path)
 
     if strategy.hides_leftovers:
-        LeftoverHider(record, began_s, is_in_setup).install()
+        hide(Leftovers(record, began_s), is_in_setup)
         _log_retry(settings, _FIRST_SETUP)
     elif strategy.hides_checkpoints:
-        CheckpointHider(functools.partial(places.is_loop_output, engine), is_in_setup, is_refused).install()
+        hide(LoopCheckpoints(functools.partial(places.is_loop_output, engine), is_refused), is_in_setup)
         _log_retry(settings, "without the checkpoints that the program saved")
     if is_same_run and not strategy.hides_checkpoints and (settings.has_set_up_failed or not record.text):
         suspects = _SuspectFolders(began_s, lambda path: hints.record(refused=record.key(path)))

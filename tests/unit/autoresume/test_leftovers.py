@@ -13,8 +13,9 @@ import pytest
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.schema.notes import Notes
 from lmres.autoresume.program.outputs import setup_paths
-from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
-from lmres.autoresume.program.outputs.leftovers import LeftoverHider
+from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
+from lmres.autoresume.program.outputs.hider import hide
+from lmres.autoresume.program.outputs.leftovers import Leftovers
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.system.linux import mtime_barrier
 
@@ -42,7 +43,7 @@ class Setup:
         return runpy.run_path(str(self._program), run_name="train")
 
     def again(self):
-        LeftoverHider(self.record, self.began_s, lambda: True).install()
+        hide(Leftovers(self.record, self.began_s))
         try:
             return self.plain()
         finally:
@@ -102,12 +103,31 @@ def test_a_setup_without_its_checkpoints_can_create_the_link_to_the_best_one(set
     setup.first("if os.path.lexists('best.pt'): os.remove('best.pt')\nos.symlink('initial.pt', 'best.pt')")
     Path("best.pt").unlink()
     Path("best.pt").symlink_to("trained.pt")
-    CheckpointHider(lambda path: path.name == "best.pt", lambda: True).install()
+    hide(LoopCheckpoints(lambda path: path.name == "best.pt"))
     try:
         setup.plain()
     finally:
         patches.remove(table.HIDDEN_OUTPUTS)
     assert Path("best.pt").readlink() == Path("trained.pt")
+
+
+def test_hidden_checkpoints_are_missing_from_lookups_and_listings_but_can_be_opened(setup):
+    save_checkpoint()
+    Path("out/log.txt").touch()
+    source = """
+listed = os.listdir('out'), [entry.name for entry in os.scandir('out')]
+found = os.path.exists('out/step10'), os.path.exists('out/step10/model.pt')
+opened = pathlib.Path('out/step10/model.pt').read_text()
+os.mkdir('out/step10')
+created = os.path.isdir('out/step10')
+"""
+    hide(LoopCheckpoints(lambda path: "step10" in path.parts))
+    try:
+        seen = setup.first(source)
+    finally:
+        patches.remove(table.HIDDEN_OUTPUTS)
+    assert seen["listed"] == (["log.txt"], ["log.txt"])
+    assert (seen["found"], seen["opened"], seen["created"]) == ((False, False), "weights", True)
 
 
 def test_the_setup_sees_what_it_has_made_again(setup):

@@ -29,7 +29,8 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import loader_signals
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.kinds import registry
-from lmres.autoresume.program.outputs.hidden_checkpoints import CheckpointHider
+from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
+from lmres.autoresume.program.outputs.hider import hide
 from lmres.autoresume.variables import nodes, shared_values
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.opaque import has_opaque_source
@@ -299,7 +300,7 @@ def _fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> o
     def is_newer(path: Path) -> bool:
         return os.path.lexists(path) and path.lstat().st_mtime > cutoff_s
 
-    CheckpointHider(is_newer, lambda: True).install()
+    hide(LoopCheckpoints(is_newer))
     try:
         return fetch()
     finally:

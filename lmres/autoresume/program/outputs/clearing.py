@@ -6,26 +6,16 @@ system without hard links, if another replica may be using the file, or if it be
 """
 
 import functools
-import os
-import pathlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import table
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import places
+from lmres.autoresume.program.outputs.path_calls import patch_os, resolve_path
 from lmres.link.outputs.stash import NAME_PREFIX
-
-
-def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
-    """Redirect ``os.<name>`` to ``wrapper(original, *args, **kwargs)``, also in Python 3.10's ``pathlib`` accessor."""
-    original = getattr(os, name)
-    patched = functools.wraps(original)(functools.partial(wrapper, original))
-    for owner in (os, getattr(pathlib, "_normal_accessor", None)):
-        if hasattr(owner, name):
-            patches.set_attribute(patch, owner, name, patched)
 
 
 def protect_outputs(engine: Memory, outputs: OutputKeeper, is_in_setup: Callable[[], bool]) -> None:
@@ -61,14 +51,3 @@ def protect_outputs(engine: Memory, outputs: OutputKeeper, is_in_setup: Callable
     tests = {"remove": skips_unlink, "unlink": skips_unlink, "rmdir": skips_rmdir, "mkdir": skips_mkdir}
     for name, skips in tests.items():
         patch_os(table.SANDBOX, name, functools.partial(call_unless, skips))
-
-
-def resolve_path(path: str, dir_fd: int | None) -> str:
-    """Return the absolute path, with symbolic links resolved in all but the last component."""
-    folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
-    if dir_fd is not None:
-        base = os.readlink(f"/proc/self/fd/{dir_fd}")  # noqa: PTH115
-        if not folder:
-            return f"{base}/{name}"
-        folder = os.path.join(base, folder)  # noqa: PTH118
-    return os.path.join(os.path.realpath(folder), name)  # noqa: PTH118

@@ -6,6 +6,7 @@ Only Python's own functions are covered. C code and subprocesses reach the file 
 import _posixshmem  # type: ignore[import-not-found]
 import builtins
 import enum
+import functools
 import io
 import os
 import pathlib
@@ -46,6 +47,8 @@ _OS_FUNCTIONS = {
     "replace": (Access.WRITE, 1),
 }
 """For each function of ``os``, its access and the position of its path."""
+_PATHLIB_ACCESSOR = getattr(pathlib, "_normal_accessor", None)
+"""In Python 3.10, ``pathlib`` keeps its own references to the file functions here."""
 _TEXT_PATHS = (str, pathlib.PurePath)
 _READ_MODES = ("r", "rb", "rt")
 
@@ -133,18 +136,39 @@ class _Interceptor(BuiltinWrapper):
 
 def intercept(patch: table.Patch, listener: PathListener) -> None:
     """Pass all calls to ``listener``, until the patch is removed."""
-    accessor = getattr(pathlib, "_normal_accessor", None)  # Python 3.10 keeps its own references
-    for name in (*_OS_FUNCTIONS, "open"):
-        wrapper = _Interceptor(getattr(os, name), name, listener)
-        patches.set_attribute(patch, os, name, wrapper)
-        if name != "open" and hasattr(accessor, name):
-            patches.set_attribute(patch, accessor, name, wrapper)
+    for name in _OS_FUNCTIONS:
+        set_os_function(patch, name, _Interceptor(getattr(os, name), name, listener))
+    patches.set_attribute(patch, os, "open", _Interceptor(os.open, "open", listener))
 
     wrapper = _Interceptor(builtins.open, "io.open", listener)
-    for owner in (builtins, io, accessor):
+    for owner in (builtins, io, _PATHLIB_ACCESSOR):
         if owner is not None:
             patches.set_attribute(patch, owner, "open", wrapper)
     patches.set_attribute(patch, _posixshmem, "shm_open", _Interceptor(_posixshmem.shm_open, "shm_open", listener))
+
+
+def set_os_function(patch: table.Patch, name: str, function: Callable[..., object]) -> None:
+    """Replace ``os.<name>``, also for ``pathlib``."""
+    for owner in (os, _PATHLIB_ACCESSOR):
+        if hasattr(owner, name):
+            patches.set_attribute(patch, owner, name, function)
+
+
+def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
+    """Redirect ``os.<name>`` to ``wrapper(original, *args, **kwargs)``."""
+    original = getattr(os, name)
+    set_os_function(patch, name, functools.wraps(original)(functools.partial(wrapper, original)))
+
+
+def resolve_path(path: str, dir_fd: int | None) -> str:
+    """Return the absolute path, with symbolic links resolved in all but the last component."""
+    folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
+    if dir_fd is not None:
+        base = os.readlink(f"/proc/self/fd/{dir_fd}")  # noqa: PTH115
+        if not folder:
+            return f"{base}/{name}"
+        folder = os.path.join(base, folder)  # noqa: PTH118
+    return os.path.join(os.path.realpath(folder), name)  # noqa: PTH118
 
 
 def _describe(

@@ -16,7 +16,6 @@ import contextlib
 import errno
 import functools
 import os
-import pathlib
 import shutil
 import sys
 from collections.abc import Callable
@@ -25,7 +24,7 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Memory
-from lmres.autoresume.program.outputs import clearing, linked_files
+from lmres.autoresume.program.outputs import linked_files, path_calls
 from lmres.autoresume.program.outputs.handled_errors import expects_missing_file
 from lmres.system.log_output import write_log_line
 
@@ -42,7 +41,7 @@ def install(engine: Memory, *, is_on_new_host: bool) -> None:
         engine.notes.has_changed_hosts = True
     if engine.notes.linked_folders:
         for name in ("remove", "unlink"):
-            clearing.patch_os(table.REPEATED_FILE_OPS, name, functools.partial(_unlink_everywhere, engine))
+            path_calls.patch_os(table.REPEATED_FILE_OPS, name, functools.partial(_unlink_everywhere, engine))
 
     tolerance = _Tolerance(engine)
     for name, path_index in _CREATING_FUNCTIONS.items():
@@ -64,10 +63,10 @@ def _patch(owner: object, name: str, call: Callable[..., object]) -> None:
             return original(*args, **kwargs)
         return call(original, *args, **kwargs)
 
-    patches.set_attribute(table.REPEATED_FILE_OPS, owner, name, wrapper)
-    accessor = getattr(pathlib, "_normal_accessor", None)  # Python 3.10 keeps its own references
-    if owner is os and hasattr(accessor, name):
-        patches.set_attribute(table.REPEATED_FILE_OPS, accessor, name, wrapper)
+    if owner is os:
+        path_calls.set_os_function(table.REPEATED_FILE_OPS, name, wrapper)
+    else:
+        patches.set_attribute(table.REPEATED_FILE_OPS, owner, name, wrapper)
 
 
 class _Tolerance:
@@ -171,4 +170,4 @@ def _unlink_everywhere(engine: Memory, original: Callable[..., None], path: str,
     status = os.lstat(path, dir_fd=dir_fd)
     original(path, dir_fd=dir_fd)
     if status.st_nlink > 1:
-        linked_files.remove_earlier_links(engine, Path(clearing.resolve_path(path, dir_fd)), status.st_ino)
+        linked_files.remove_earlier_links(engine, Path(path_calls.resolve_path(path, dir_fd)), status.st_ino)

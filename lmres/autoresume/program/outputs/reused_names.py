@@ -19,7 +19,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.schema.notes import LoweredCounter
 from lmres.adapters.spi.engine import Memory
-from lmres.autoresume.program.outputs import clearing
+from lmres.autoresume.program.outputs import path_calls
 from lmres.link.outputs.put_back import backup_names
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
@@ -57,7 +57,7 @@ def install(engine: Memory) -> None:
     for owner in (builtins, io):
         patches.set_attribute(table.REUSED_NAMES, owner, "open", patched_open)
     for name in ("rename", "replace"):
-        clearing.patch_os(table.REUSED_NAMES, name, functools.partial(before_write, 1))
+        path_calls.patch_os(table.REUSED_NAMES, name, functools.partial(before_write, 1))
     for module, (name, position) in WRITERS.items():
         warning = "a checkpoint from before the change in the number of ranks may be overwritten"
         when_imported(module, functools.partial(wrap_writer, name, position), warning)
