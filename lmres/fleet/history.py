@@ -6,7 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from lmres.errors import ConfigError
 from lmres.fleet.faults import DAY_S
-from lmres.observer.events import AgentEvent, choose_run, incidents_of_events
+from lmres.observer.agent_event import AgentEvent
+from lmres.observer.events import choose_run, incidents_of_events
 from lmres.scout.failures import failure_traits
 
 

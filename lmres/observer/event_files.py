@@ -4,7 +4,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from lmres.errors import ConfigError, RecordError
-from lmres.observer.events import AgentEvent, parse_event
+from lmres.observer.agent_event import AgentEvent
+from lmres.observer.events import parse_event
 from lmres.observer.run import Unreadable
 from lmres.policy.messages import format_value
 

@@ -6,16 +6,18 @@ with its earliest timestamp. Timestamps from different hosts are compared only f
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, TypeAlias
 
 import msgspec
 
 from lmres.errors import ConfigError, RecordError
+from lmres.migrations.events import incidents_of_separate_runs, upgrade_event
+from lmres.observer.agent_event import AgentEvent
 from lmres.observer.incidents import Incident, NodePhases, Observation, pending_incident, with_plan
 from lmres.policy.messages import format_value, suggest_name
 from lmres.rendezvous.protocol.codec import parse_json
-from lmres.rendezvous.protocol.levels import NOT_REPORTED_REASON, level_severity
+from lmres.rendezvous.protocol.levels import level_severity
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import MAX_SLOT
 from lmres.scout.evidence import WEIGHT_ORDER
@@ -25,62 +27,10 @@ EventFields: TypeAlias = Mapping[str, Any]
 """One decoded line of ``events.jsonl``. ``docs/reference/events.md`` lists the fields of each event."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PlanPart:
-    """A worker group that a plan affects.
-
-    Attributes:
-        replica: The replica group, or None in restart mode.
-        from_generation: The generation of the group that the plan ends.
-    """
-
-    replica: int | None = None
-    from_generation: int
-    slots: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentEvent:
-    """An agent's event, reduced to the fields that are needed to reconstruct incidents.
-
-    Attributes:
-        event: The name of the event.
-        time: The Unix time on the run's reference clock, so that the events of all hosts can be ordered.
-        sights: What the workers were doing when the fault was reported, as ``(node id, observation)`` pairs.
-        phases: The report of a ``recovery_completed`` event.
-        degraded: The lowered resume level of a ``resume_degraded`` event, without phase durations.
-        output: The last lines that rank 0 printed.
-        replica: In quorum mode, the replica group that the event concerns.
-        run_token: In quorum mode, distinguishes runs that share a run id.
-        parts: The worker groups that ``plan`` affects.
-        is_of_own_run: Whether the plan comes from release 0.3.0 or older, where each replica was a separate run.
-    """
-
-    event: str
-    time: float
-    run_id: str
-    node_id: str
-    generation: int
-    fault: Observation | None = None
-    sights: tuple[tuple[str, WorkerObservation], ...] = ()
-    plan: Plan | None = None
-    phases: NodePhases | None = None
-    degraded: NodePhases | None = None
-    output: tuple[str, ...] = ()
-    replica: int | None = None
-    run_token: str = ""
-    parts: tuple[PlanPart, ...] = ()
-    is_of_own_run: bool = False
-
-    @property
-    def is_relevant(self) -> bool:
-        return self.event == "run_finished" or any((self.fault, self.plan, self.phases, self.degraded, self.output))
-
-
 def parse_event(line: bytes) -> AgentEvent:
     """Parse one line of an event file. Raises ``RecordError`` if the line is incomplete or not an event."""
     try:
-        body = parse_json(line.decode())
+        body = upgrade_event(parse_json(line.decode()))
         event = {name: body[name] for name in ("event", "time", "run_id", "node_id", "generation")}
         event["time"] -= body.get("clock_offset_s", 0)
         event |= {name: body[name] for name in ("replica", "run_token") if name in body}
@@ -116,10 +66,7 @@ def _fault_fields(body: EventFields) -> dict[str, object]:
 
 def _recovery_fields(body: EventFields) -> dict[str, object]:
     durations = {name: value for name, value in body.items() if name.endswith("_s")}
-    fields = {**body, "phases": durations}
-    if body.get("exact") is False:  # Written by a version that predates resume levels.
-        fields.setdefault("reason", NOT_REPORTED_REASON)
-    return fields
+    return {**body, "phases": durations}
 
 
 def _plan_fields(body: EventFields) -> dict[str, object]:
@@ -135,14 +82,12 @@ def _plan_fields(body: EventFields) -> dict[str, object]:
     active = [{"slot": slot, "node_id": node_by_slot.get(slot, ""), "incarnation": ""} for slot in range(slot_count)]
     quarantined = [{"node_id": node_id, "generation": generation, "reason": ""} for node_id in body["quarantined"]]
     plan = {**body, "from_generation": generation - 1, "active": active, "quarantined": quarantined}
-    plan["code"] = {"number": body.get("code_version", 1), "changed": body.get("changed", ())}
-    if body.get("update"):
+    plan["code"] = {"number": body["code_version"], "changed": body["changed"]}
+    if body["update"]:
         plan["trial"] = {"previous": {}, "until_step": 0}
-    if body.get("rejected_version") is not None:
+    if body["rejected_version"] is not None:
         plan["rejected_code"] = {"number": body["rejected_version"]}
-
-    is_legacy_replica = "replica" in body and "replicas" not in body
-    return {"plan": plan, "parts": parts, "is_of_own_run": is_legacy_replica}
+    return {"plan": plan, "parts": parts, "is_of_own_run": body["is_of_own_run"]}
 
 
 def split_into_jobs(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[list[AgentEvent]]]:
@@ -200,40 +145,9 @@ def incidents_of_jobs(jobs: Sequence[Sequence[AgentEvent]]) -> list[Incident]:
 
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
     """Reconstruct the incidents, oldest first, from the chronologically ordered events of one job."""
-    if not any(event.is_of_own_run for event in events):
-        return _build_incidents(events)
-
-    replicas = sorted({event.replica for event in events if event.replica is not None})
-    incidents = []
-    for replica in replicas:
-        incidents += _legacy_replica_incidents([event for event in events if event.replica == replica])
-    return sorted(incidents, key=lambda incident: incident.time or math.inf)
-
-
-def _legacy_replica_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
-    """Reconstruct the incidents of one replica from events written by release 0.3.0 or older.
-
-    In those releases, a replica started a new sequence of plans whenever all of its agents had left.
-    """
-    incidents: list[Incident] = []
-    start_plan_ids: set[str] = set()
-    start_index = 0
-    for index, event in enumerate(events):
-        plan = event.plan
-        if plan is None or plan.action != "start" or plan.plan_id in start_plan_ids:
-            continue
-
-        start_plan_ids.add(plan.plan_id)
-        reason = f"the replica started again on {', '.join(plan.active_map().values())}"
-        for incident in _build_incidents(events[start_index:index]):
-            if incident.plan_id:
-                incidents.append(incident)
-            else:
-                resolved = replace(incident, action="replace", reason=reason, plan_id=plan.plan_id, time=event.time)
-                incidents.append(resolved)
-        start_index = index
-
-    return incidents + _build_incidents(events[start_index:])
+    if any(event.is_of_own_run for event in events):
+        return incidents_of_separate_runs(events, _build_incidents)
+    return _build_incidents(events)
 
 
 def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:

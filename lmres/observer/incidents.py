@@ -338,7 +338,7 @@ def with_plan(
     level = None
     level_reason = ""
     if worst is not None:
-        # The event files of early releases have neither a level nor a reason, and call every restart a recovery.
+        # An unknown level counts as a recovery, unless a reason says that the workers have reported no resume.
         if worst.level in RESTORED_LEVELS or not (worst.level or worst.reason):
             result = "recovered"
         else:

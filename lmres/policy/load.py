@@ -2,21 +2,20 @@
 
 import codecs
 import os
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
+from lmres.migrations.locations import reject_folder_named_none
 from lmres.policy import webhook_url, worker_config
-from lmres.policy.paths import escape_dollars, existing_files_hint, local_path, path_or_url
+from lmres.policy.paths import escape_dollars, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
 from lmres.system import storage_url
 
 MAX_BYTES = 4 * MAX_CHARS
 DIRECTORY_FIELD = "checkpoint.durable.directory"
-_NO_DIRECTORY = re.compile(r"""^[^#\n]*\bdirectory["']? *:\s*["']?(none)\b""", re.IGNORECASE | re.MULTILINE)
 
 
 def load_policy(path: str | Path | None, on_note: Callable[[str], None] | None = None) -> Policy:
@@ -50,7 +49,7 @@ def read_policy(path: str | Path | None, on_note: Callable[[str], None] | None =
     if not worker_config.is_worker_config(text, str(path)):
         policy = parse_policy(text, source=str(path))
         if policy.checkpoint.durable.directory is None:
-            _reject_legacy_none_directory(text, path)
+            reject_folder_named_none(text, f"policy {path}: {DIRECTORY_FIELD}")
         return policy
 
     policy, notes = worker_config.translate(text, source=str(path))
@@ -58,20 +57,6 @@ def read_policy(path: str | Path | None, on_note: Callable[[str], None] | None =
         for message in notes:
             on_note(message)
     return policy
-
-
-def _reject_legacy_none_directory(text: str, path: str | Path) -> None:
-    """Raise ConfigError if the policy has ``directory: none`` and a non-empty folder of that name exists.
-
-    Up to version 0.6, the value named a folder. It now means null, so existing checkpoints there would be ignored.
-    """
-    match = _NO_DIRECTORY.search(text)
-    if match is None:
-        return
-    value = match[1]
-    hint = existing_files_hint(value)
-    if hint:
-        raise ConfigError(f"policy {path}: {DIRECTORY_FIELD}: found {value}; write null for no folder{hint}")
 
 
 def expand_variables(policy: Policy, *, source: str) -> Policy:

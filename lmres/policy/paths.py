@@ -4,17 +4,16 @@
   an error, because ``$SCRATCH/ck`` would silently point to a different folder.
 * A URL is never treated as a local path, even after pathlib has collapsed it to ``s3:/bucket``. The exception is
   ``file://``. A checkpoint directory may be a URL (see ``storage_url``).
-* Existing files under the unexpanded name are never silently ignored, because version 0.1 wrote to folders literally
-  named ``$SCRATCH`` and ``s3:``.
+* Existing files under the unexpanded name are never silently ignored.
 """
 
-import contextlib
 import os
 import re
 from pathlib import Path
 from urllib.parse import unquote
 
 from lmres.errors import ConfigError
+from lmres.migrations.locations import reject_literal_folder
 from lmres.policy.messages import format_value
 from lmres.system import storage_url
 
@@ -89,12 +88,12 @@ def _expand_path(text: str, what: str, *, allows_url: bool) -> str:
         if allows_url and _SURROGATE.search(path):  # a checkpoint directory is part of the records that hosts exchange
             raise ValueError("the path is not valid UTF-8; rename the folder, or give a symbolic link to it")
     except ValueError as error:
-        raise ConfigError(f"{what}: found {display_text}; {error}{existing_files_hint(text)}") from None
+        problem = f"{what}: found {display_text}; {error}"
+        reject_literal_folder(text, problem)
+        raise ConfigError(problem) from None
 
     if path != text or storage_url.is_url(path):
-        hint = existing_files_hint(text)
-        if hint:
-            raise ConfigError(f"{what}: found {display_text}, which means {path}{hint}")
+        reject_literal_folder(text, f"{what}: found {display_text}, which means {path}")
     return path
 
 
@@ -116,15 +115,3 @@ def _expand_variable(match: re.Match[str]) -> str:
             "job), or write $$ for a literal $"
         )
     return os.environ[name]
-
-
-def existing_files_hint(text: str) -> str:
-    """Return advice to append to an error if ``text`` literally names a non-empty folder, else an empty string."""
-    with contextlib.suppress(OSError, ValueError):
-        if any(Path(text).iterdir()):
-            folder = Path(text).absolute()
-            return (
-                f". The folder {folder} contains files, possibly from an earlier run: move them to the intended "
-                f"folder, or keep using them with the path {escape_dollars(str(folder))}"
-            )
-    return ""

@@ -12,6 +12,7 @@ from lmres.gemini.files.layout import HISTORY_NAME, JOB_LOCK_NAME, run_folder
 from lmres.gemini.files.storage import open_storage
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import referenced_env_variables, value_digests
+from lmres.migrations.locations import earlier_run_id
 from lmres.prefix.command import LaunchCommand
 from lmres.prefix.reports import RunRequest
 from lmres.prefix.scheduler import Job
@@ -49,11 +50,9 @@ def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str 
     if job.name and not spans_jobs and (not name or name.isdecimal()):
         name = job.name
     elif name and directory:
-        legacy_id = name  # the id that lmres 0.7 derived
-        if name.isdecimal():
-            legacy_id += f"-{command_digest(args)}"
-        if checkpoint_modes(directory, legacy_id):
-            return legacy_id
+        earlier_id = earlier_run_id(name, command_digest(args))
+        if checkpoint_modes(directory, earlier_id):
+            return earlier_id
         if _RANDOM_ID.fullmatch(name):
             name = "" if spans_jobs else job.name
     elif job.name and not spans_jobs and _RANDOM_ID.fullmatch(name):  # a requeued job must find its state

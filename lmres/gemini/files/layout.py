@@ -34,16 +34,9 @@ A step's folder may also contain empty marker files:
 - ``rescued``: the vaults wrote the step after losing the run's store.
 - ``before-spike``: the step is set aside because a loss spike followed it (see ``before_spike``).
 
-The manifest has had these versions:
-
-1. The rank's files contain all parts.
-2. The shared part is in another rank's file.
-3. ``has`` lists the parts in the rank's files, and ``history`` records the lineage. A step of an older version has no
-   known lineage, so only a run that resumes from a step of the same origin deletes it.
-4. ``shared_by`` gives the rank that writes the shared part, unless it is below ``inventory.DEFAULT_WRITER_RANKS``. It
-   is only a hint: if that rank lacks the part, the reader searches the other ranks.
-5. The third part, ``log``, no longer exists. Readers ignore it in older manifests, and also its file
-   ``rank-000001.log``.
+In a manifest, ``has`` lists the parts in the rank's files, and ``history`` records the lineage, or is 0 if that is
+unknown. ``shared_by`` gives the rank that writes the shared part, unless it is below
+``inventory.DEFAULT_WRITER_RANKS``. It is only a hint: if that rank lacks the part, the reader searches the other ranks.
 """
 
 from __future__ import annotations
@@ -69,7 +62,6 @@ from lmres.gemini.files.storage import Storage, open_storage
 from lmres.gemini.files.storage_path import StoragePath, Url, to_storage_path
 from lmres.gemini.protocol.inventory import (
     DEFAULT_WRITER_RANKS,
-    PART_NAMES,
     SnapshotInfo,
     SnapshotKey,
     StatePart,
@@ -80,6 +72,7 @@ from lmres.gemini.protocol.inventory import (
     parse_topology,
 )
 from lmres.gemini.protocol.retention import Retention
+from lmres.migrations.manifests import UNUSED_EXTENSIONS, upgrade_manifest
 
 JOB_LOCK_NAME = ".job"
 HISTORY_NAME = ".history"
@@ -93,7 +86,8 @@ RESCUED = "rescued"
 BEFORE_SPIKE = "before-spike"
 _MARKERS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED, RESCUED)
 DRAFT_PREFIX = ".draft-"
-_VERSIONS = (1, 2, 3, 4, 5)
+MANIFEST_VERSION = 5
+"""Any change of the manifest needs a new version, and a step in ``migrations.manifests``."""
 _NOT_FOUND_ERRNOS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """The error codes that prove that a file does not exist."""
 _MAX_MANIFEST_BYTES = 64 << 10
@@ -101,7 +95,7 @@ _MAX_PROBED_STEPS = 16
 _MAX_PROBED_ENTRIES = 1024
 _STEP_PATTERN = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
 _SKIPPED_PATTERN = re.compile(r"skipped-([1-9]\d{0,17})-([1-9]\d{0,17})")
-_RANK_PATTERN = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
+_RANK_PATTERN = re.compile(rf"rank-(\d{{6,18}})\.(safetensors|own|json|{'|'.join(UNUSED_EXTENSIONS)})")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,7 +217,7 @@ class _Part(msgspec.Struct):
     length: int
 
 
-class _Manifest(msgspec.Struct, omit_defaults=True):
+class _Manifest(msgspec.Struct, omit_defaults=True, kw_only=True):
     """The JSON schema of a manifest, without its checksum field ``check``."""
 
     format: Literal["lmres-image"]
@@ -237,7 +231,7 @@ class _Manifest(msgspec.Struct, omit_defaults=True):
     trust: Trust
     parts: dict[str, _Part]
     history: int = 0
-    has: tuple[str, ...] | None = None
+    has: tuple[str, ...]
     shared_by: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
@@ -252,7 +246,7 @@ def encode_manifest(run_id: str, copy: SnapshotInfo, shared_by: int | None = Non
     needs_writer_hint = shared_by is not None and shared_by >= DEFAULT_WRITER_RANKS and "shared" not in copy.has
     manifest = _Manifest(
         format="lmres-image",
-        version=_VERSIONS[-1],
+        version=MANIFEST_VERSION,
         run_id=run_id,
         rank=copy.rank,
         step=copy.step,
@@ -289,18 +283,18 @@ def read_manifest(storage: Storage[StoragePath], path: StoragePath) -> tuple[str
     except (KeyError, TypeError, ValueError, RecursionError) as error:
         problem = str(error) if data else "it is empty"
         raise RecordError(f"the manifest is not valid: {problem:.200}") from None
-    if version not in _VERSIONS:  # check this first, because other versions may compute the checksum differently
+    # Check this first, because other versions may compute the checksum differently.
+    if version not in range(1, MANIFEST_VERSION + 1):
         raise UnknownFormat(
-            f"the manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
+            f"the manifest has version {version!r:.40}, and this lmres reads versions up to {MANIFEST_VERSION}"
         )
 
     try:
         stored_checksum = fields.pop("check", None)
         if stored_checksum != _checksum(fields):
             raise ValueError("checksum mismatch")
+        upgrade_manifest(fields)
         manifest = msgspec.convert(fields, _Manifest)
-        default_parts = PART_NAMES if version == 1 else ("own",)
-        stored_parts = manifest.has or default_parts
         parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
         copy = SnapshotInfo(
             rank=manifest.rank,
@@ -308,14 +302,14 @@ def read_manifest(storage: Storage[StoragePath], path: StoragePath) -> tuple[str
             origin=manifest.origin,
             shared=parts["shared"],
             own=parts["own"],
-            has=tuple(name for name in stored_parts if name != "log"),
+            has=manifest.has,
             place="durable",
             finite=manifest.finite,
             trust=manifest.trust,
             topology=manifest.topology,
             history=manifest.history,
         )
-    except (KeyError, ValueError, RecursionError) as error:
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
         raise RecordError(f"the manifest of version {version} is not valid: {error!s:.200}") from None
     return manifest.run_id, copy, manifest.shared_by
 
