@@ -28,6 +28,14 @@ def join_truncated(items: Iterable[object], max_items: int = 8) -> str:
     return shown
 
 
+def format_ranks(numbers: Sequence[int]) -> str:
+    """Format ranks for a message, such as "rank 1" or "ranks 0 and 2"."""
+    labels = [str(rank) for rank in numbers]
+    if len(labels) == 1:
+        return f"rank {labels[0]}"
+    return f"ranks {', '.join(labels[:-1])} and {labels[-1]}"
+
+
 def format_step_ranges(ranges: Iterable[Sequence[int]]) -> str:
     """Format inclusive ``(first, last)`` step ranges, as in "step 7" or "steps 7, 20-29"."""
     texts = [str(first) if first == last else f"{first}-{last}" for first, last in ranges]

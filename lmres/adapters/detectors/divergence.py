@@ -6,7 +6,7 @@ evidence, its first mismatch would make a healthy run look corrupted.
 
 ``DivergenceDetector`` finds permanent causes, which disable the comparison of replicas. ``ChangeCounter`` counts
 occasional causes, such as an evaluation with averaged weights. Replicas are still compared after such an event, but a
-mismatch that appears with it is attributed to the program (``lmres.gemini.protocol.program_changes``).
+mismatch that appears with it is attributed to the program (``lmres.scout.corruption.program_changes``).
 """
 
 import operator
@@ -19,7 +19,7 @@ from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.detectors.rewrites import RewriteCounter
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.spi.registry import managed_modules
-from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
+from lmres.scout.corruption.program_changes import RATES_MODULUS, ProgramChanges
 
 OBSERVED_STEPS = 3
 """The number of initial steps whose forward passes are observed. Some modules initialize lazily in the first step."""

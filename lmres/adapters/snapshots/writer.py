@@ -34,7 +34,7 @@ from lmres.adapters.verification.step_hashes import HashValue, StepHashes, is_ha
 from lmres.gemini.client.mapped import Grant
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import Seal, StepNotFinite, Withdraw
-from lmres.gemini.protocol.program_changes import ProgramChanges
+from lmres.scout.corruption.program_changes import ProgramChanges
 from lmres.system.collector import gc_paused
 
 RESERVE_HEADROOM = 1.25

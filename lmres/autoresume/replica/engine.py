@@ -31,8 +31,8 @@ from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
-from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.settings import ResumeSettings
+from lmres.scout.corruption.program_changes import ProgramChanges
 
 _NO_VAULT_SETTINGS = ResumeSettings(
     vault="",

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
+from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
 
 CheckKind = Literal["state", "replay", "once", "again", "cleared"]
 """The kind of a finding.

@@ -19,8 +19,8 @@ from lmres.gemini.protocol.coordinator import GroupSchedule, GroupVerdict, Vault
 from lmres.gemini.protocol.first_placement import PlacementRequest
 from lmres.gemini.protocol.interval import IntervalChoice
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRanges, SuspectStepRange
-from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.gemini.protocol.retention import Retention
+from lmres.scout.corruption.program_changes import ProgramChanges
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
 HOLD_TIMEOUT_S: Final = 30.0

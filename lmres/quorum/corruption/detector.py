@@ -1,9 +1,9 @@
 """Detect silent data corruption by periodically comparing this rank with the other ranks of its lane.
 
 Each rank sends a digest of its parameters and optimizer state, and the result of its last replay. All ranks of the lane
-receive all digests and reach the same verdict (``vote.py``). An outvoted rank reports itself to its agent and leaves
-the quorum, which the other replicas handle like any failure. The replicas also compare their states before they heal a
-joining replica.
+receive all digests and reach the same verdict (``lmres.scout.corruption.lanes``). An outvoted rank reports itself to
+its agent and leaves the quorum, which the other replicas handle like any failure. The replicas also compare their
+states before they heal a joining replica.
 """
 
 import contextlib
@@ -29,24 +29,16 @@ from lmres.autoresume.replica.checks import ReplayControl, digest_state
 from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.gemini.protocol.certify import ReplayResult, part_name
 from lmres.gemini.protocol.interval import SAMPLE_WINDOW
-from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.messages import ReplicasDiverged
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, call_as_peer_wait
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.corruption.vote import (
-    REPLAY_BUDGET_SHARE,
-    STATE_BUDGET_SHARE,
-    Ballot,
-    RankEviction,
-    Tally,
-    interval_within_budget,
-    slots_to_evict,
-    tally,
-)
+from lmres.quorum.corruption.intervals import REPLAY_BUDGET_SHARE, STATE_BUDGET_SHARE, interval_within_budget
 from lmres.quorum.epoch import has_lost_member
+from lmres.scout.corruption.lanes import Ballot, RankEviction, Tally, slots_to_evict, tally
+from lmres.scout.corruption.program_changes import ProgramChanges
 from lmres.system.time_limit import TimeLimit
 from lmres.system.torch_support import explain_error
 

@@ -52,8 +52,8 @@ from lmres.rendezvous.protocol.copy_holders import copies_in_group
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import SaveResult, VaultSummary
 from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_assignment, build_prepare, build_set_aside
-from lmres.scout.consensus import format_ranks
 from lmres.scout.failures import failure_traits
+from lmres.system.formatting import format_ranks
 
 log = logging.getLogger("lmres")
 

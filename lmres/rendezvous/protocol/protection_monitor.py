@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from lmres.gemini.protocol.limits import replication_timeout_s
 from lmres.rendezvous.protocol.records import VaultSummary
-from lmres.scout.consensus import format_ranks
+from lmres.system.formatting import format_ranks
 
 MAX_MISSED_INTERVALS = 3
 LONG_INTERVAL_S = 120.0

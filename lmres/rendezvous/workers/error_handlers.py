@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.scout.consensus import format_ranks
+from lmres.system.formatting import format_ranks
 
 log = logging.getLogger("lmres")
 

@@ -10,7 +10,7 @@ from lmres.adapters.detectors.comparison import WriteCounting
 from lmres.adapters.detectors.divergence import ChangeCounter
 from lmres.adapters.steps.guard import Guard
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
+from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
 
 
 def changes_after_step_3(between_steps):

@@ -17,7 +17,7 @@ from lmres.gemini.protocol.certify import (
 )
 from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.gemini.protocol.program_changes import ProgramChanges
+from lmres.scout.corruption.program_changes import ProgramChanges
 from tests.unit.gemini.reports import key
 
 PARTS = 3

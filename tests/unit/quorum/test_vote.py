@@ -7,8 +7,9 @@ import pytest
 
 from lmres.link.messages import ReplicasDiverged
 from lmres.policy.load import parse_policy
-from lmres.quorum.corruption.vote import Ballot, RankEviction, interval_within_budget, slots_to_evict, tally
+from lmres.quorum.corruption.intervals import interval_within_budget
 from lmres.rendezvous.protocol.planner.corruption import comparison_disabled_reason, evidence_from_worker
+from lmres.scout.corruption.lanes import Ballot, RankEviction, slots_to_evict, tally
 
 
 def ballots(digests: str, *, was_equal: bool = True, excused: int = -1) -> dict[int, Ballot]:

@@ -1,6 +1,7 @@
 import pytest
 
-from lmres.scout.consensus import format_ranks, majority_vote
+from lmres.scout.corruption.consensus import majority_vote
+from lmres.system.formatting import format_ranks
 
 
 @pytest.mark.parametrize(

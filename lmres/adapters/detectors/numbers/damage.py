@@ -27,7 +27,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.verification import ranks
 from lmres.link.messages import NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings
-from lmres.scout import consensus
+from lmres.system.formatting import format_ranks
 
 GRACE_STEPS = 25
 GRACE_S = 60.0
@@ -306,7 +306,7 @@ class NonFiniteDetector:
         bad_loss_ranks = ranks.with_bad_loss(suspicion.backward_step)
         detail = f"in step {step} " if suspicion.first_bad_step else f"by step {step} "
         if bad_loss_ranks:
-            where = consensus.format_ranks(bad_loss_ranks)
+            where = format_ranks(bad_loss_ranks)
             detail += f"the loss was not finite on {where}, and {primary.name} became NaN or infinite"
         else:
             detail += f"{primary.name} became NaN or infinite on rank {ranks.env_rank()}"

@@ -35,11 +35,11 @@ from lmres.rendezvous.protocol.planner import blame, fallback
 from lmres.rendezvous.protocol.records import Epoch
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, send_signal
-from lmres.scout.consensus import format_ranks
 from lmres.scout.hangs.in_force import HangTimeouts, automatic_timeouts
 from lmres.scout.hangs.report import MAX_RECENT_OPS, MAX_STACK_LINES, HangReport, RankTiming, WorkerObservation
 from lmres.scout.hangs.timeout import StallHistory, timeout_ms
 from lmres.scout.hangs.wait_graph import PROCESS_STATE_TEXTS, format_seconds
+from lmres.system.formatting import format_ranks
 from lmres.system.rank_ranges import to_rank_ranges
 from lmres.system.silence import SilenceTimer
 from lmres.system.stacks import truncate_stack

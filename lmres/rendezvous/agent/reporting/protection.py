@@ -22,9 +22,8 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.protection_monitor import ProtectionChange, ProtectionMonitor
 from lmres.rendezvous.protocol.records import Epoch, ResumeWarning, Unprotected, VaultSummary
-from lmres.scout.consensus import format_ranks
 from lmres.system.advice import option_names
-from lmres.system.formatting import pluralize
+from lmres.system.formatting import format_ranks, pluralize
 
 log = logging.getLogger("lmres")
 

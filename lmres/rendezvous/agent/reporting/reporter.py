@@ -32,8 +32,8 @@ from lmres.rendezvous.protocol.quorum_history import count_final_steps
 from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.view import StoredRecord
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.scout.consensus import format_ranks
 from lmres.scout.failures import failure_traits
+from lmres.system.formatting import format_ranks
 
 log = logging.getLogger("lmres")
 

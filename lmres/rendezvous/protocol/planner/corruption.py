@@ -36,8 +36,9 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, ResumePoint, newest_trusted
 from lmres.rendezvous.protocol.records import Member, UserCheckpointUse
 from lmres.rendezvous.protocol.view import StoreView
-from lmres.scout.consensus import MajorityVote, format_ranks, majority_vote
+from lmres.scout.corruption.consensus import MajorityVote, majority_vote
 from lmres.scout.hangs.localize import Suspect
+from lmres.system.formatting import format_ranks
 
 MAX_REPEATED_MS = 1_800_000
 """How much training a run without any checkpoint repeats from step 0, rather than end because its state is suspect."""

@@ -33,11 +33,3 @@ def majority_vote(groups: Sequence[Sequence[int]]) -> MajorityVote:
     majority, *minorities = by_size
     outvoted = sorted(rank for group in minorities for rank in group)
     return MajorityVote(wrong=tuple(outvoted), right=majority)
-
-
-def format_ranks(numbers: Sequence[int]) -> str:
-    """Format ranks for a message, such as "rank 1" or "ranks 0 and 2"."""
-    labels = [str(rank) for rank in numbers]
-    if len(labels) == 1:
-        return f"rank {labels[0]}"
-    return f"ranks {', '.join(labels[:-1])} and {labels[-1]}"

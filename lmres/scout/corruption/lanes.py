@@ -1,4 +1,4 @@
-"""Pure functions that vote on the digests of a lane, and choose how often its ranks compare them.
+"""Vote on the digests of a lane in quorum mode.
 
 Each check has a *subject*: the training state, or one replayed part of the model. A mismatch is attributed to the
 program instead of corruption, and evicts no replica, if any of these holds:
@@ -9,18 +9,12 @@ program instead of corruption, and evicts no replica, if any of these holds:
 - A rank differs again after it was evicted for that subject, and its node cannot be the cause (``RankEviction``).
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
-from lmres.scout.consensus import majority_vote
-
-STATE_BUDGET_SHARE = 0.5
-"""The fraction of the overhead budget for state digests."""
-REPLAY_BUDGET_SHARE = 0.25
-"""The fraction of the overhead budget for replays. Snapshots take another tenth."""
+from lmres.scout.corruption.consensus import majority_vote
+from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
 
 
 class Ballot(NamedTuple):
@@ -135,19 +129,3 @@ class RankEviction(NamedTuple):
     def exempts(self, node_id: str) -> bool:
         """Return whether another mismatch of this rank, now on ``node_id``, is attributed to the program."""
         return self.node_id != node_id
-
-
-def interval_within_budget(cost_s: float, step_s: float, budget: float, min_interval: int) -> int:
-    """Return the shortest interval, in steps, at which a periodic check stays within its budget.
-
-    The interval is a power of two, like the snapshot interval, so that comparisons coincide with snapshots.
-
-    Args:
-        cost_s: The duration of one check.
-        step_s: The duration of one step.
-        budget: The fraction of the training time that the checks may take.
-        min_interval: The lower bound for the result.
-    """
-    affordable_interval = cost_s / (budget * step_s)
-    interval = max(affordable_interval, min_interval, 1)
-    return 1 << math.ceil(math.log2(interval))
