@@ -109,7 +109,7 @@ FEATURES = {
     "corruption": Feature(
         "silent data corruption: comparing replicas, and replay",
         """*/*corruption device/replay */adapters/replay* */adapters/divergence */gemini/*certify */gemini/replay_pace
-        */scout/consensus""",
+        */scout/consensus */scout/judge""",
     ),
     "numerics": Feature(
         "NaN and spikes of the loss",

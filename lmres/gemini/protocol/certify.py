@@ -5,20 +5,8 @@ the shared parts of snapshots, and the *replay check* compares the results of re
 explains why both are needed, how replicas are discovered, and when a key is certified. Ranks that have never agreed
 with another rank are reported as uncovered, and are never blamed.
 
-A mismatch that the program itself causes is not corruption, and ends the comparison. A mismatch is attributed to the
-program in these cases:
-
-- The program's actions since the replicas last agreed explain it (see ``program_changes``).
-- Three or more replicas all differ from each other.
-- The same ranks differ in the same way when the steps are repeated. If training is nondeterministic, so that every
-  rank's digest has changed, it is enough that the same ranks differ at the same step. The workers capture that step
-  again regardless of the snapshot interval, and an earlier mismatch of these ranks is deferred until then.
-- Several shards differ from their replicas at once. A hardware fault on one rank stays within its shard, whereas a norm
-  that each replica sums in a different order changes all shards.
-- In a replay, a rank still differs in the same module after its node was replaced.
-
-These rules do not apply to replicas that agreed before a restart and differ at the first key after it. Such a mismatch
-was caused by the resume.
+The checks collect the evidence about a mismatch, and ``lmres.scout.corruption.judge`` decides what it means. Corruption
+becomes a finding. A mismatch that the program itself causes ends the comparison of the states, or of that module.
 
 Replay divides the model into *model parts* and recomputes one at a time. Results are compared only among ranks that
 have agreed on that model part before, because a module may hold rank-specific values. A replay with *generated*
@@ -27,12 +15,23 @@ under pure FSDP. Pipeline stages have different model parts, and each stage cycl
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import SnapshotKey
-from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
+from lmres.scout.corruption.blame import PASSES_TO_CLEAR, blame_after_repeat
+from lmres.scout.corruption.consensus import Groups, group_by_value, majority_vote
+from lmres.scout.corruption.judge import (
+    NOT_FINITE,
+    Digests,
+    Mismatch,
+    ProgramCause,
+    Verdict,
+    judge,
+    trusted_after_state_mismatch,
+)
+from lmres.scout.corruption.program_changes import ProgramChanges
 
 CheckKind = Literal["state", "replay", "once", "again", "cleared"]
 """The kind of a finding.
@@ -43,13 +42,16 @@ CheckKind = Literal["state", "replay", "once", "again", "cleared"]
 - ``cleared``: a model part that differed in an earlier generation has passed twice.
 """
 
-NOT_FINITE = "not finite"
 _MAX_KEYS = 16
 _MAX_PENDING_REPLAYS = 3
 _MAX_STORED_REPLAYS = 256
 """The number of replay steps that can wait for the first snapshot, which shows which ranks are replicas."""
-_PASSES_TO_CLEAR = 2
 _PROGRAM_CAUSE = "which points to the program rather than a hardware fault"
+_STATE_PATTERNS: Mapping[ProgramCause | None, str] = {
+    "shards": "several shards differ from their replicas at once",
+    "all_differ": "all replicas differ from each other",
+    "reproduced": "replicas differ in the same way as before",
+}
 _ReplicaSets: TypeAlias = tuple[frozenset[int], ...]
 
 
@@ -114,7 +116,7 @@ class ReplicaMismatch:
 
     check: CheckKind
     key: SnapshotKey
-    groups: tuple[tuple[int, ...], ...]
+    groups: Groups
     ranks: tuple[int, ...] = ()
     what: str = ""
     trusted: SnapshotKey | None = None
@@ -367,7 +369,7 @@ class Certifier:
         tied_mismatch = self.history.tied_mismatch
         if first_mismatch is not None:
             _, digests = first_mismatch
-            if not _minority_groups(_group_by_value(digests)):
+            if not majority_vote(group_by_value(digests)).attributed:
                 tied_mismatch = first_mismatch
 
         is_equal = self.states.has_passed and bool(self.states.replica_sets) and first_mismatch is None
@@ -401,7 +403,7 @@ class _StateCheck:
     Attributes:
         replica_sets: The sets of ranks that must agree. None until they are learned, and empty if nothing is compared.
         were_equal: Whether the replicas agreed before the restart, and no newer key has passed the check since.
-        is_deferring: Whether a mismatching key was rejected without a finding (see ``_awaits_repeat``).
+        is_deferring: Whether a mismatching key was rejected without a finding, until a later step is repeated.
     """
 
     def __init__(
@@ -457,16 +459,8 @@ class _StateCheck:
         if not unequal:
             self._on_match(key, reported, replicas, kept)
             return True
-
-        is_finite = not any(reported[rank].digest == NOT_FINITE for group in unequal for rank in group)
-        if is_finite:
-            if len(unequal) > 1 and not self.were_equal:
-                self._stop_comparing(f"at {key} several shards differ from their replicas at once, {_PROGRAM_CAUSE}")
-                return True
-            if reason := self._explain_mismatch(unequal[0], reported):
-                self._stop_comparing(f"before {key} {reason}")
-                return True
-        return self._on_mismatch(key, {rank: reported[rank].digest for rank in unequal[0]}, safe)
+        shards = [{rank: reported[rank].digest for rank in group} for group in unequal]
+        return self._on_mismatch(key, shards, safe)
 
     def _on_match(
         self,
@@ -495,12 +489,6 @@ class _StateCheck:
             self.verified = {*recent_keys, *self.verified.intersection(kept), key}
         self._resolve_tie(key, {rank: reported[rank] for group in replicas for rank in group})
 
-    def _explain_mismatch(self, ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> str:
-        """Describe the program's action that made these replicas differ, or return an empty string."""
-        earlier = self._changes_when_equal
-        changes = [reported[rank].changes.since(earlier.get(rank, ProgramChanges())) for rank in ranks]
-        return explain_difference(changes)
-
     def find_not_finite(self, safe: SnapshotKey | None) -> None:
         """Report a mismatch where non-finite values prevented a snapshot on some replicas but not on all."""
         for key in sorted(key for key in self.digests if safe is None or key > safe):
@@ -512,28 +500,19 @@ class _StateCheck:
                     continue  # replicas accept a new mask at different steps, so all of them may hold the same values
                 digests = {rank: reported[rank].digest for rank in group}
                 if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.mismatches:
-                    self._on_mismatch(key, digests, safe)
+                    self._on_mismatch(key, [digests], safe)
 
-    def _on_mismatch(self, key: SnapshotKey, digests: dict[int, str], safe: SnapshotKey | None) -> bool:
-        """Attribute a mismatch to the program, defer it, or report it. Return whether the key may become safe."""
-        groups = _group_by_value(digests)
-        all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
-        earlier_mismatches = filter(None, (self._history.tied_mismatch, self._history.last_mismatch))
-        earlier_attempts = [attempt for earlier_key, attempt in earlier_mismatches if earlier_key.step == key.step]
-        # A second fault at an earlier step would also change all digests, so ruling that out takes another attempt.
-        if self.is_deferring and not self._history.has_recurred:
-            is_reproduced = digests in earlier_attempts
-        else:
-            is_reproduced = any(_is_same_mismatch(attempt, digests) for attempt in earlier_attempts)
-
-        if (all_differ or is_reproduced) and not self.were_equal:
-            if all_differ:
-                reason = "all replicas differ from each other"
-            else:
-                reason = "replicas differ in the same way as before"
-            self._stop_comparing(f"at {key} {reason}, {_PROGRAM_CAUSE}")
+    def _on_mismatch(self, key: SnapshotKey, shards: Sequence[dict[int, str]], safe: SnapshotKey | None) -> bool:
+        """Carry out the verdict on the first of the shards that differ. Return whether the key may become safe."""
+        digests = shards[0]
+        verdict = judge(self._collect_evidence(key, shards))
+        if verdict.cause == "actions":
+            self._stop_comparing(f"before {key} {verdict.action}")
             return True
-        if self._awaits_repeat(key, digests):
+        if verdict.result == "program":
+            self._stop_comparing(f"at {key} {_STATE_PATTERNS[verdict.cause]}, {_PROGRAM_CAUSE}")
+            return True
+        if verdict.result == "deferred":
             self.is_deferring = True
             return False
 
@@ -543,24 +522,29 @@ class _StateCheck:
             not_finite = tuple(sorted(rank for rank in digests if digests[rank] == NOT_FINITE))
             trusted = self._choose_trusted(safe, frozenset(digests))
             self._group.findings.append(
-                ReplicaMismatch(check="state", key=key, groups=groups, ranks=not_finite, trusted=trusted)
+                ReplicaMismatch(check="state", key=key, groups=verdict.groups, ranks=not_finite, trusted=trusted)
             )
         return not self._rejects_mismatches
 
-    def _awaits_repeat(self, key: SnapshotKey, digests: Mapping[int, str]) -> bool:
-        """Return whether the same ranks differed in the previous generation, at a step that is not yet repeated.
+    def _collect_evidence(self, key: SnapshotKey, shards: Sequence[dict[int, str]]) -> Mismatch:
+        history = self._history
+        reported = self.digests[key]
+        earlier_changes = self._changes_when_equal
+        earlier_mismatches = filter(None, (history.tied_mismatch, history.last_mismatch))
 
-        Only that step can show whether the mismatch is reproducible, so restarting before it would lose the answer.
-        """
-        if self._history.last_mismatch is None or not self._rejects_mismatches or self.were_equal:
-            return False
-        earlier_key, earlier_digests = self._history.last_mismatch
-        if NOT_FINITE in (*earlier_digests.values(), *digests.values()):
-            return False
-        return (
-            earlier_key.origin == self._history.origin
-            and key.step < earlier_key.step
-            and _group_by_value(earlier_digests) == _group_by_value(digests)
+        unrepeated = None
+        if history.last_mismatch is not None and self._rejects_mismatches:
+            last_key, last_digests = history.last_mismatch
+            if last_key.origin == history.origin and key.step < last_key.step:
+                unrepeated = last_digests
+        return Mismatch(
+            digests=shards[0],
+            other_shards=shards[1:],
+            changes=[reported[rank].changes.since(earlier_changes.get(rank, ProgramChanges())) for rank in shards[0]],
+            follows_resume=self.were_equal,
+            attempts=[digests for earlier_key, digests in earlier_mismatches if earlier_key.step == key.step],
+            may_be_second_fault=self.is_deferring and not history.has_recurred,
+            unrepeated=unrepeated,
         )
 
     def _stop_comparing(self, reason: str) -> None:
@@ -603,26 +587,21 @@ class _StateCheck:
             self._group.report_coverage("state", covered_after, "the other ranks no longer hold the same tensors")
 
     def _resolve_tie(self, key: SnapshotKey, reported: Mapping[int, StateDigest]) -> None:
-        """Settle an earlier mismatch without a majority: blame the ranks whose digest changed on repetition."""
+        """Report who was wrong in an earlier mismatch without a majority, if this key repeats its step."""
         if self._history.tied_mismatch is None:
             return
         earlier_key, earlier_digests = self._history.tied_mismatch
-        if earlier_key.step != key.step or not earlier_digests.keys() <= reported.keys():
+        if earlier_key.step != key.step:
             return
 
-        changed = [
-            rank
-            for rank, digest in earlier_digests.items()
-            if digest not in (reported[rank].digest, reported[rank].checksum)
-        ]
-        faulty_ranks = tuple(sorted(changed))
-        if faulty_ranks and len(faulty_ranks) < len(earlier_digests):
+        repeated = {rank: (entry.digest, entry.checksum) for rank, entry in reported.items()}
+        if faulty_ranks := blame_after_repeat(earlier_digests, repeated):
             self._history.tied_mismatch = None
             self._group.findings.append(
                 ReplicaMismatch(
                     check="again",
                     key=key,
-                    groups=_group_by_value(earlier_digests),
+                    groups=group_by_value(earlier_digests),
                     ranks=faulty_ranks,
                     trusted=key,
                     then=earlier_key.origin,
@@ -699,27 +678,23 @@ class _ReplayCheck:
             self.candidate = max(uncertified) if uncertified and self.passed_steps else None
 
     def trusted_after_state_mismatch(self, safe: SnapshotKey | None, replicas: frozenset[int]) -> SnapshotKey | None:
-        """Return the newest key that may be restored after the states of ``replicas`` have differed.
-
-        The replicas agree at the safe key even if a wrong gradient was averaged into it. The anchor is therefore chosen
-        if a replay, which might have revealed such a fault, has a disagreement that will now never be resolved.
-        """
+        """Return the newest key that may be restored after the states of ``replicas`` have differed."""
         if safe is None or self.anchor is None or self.anchor not in self.kept:
             return safe
+        return trusted_after_state_mismatch(
+            safe,
+            self.anchor,
+            has_held_pass=any(step > safe.step for step in self._held_passes),
+            pending_replays=(self._outcomes(results, replicas) for results in self.pending.values()),
+        )
 
-        has_held_pass = any(step > safe.step for step in self._held_passes)
-        if has_held_pass or any(self._has_disagreement(results, replicas) for results in self.pending.values()):
-            return min(safe, self.anchor)
-        return safe
-
-    def _has_disagreement(self, replays: Mapping[int, ReplayResult], replicas: frozenset[int]) -> bool:
-        """Return whether the replicas that have reported a replay differ in its description or its result."""
-        outcomes = {
-            (result.what, result.digest, result.steady)
+    def _outcomes(self, replays: Mapping[int, ReplayResult], replicas: frozenset[int]) -> Digests:
+        """Return the description and the result of a replay, for each of the replicas that has reported it."""
+        return {
+            rank: (result.what, result.digest, result.steady)
             for rank, result in replays.items()
             if rank in replicas and part_name(result.what) not in self._history.excluded_parts
         }
-        return len(outcomes) > 1
 
     def compare(self, safe: SnapshotKey, replica_sets: _ReplicaSets | None) -> None:
         """Compare the replays that all ranks have reported, without waiting for the next snapshot.
@@ -782,7 +757,8 @@ class _ReplayCheck:
             sample = replays[ranks[0]]
             nondeterministic = tuple(rank for rank in ranks if not replays[rank].steady)
             digests = {rank: replays[rank].digest for rank in ranks if replays[rank].steady}
-            groups = _group_by_value(self._binding_digests(part_name(sample.what), digests, step))
+            binding = self._binding_digests(part_name(sample.what), digests, step)
+            groups = group_by_value(binding)
             matching_ranks.update(*(group for group in groups if len(group) > 1))
             if nondeterministic:
                 has_passed = False
@@ -791,7 +767,7 @@ class _ReplayCheck:
                 )
             if len(groups) > 1:
                 has_passed = False
-                self._on_mismatch(key, groups, sample)
+                self._on_mismatch(key, binding, sample)
             elif len(set(digests.values())) > 1:
                 has_passed = False  # the differing ranks have never agreed on this model part
 
@@ -829,12 +805,12 @@ class _ReplayCheck:
     ) -> Iterator[list[int]]:
         """Yield each group of ranks that ran the same computation."""
         generated = frozenset(rank for rank in eligible_ranks if replays[rank].is_generated)
-        for ranks in _group_by_value({rank: replays[rank].what for rank in generated}):
+        for ranks in group_by_value({rank: replays[rank].what for rank in generated}):
             yield from self._split_into_clusters({rank: replays[rank] for rank in ranks})
 
         state_dependent = eligible_ranks - generated
         for replica_set in replica_sets:
-            for ranks in _group_by_value({rank: replays[rank].what for rank in replica_set & state_dependent}):
+            for ranks in group_by_value({rank: replays[rank].what for rank in replica_set & state_dependent}):
                 yield list(ranks)
 
     def _split_into_clusters(self, replays: Mapping[int, ReplayResult]) -> Iterator[list[int]]:
@@ -843,17 +819,17 @@ class _ReplayCheck:
         A rank that has agreed with no other rank joins the cluster of the largest group. So does a minority of ranks on
         a single node that agree only with each other, because that node may be faulty.
         """
-        groups = _group_by_value({rank: replayed.digest for rank, replayed in replays.items()})
+        groups = group_by_value({rank: replayed.digest for rank, replayed in replays.items()})
         largest_group = groups[0]
         reference_rank = largest_group[0]
-        minorities = _minority_groups(groups)
+        outvoted = set(majority_vote(groups).wrong)
         part = part_name(replays[reference_rank].what)
         cluster_ids = self._history.cluster_ids.setdefault(part, {})
 
         for group in groups:
             if len(group) == 1:
                 continue
-            is_new_minority = cluster_ids.keys().isdisjoint(group) and group in minorities
+            is_new_minority = cluster_ids.keys().isdisjoint(group) and outvoted.issuperset(group)
             other_nodes = (ranks for ranks in self._group.ranks_by_node.values() if not ranks.issuperset(largest_group))
             if is_new_minority and any(node_ranks.issuperset(group) for node_ranks in other_nodes):
                 self._exclude_ranks(part, frozenset(group), replays[reference_rank].step)
@@ -862,7 +838,7 @@ class _ReplayCheck:
             cluster_ids.update({rank: cluster_id for rank in group if rank not in cluster_ids})
 
         default_id = cluster_ids.get(reference_rank)
-        for cluster in _group_by_value({rank: str(cluster_ids.get(rank, default_id)) for rank in replays}):
+        for cluster in group_by_value({rank: str(cluster_ids.get(rank, default_id)) for rank in replays}):
             yield list(cluster)
 
     @property
@@ -882,7 +858,7 @@ class _ReplayCheck:
         excluded_ranks = self._history.excluded_ranks.get(part, frozenset())
         new_ranks = digests.keys() - agreed_ranks - excluded_ranks
         if new_ranks:
-            agreeing_groups = [group for group in _group_by_value(digests) if len(set(group) - excluded_ranks) > 1]
+            agreeing_groups = [group for group in group_by_value(digests) if len(set(group) - excluded_ranks) > 1]
             matching_ranks = frozenset().union(*agreeing_groups)
             agreed_ranks = agreed_ranks | (new_ranks & matching_ranks)
             self._history.agreed_ranks[part] = agreed_ranks
@@ -903,43 +879,35 @@ class _ReplayCheck:
         covered = tuple(sorted(self._history.agreed_ranks.get(part, frozenset()) - frozenset(ranks)))
         self._group.coverage.append(CheckCoverage(check="replay", ranks=covered, uncovered=ranks, reason=reason))
 
-    def _attribute_to_program(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
-        """Record the ranks that differ, and return whether the program is the cause.
-
-        The program is the cause if three or more ranks all differ, or if a rank still differs after moving to another
-        node. The model part is then excluded from the check, and the reduced coverage is reported.
-        """
-        all_differ = len(groups) > 2 and len(groups[0]) == 1
-        minority_ranks = [rank for group in _minority_groups(groups) for rank in group]
+    def _on_mismatch(self, key: SnapshotKey, digests: Mapping[int, str], result: ReplayResult) -> None:
+        """Carry out the verdict on a mismatch, unless this generation has already found corruption in a replay."""
+        if self._has_mismatch:
+            return
+        part = part_name(result.what)
         node_by_rank = {rank: node for node, ranks in self._group.ranks_by_node.items() for rank in ranks}
         previous_nodes = self._history.mismatch_nodes.setdefault(part, {})
-        moved_ranks = [
-            rank
-            for rank in minority_ranks
-            if rank in previous_nodes and previous_nodes[rank] != node_by_rank.get(rank, "")
-        ]
-        previous_nodes.update({rank: node_by_rank.get(rank, "") for rank in minority_ranks})
-        if not all_differ and not moved_ranks:
-            return False
+        moved = {rank for rank, node in previous_nodes.items() if node != node_by_rank.get(rank, "")}
+        verdict = judge(Mismatch(digests=digests, moved=moved))
+        previous_nodes.update({rank: node_by_rank.get(rank, "") for rank in verdict.outvoted})
 
-        self._history.excluded_parts.add(part)
-        if all_differ:
-            when = f"at step {step} (no two ranks agree)"
-        else:
-            when = f"at step {step}, even after moving to another node"
-        affected_ranks = moved_ranks or sorted(rank for group in groups for rank in group)
-        self._report_excluded(part, tuple(affected_ranks), when)
-        return True
-
-    def _on_mismatch(self, key: SnapshotKey, groups: tuple[tuple[int, ...], ...], result: ReplayResult) -> None:
-        """Report the generation's first replay mismatch, with the newest key that predates the fault."""
-        if self._has_mismatch or self._attribute_to_program(part_name(result.what), groups, key.step):
+        if verdict.result == "corruption":
+            self._report_corruption(key, verdict, result)
             return
-        self._has_mismatch = True
-        self.suspected = part_name(result.what), key.step, frozenset().union(*groups)
+        self._history.excluded_parts.add(part)
+        if verdict.cause == "moved":
+            moved_ranks = tuple(rank for rank in verdict.outvoted if rank in moved)
+            self._report_excluded(part, moved_ranks, f"at step {key.step}, even after moving to another node")
+        else:
+            self._report_excluded(part, tuple(sorted(digests)), f"at step {key.step} (no two ranks agree)")
 
-        suspects = _minority_groups(groups) or groups
-        coverages = (self._coverage.get(rank, _RankCoverage(result.parts)) for group in suspects for rank in group)
+    def _report_corruption(self, key: SnapshotKey, verdict: Verdict, result: ReplayResult) -> None:
+        """Report a replay mismatch, with the newest key that predates the fault."""
+        self._has_mismatch = True
+        compared_ranks = frozenset().union(*verdict.groups)
+        self.suspected = part_name(result.what), key.step, compared_ranks
+
+        suspects = verdict.outvoted or compared_ranks
+        coverages = (self._coverage.get(rank, _RankCoverage(result.parts)) for rank in suspects)
         part_id = (result.parts, result.part)
         inherited_step = self._inherited_steps.get(part_id, -1)
         matched_steps = [coverage.last_match_steps.get(result.part, inherited_step) for coverage in coverages]
@@ -951,11 +919,11 @@ class _ReplayCheck:
         self.passed_steps = {}
         self._certified_step = -1
         self._group.findings.append(
-            ReplicaMismatch(check="replay", key=key, groups=groups, what=result.what, trusted=trusted)
+            ReplicaMismatch(check="replay", key=key, groups=verdict.groups, what=result.what, trusted=trusted)
         )
 
     def _record_suspect_pass(self, step: int, results: Iterable[ReplayResult]) -> None:
-        """Count a successful replay of the suspect model part, and clear the suspicion after ``_PASSES_TO_CLEAR``.
+        """Count a successful replay of the suspect model part, and clear the suspicion after ``PASSES_TO_CLEAR``.
 
         Args:
             step: The step after which the replay ran.
@@ -966,7 +934,7 @@ class _ReplayCheck:
         )
         if suspect_result is not None and step >= self._history.suspect_step:
             self._clean_passes += 1
-            if self._clean_passes == _PASSES_TO_CLEAR:
+            if self._clean_passes == PASSES_TO_CLEAR:
                 self.suspected = "", step, frozenset()
                 key = SnapshotKey(step, self._origin)
                 self._group.findings.append(
@@ -1013,33 +981,7 @@ def _fill_missing_digests(reported: Mapping[int, StateDigest]) -> dict[int, Stat
     }
 
 
-def _is_same_mismatch(previous: Mapping[int, str], current: Mapping[int, str]) -> bool:
-    """Return whether two executions of a step show the same mismatch, given their digests by rank.
-
-    If only some digests have changed, training is deterministic and those ranks compute unreliably.
-    """
-    if _group_by_value(previous) != _group_by_value(current):
-        return False
-    return previous == current or all(previous[rank] != current[rank] for rank in current)
-
-
 def _group_by_layout(ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> list[list[int]]:
     """Return the groups of two or more ranks that hold the same tensors, sorted by their lowest rank."""
-    groups = _group_by_value({rank: reported[rank].layout for rank in ranks})
+    groups = group_by_value({rank: reported[rank].layout for rank in ranks})
     return sorted(list(group) for group in groups if len(group) > 1)
-
-
-def _group_by_value(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
-    """Group ranks by value. The groups are sorted by decreasing size, and then by their lowest rank."""
-    ranks_by_value: dict[str, list[int]] = {}
-    for rank in sorted(values):
-        ranks_by_value.setdefault(values[rank], []).append(rank)
-    groups = map(tuple, ranks_by_value.values())
-    return tuple(sorted(groups, key=lambda ranks: (-len(ranks), ranks)))
-
-
-def _minority_groups(groups: tuple[tuple[int, ...], ...]) -> tuple[tuple[int, ...], ...]:
-    """Return all groups but the first if the first holds a strict majority of the ranks, and otherwise none."""
-    if 2 * len(groups[0]) > sum(map(len, groups)):
-        return groups[1:]
-    return ()

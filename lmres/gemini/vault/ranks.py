@@ -18,11 +18,12 @@ from lmres.gemini.memory import Segment, compute_digest
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankBufferSize
 from lmres.gemini.protocol.buffer_table import BufferState
-from lmres.gemini.protocol.certify import NOT_FINITE, ReplayResult, StateDigest
+from lmres.gemini.protocol.certify import ReplayResult, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, SnapshotKey, StatePart
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES
 from lmres.gemini.vault.rank_memory import AttachedWorker, RankBuffer, RankMemory, UnmatchedSnapshot
 from lmres.gemini.vault.services import VaultServices
+from lmres.scout.corruption.judge import NOT_FINITE
 
 MAX_REPLAY_RESULTS = 8
 _MAX_INLINE_HASH_BYTES = 2 << 20  # up to this size, hashing is faster than handing the work to a thread

@@ -37,7 +37,7 @@ from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.intervals import REPLAY_BUDGET_SHARE, STATE_BUDGET_SHARE, interval_within_budget
 from lmres.quorum.epoch import has_lost_member
-from lmres.scout.corruption.lanes import Ballot, RankEviction, Tally, slots_to_evict, tally
+from lmres.scout.corruption.lanes import Ballot, RankEviction, Tally, awaits_tiebreaker, slots_to_evict, tally
 from lmres.scout.corruption.program_changes import ProgramChanges
 from lmres.system.time_limit import TimeLimit
 from lmres.system.torch_support import explain_error
@@ -509,14 +509,10 @@ class LaneCorruptionDetector:
     def _on_mismatch(self, check: _Check, outcome: Tally, headers: dict[int, _RowHeader]) -> None:
         """Report a difference that the program does not explain, and leave the quorum if this replica must."""
         slot = self._replicas.slot
-        voters = [voter for group in outcome.groups for voter in group]
-        if check.is_replay:
-            if outcome.result == "tie" and len(voters) < len(headers):
-                return  # a replica that has just joined can break the tie when this part is replayed again
-            evicted = outcome.outvoted
-        else:
-            can_roll_back = all(headers[voter].can_roll_back for voter in voters)
-            evicted = slots_to_evict(outcome, can_roll_back=can_roll_back)
+        if awaits_tiebreaker(outcome, is_replay=check.is_replay, lane_size=len(headers)):
+            return
+        can_roll_back = all(headers[voter].can_roll_back for voter in outcome.voters)
+        evicted = slots_to_evict(outcome, can_roll_back=can_roll_back, is_replay=check.is_replay)
 
         if evicted and self._policy.reactions.corruption == "replace":
             # Use an empty exchange as a barrier. All ranks must have the digests before one leaves and breaks the
@@ -528,7 +524,7 @@ class LaneCorruptionDetector:
             if slot in evicted:
                 self._evict_self(check, outcome)
         elif self._mark_reported(check.subject, "differs"):
-            reporters = outcome.outvoted or voters[:1]
+            reporters = outcome.outvoted or outcome.voters[:1]
             if slot in reporters:
                 self._report_difference(check, outcome.groups, leaves=False)
 
@@ -536,7 +532,7 @@ class LaneCorruptionDetector:
         """Withdraw this replica's suspect snapshots, report the mismatch, and leave the quorum."""
         # A restarted worker must not restore these snapshots.
         self._engine.invalidate_snapshots(after=self._agreed_step or 0)
-        self._evictions.add(check, is_accused=bool(outcome.outvoted) and outcome.was_equal)
+        self._evictions.add(check, is_accused=outcome.blames_nodes)
         self._report_difference(check, outcome.groups, leaves=True)
         log.error(
             "possible silent data corruption: the replicas differ in %s after step %d; this replica leaves the quorum",

@@ -5,12 +5,14 @@ replicas, or without a majority, the mismatch cannot be attributed. Source: symm
 2608.11034).
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+
+Groups: TypeAlias = tuple[tuple[int, ...], ...]
+"""Ranks, grouped by identical results."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MajorityVote:
+class MajorityVote(NamedTuple):
     """The outvoted ranks (``wrong``) and the majority (``right``). Both are empty if there is no majority."""
 
     wrong: tuple[int, ...]
@@ -20,6 +22,15 @@ class MajorityVote:
     def attributed(self) -> bool:
         """Whether the vote identified the faulty ranks."""
         return bool(self.wrong)
+
+
+def group_by_value(values: Mapping[int, Hashable]) -> Groups:
+    """Group ranks by value. The groups are sorted by decreasing size, and then by their lowest rank."""
+    ranks_by_value: dict[Hashable, list[int]] = {}
+    for rank in sorted(values):
+        ranks_by_value.setdefault(values[rank], []).append(rank)
+    groups = map(tuple, ranks_by_value.values())
+    return tuple(sorted(groups, key=lambda ranks: (-len(ranks), ranks)))
 
 
 def majority_vote(groups: Sequence[Sequence[int]]) -> MajorityVote:

@@ -1,20 +1,17 @@
-"""Vote on the digests of a lane in quorum mode.
+"""Vote on the digests of a lane in quorum mode, and decide which replicas must leave the quorum.
 
-Each check has a *subject*: the training state, or one replayed part of the model. A mismatch is attributed to the
-program instead of corruption, and evicts no replica, if any of these holds:
-
-- The program's changes since the replicas were last equal explain it (``ProgramChanges``).
-- Three or more replicas all differ from each other.
-- There is no majority, and the replicas have never agreed on the subject.
-- A rank differs again after it was evicted for that subject, and its node cannot be the cause (``RankEviction``).
+Each check has a *subject*: the training state, or one replayed part of the model. A mismatch that ``judge`` attributes
+to the program evicts no replica. Neither does a rank that differs again after it was evicted for that subject, if its
+node cannot be the cause (``RankEviction``).
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from lmres.scout.corruption.consensus import majority_vote
-from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
+from lmres.scout.corruption.consensus import Groups
+from lmres.scout.corruption.judge import Mismatch, judge
+from lmres.scout.corruption.program_changes import ProgramChanges
 
 
 class Ballot(NamedTuple):
@@ -57,9 +54,18 @@ class Tally:
     """
 
     result: Literal["alone", "equal", "program", "majority", "tie"]
-    groups: tuple[tuple[int, ...], ...] = ()
+    groups: Groups = ()
     outvoted: tuple[int, ...] = ()
     was_equal: bool = False
+
+    @property
+    def voters(self) -> tuple[int, ...]:
+        return tuple(sorted(slot for group in self.groups for slot in group))
+
+    @property
+    def blames_nodes(self) -> bool:
+        """Whether the nodes of the outvoted slots are suspects. They are not if the replicas have never agreed."""
+        return bool(self.outvoted) and self.was_equal
 
 
 def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
@@ -74,45 +80,49 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
         return Tally(result="alone")
     if len({ballot.digest for ballot in peers.values()}) == 1:
         return Tally(result="equal", groups=(tuple(peers),))
-    if explain_difference([ballot.changes for ballot in peers.values()]):
-        return Tally(result="program")
 
-    slots_by_digest: dict[int, list[int]] = {}
-    for peer, ballot in peers.items():
-        if not ballot.is_exempt:
-            slots_by_digest.setdefault(ballot.digest, []).append(peer)
-    groups = tuple(map(tuple, slots_by_digest.values()))
-    num_voters = sum(map(len, slots_by_digest.values()))
-    all_differ = num_voters > 2 and len(groups) == num_voters
-    if local_ballot.is_exempt or num_voters == 1 or all_differ:
+    exempt = {peer for peer, ballot in peers.items() if ballot.is_exempt}
+    if slot in exempt or len(peers) - len(exempt) == 1:
         return Tally(result="program")
-    if len(groups) == 1:
-        return Tally(result="equal", groups=groups)
-
     was_equal = any(ballot.was_equal for ballot in peers.values())
-    outvoted = majority_vote(groups).wrong
-    if outvoted:
-        return Tally(result="majority", groups=groups, outvoted=outvoted, was_equal=was_equal)
-    if was_equal:
-        return Tally(result="tie", groups=groups, was_equal=True)
-    return Tally(result="program")
+    mismatch = Mismatch(
+        digests={peer: ballot.digest for peer, ballot in peers.items()},
+        changes=[ballot.changes for ballot in peers.values()],
+        exempt=exempt,
+        has_agreed=was_equal,
+    )
+    verdict = judge(mismatch)
+    groups = tuple(sorted(verdict.groups))
+    if verdict.result == "program":
+        return Tally(result="program")
+    if verdict.result == "equal":
+        return Tally(result="equal", groups=groups)
+    if verdict.outvoted:
+        return Tally(result="majority", groups=groups, outvoted=verdict.outvoted, was_equal=was_equal)
+    return Tally(result="tie", groups=groups, was_equal=was_equal)
 
 
-def slots_to_evict(outcome: Tally, *, can_roll_back: bool) -> tuple[int, ...]:
+def awaits_tiebreaker(outcome: Tally, *, is_replay: bool, lane_size: int) -> bool:
+    """Return whether a replica that has just joined can break a tie when the same part is replayed again."""
+    return is_replay and outcome.result == "tie" and len(outcome.voters) < lane_size
+
+
+def slots_to_evict(outcome: Tally, *, can_roll_back: bool, is_replay: bool = False) -> tuple[int, ...]:
     """Return the slots that must discard their state, so that all remaining replicas agree.
 
-    If there is a majority, these are the outvoted slots. A tie evicts all voters if they can roll back. Otherwise the
-    largest group keeps its state, because restarting the program from the beginning would lose all work.
+    If there is a majority, these are the outvoted slots. A tie between states evicts all voters if they can roll back.
+    Otherwise the largest group keeps its state, because restarting the program from the beginning would lose all work.
+    A tie between replays evicts nobody, because the states are equal.
 
     Args:
         outcome: The result of the vote.
         can_roll_back: Whether every voter has stored a state on which the replicas agreed.
+        is_replay: Whether the subject is a replayed part of the model.
     """
-    if outcome.result != "tie":
+    if outcome.result != "tie" or is_replay:
         return outcome.outvoted
     survivors = () if can_roll_back else max(outcome.groups, key=len)
-    voters = sorted(slot for group in outcome.groups for slot in group)
-    return tuple(slot for slot in voters if slot not in survivors)
+    return tuple(slot for slot in outcome.voters if slot not in survivors)
 
 
 class RankEviction(NamedTuple):

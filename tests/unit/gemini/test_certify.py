@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from lmres.gemini.protocol.certify import (
-    NOT_FINITE,
     Certifier,
     CheckCoverage,
     CheckHistory,
@@ -17,6 +16,7 @@ from lmres.gemini.protocol.certify import (
 )
 from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
 from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.scout.corruption.judge import NOT_FINITE
 from lmres.scout.corruption.program_changes import ProgramChanges
 from tests.unit.gemini.reports import key
 

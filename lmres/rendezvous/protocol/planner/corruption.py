@@ -1,6 +1,7 @@
 """Convert mismatches between replicas into evidence of silent data corruption.
 
 The vaults find the mismatches (``lmres.gemini.protocol.certify``); in quorum mode the workers report them.
+``lmres.scout.corruption.blame`` names the ranks at fault, and this module finds their nodes and chooses the reaction.
 
 ======= ======================================================== ====================================================
 check   finding                                                  reaction
@@ -13,10 +14,9 @@ again   all replicas agree after repeating the steps, so the     replace their n
         ranks that differed the first time were wrong
 ======= ======================================================== ====================================================
 
-If a majority agrees, the nodes of the minority are also replaced. Without a majority, no node gets a strike or is
-quarantined. A faulty device, however, computes wrong results again when the steps are repeated. So if two replicas
-differ in a replay, a standby takes the higher of their slots as a tiebreaker. If the mismatch recurs, the node that
-stayed is faulty. If the module passes twice (``cleared``), the replaced node was faulty.
+The nodes of the blamed ranks are also replaced. After a tie, no node gets a strike or is quarantined. If the tie was in
+a replay, a standby takes the higher of the replicas' slots as a tiebreaker, and the finding ``cleared`` blames the node
+that it replaced.
 
 A state that may be corrupt is never restored. Without a certified one, the run returns to the checkpoint from which the
 job began, or starts the program without a snapshot (``may_start_over``). Otherwise it ends with its state in files.
@@ -36,7 +36,8 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, ResumePoint, newest_trusted
 from lmres.rendezvous.protocol.records import Member, UserCheckpointUse
 from lmres.rendezvous.protocol.view import StoreView
-from lmres.scout.corruption.consensus import MajorityVote, majority_vote
+from lmres.scout.corruption.blame import blame, other_ranks
+from lmres.scout.corruption.consensus import Groups
 from lmres.scout.hangs.localize import Suspect
 from lmres.system.formatting import format_ranks
 
@@ -82,7 +83,7 @@ class VaultDifference:
 
     check: str
     step: int
-    groups: tuple[tuple[int, ...], ...] = ()
+    groups: Groups = ()
     ranks: tuple[int, ...] = ()
     what: str = ""
     then: int | None = None
@@ -106,82 +107,114 @@ def evidence_from_vault(
         One item per faulty node, or a single unattributed item. Empty if there is nothing to act on.
     """
     difference = msgspec.convert(event, VaultDifference)
-    check = difference.check
-    step = difference.step
-    trusted = difference.trusted
-    subject = _describe_subject(check, difference.what, difference.ranks)
-    correct_ranks = tuple(sorted(rank for group in difference.groups for rank in group if rank not in difference.ranks))
-    reaction: Literal["recover", "replace", "report"]
-    if not replace:
-        reaction = "report"
-    elif check in ("again", "cleared"):
-        reaction = "replace"
+    if difference.check == "once":
+        subject = _describe_subject(difference.check, difference.what)
+        cause = _unattributed_cause(reporter, _describe_transient(difference.ranks, subject), difference.step)
+        return (CorruptionEvidence(cause=cause, reaction="report"),)
+
+    finding = _Finding(difference, view, plan, local_world_size)
+    if difference.check == "again":
+        causes = _causes_after_repeat(finding)
+    elif difference.check == "cleared":
+        causes = _causes_after_tiebreak(finding)
     else:
-        reaction = "recover"
+        return _evidence_of_mismatch(finding, reporter, may_replace=replace)
+    return tuple(
+        CorruptionEvidence(cause=cause, reaction="replace" if replace else "report", attributed=True)
+        for cause in causes
+    )
 
-    def cause_for_rank(rank: int, fault_plan: Plan, detail: str) -> Cause:
-        slot, local_rank = divmod(rank, local_world_size)
-        return view.make_cause(
-            fault_plan.active[slot], "silent_corruption", detail, rank=rank, local_rank=local_rank, step=step
-        )
 
-    if check == "again":
-        detail = (
-            f"had different parameters or optimizer state than {format_ranks(correct_ranks)};"
-            " when the steps were repeated, the difference disappeared"
-        )
-        # The plan of the generation in which the difference was first seen.
-        fault_plan = next((p for p in view.plans_after(0) if p.origin == difference.then), plan)
-        return tuple(
-            CorruptionEvidence(cause=cause_for_rank(rank, fault_plan, detail), reaction=reaction, attributed=True)
-            for rank in _one_per_node(difference.ranks, fault_plan, local_world_size)
-            if fault_plan.active[rank // local_world_size] in plan.active  # a node that has left cannot be replaced
-        )
-    if check == "once":
-        return (
-            CorruptionEvidence(
-                cause=_unattributed_cause(reporter, _describe_transient(difference.ranks, subject), step),
-                reaction="report",
-            ),
-        )
+@dataclass(frozen=True, slots=True)
+class _Finding:
+    """A vault's report, with what is needed to find the nodes of its ranks. See ``evidence_from_vault``."""
 
-    previous_plan = view.get(Plan, plan.from_generation)
-    replaced = _replaced_for_tiebreak(plan, previous_plan)
-    if check == "cleared":
-        if previous_plan is None or replaced is None:
+    difference: VaultDifference
+    view: StoreView
+    plan: Plan
+    local_world_size: int
+
+    @property
+    def previous_plan(self) -> Plan | None:
+        return self.view.get(Plan, self.plan.from_generation)
+
+    def swapped_ranks(self) -> Sequence[int]:
+        """Return the ranks that ``plan`` has moved to a standby, to break a tie between mismatching replicas."""
+        replaced = _replaced_for_tiebreak(self.plan, self.previous_plan)
+        if replaced is None:
             return ()
-        detail = f"differed in {subject}; the difference disappeared after another node took slot {replaced.slot}"
-        cause = cause_for_rank(replaced.slot * local_world_size, previous_plan, detail)
-        return (CorruptionEvidence(cause=cause, reaction=reaction, attributed=True),)
+        return range(replaced.slot * self.local_world_size, (replaced.slot + 1) * self.local_world_size)
 
-    # Ranks with non-finite values are wrong regardless of the majority.
-    is_nonfinite = check == "state" and difference.ranks and correct_ranks
-    if is_nonfinite:
-        verdict = MajorityVote(wrong=difference.ranks, right=correct_ranks)
+    def cause(self, rank: int, fault_plan: Plan, detail: str) -> Cause:
+        """Blame a rank, and the node on which it ran in ``fault_plan``."""
+        slot, local_rank = divmod(rank, self.local_world_size)
+        node = fault_plan.active[slot]
+        step = self.difference.step
+        return self.view.make_cause(node, "silent_corruption", detail, rank=rank, local_rank=local_rank, step=step)
+
+
+def _causes_after_repeat(finding: _Finding) -> list[Cause]:
+    """Blame the nodes on which the ranks ran when they differed. A node that has left since cannot be replaced."""
+    difference = finding.difference
+    correct_ranks = other_ranks(difference.groups, difference.ranks)
+    detail = (
+        f"had different parameters or optimizer state than {format_ranks(correct_ranks)};"
+        " when the steps were repeated, the difference disappeared"
+    )
+    fault_plan = next((p for p in finding.view.plans_after(0) if p.origin == difference.then), finding.plan)
+    return [
+        finding.cause(rank, fault_plan, detail)
+        for rank in _one_per_node(difference.ranks, fault_plan, finding.local_world_size)
+        if fault_plan.active[rank // finding.local_world_size] in finding.plan.active
+    ]
+
+
+def _causes_after_tiebreak(finding: _Finding) -> list[Cause]:
+    """Blame the node that was replaced to break a tie, if any, because the mismatch has left with it."""
+    previous_plan = finding.previous_plan
+    replaced = _replaced_for_tiebreak(finding.plan, previous_plan)
+    if previous_plan is None or replaced is None:
+        return []
+    subject = _describe_subject(finding.difference.check, finding.difference.what)
+    detail = f"differed in {subject}; the difference disappeared after another node took slot {replaced.slot}"
+    return [finding.cause(replaced.slot * finding.local_world_size, previous_plan, detail)]
+
+
+def _evidence_of_mismatch(finding: _Finding, reporter: Member, *, may_replace: bool) -> tuple[CorruptionEvidence, ...]:
+    """Return the evidence for a mismatch of states or of replays, which restores the newest trusted state."""
+    difference = finding.difference
+    plan = finding.plan
+    is_replay = difference.check == "replay"
+    if is_replay:
+        verdict = blame(difference.groups, swapped=finding.swapped_ranks())
     else:
-        verdict = majority_vote(difference.groups)
-    if check == "replay" and not verdict.attributed and replaced is not None:
-        new_sides = [
-            side for side in difference.groups if any(rank // local_world_size == replaced.slot for rank in side)
-        ]
-        old_sides = [side for side in difference.groups if side not in new_sides]
-        if len(new_sides) == len(old_sides) == 1:  # the mismatch recurred, so the node that stayed is faulty
-            verdict = MajorityVote(wrong=old_sides[0], right=new_sides[0])
+        verdict = blame(difference.groups, nonfinite=difference.ranks)
 
-    first_plan = view.get(Plan, 1)
-    if trusted is None and first_plan is not None and first_plan.recovery_step:
-        trusted = (first_plan.recovery_step, first_plan.recovery_origin)
+    subject = _describe_subject(difference.check, difference.what, difference.ranks)
+    reaction: Literal["recover", "report"] = "recover" if may_replace else "report"
+    trusted = difference.trusted or _start_of_job(finding.view)
     if not verdict.attributed:
-        needs_tiebreak = check == "replay" and replace
-        suspects = _suspects(difference.groups, plan, local_world_size) if needs_tiebreak else ()
-        cause = _unattributed_cause(reporter, _describe_tie(difference.groups, subject, step), step, suspects)
+        needs_tiebreak = is_replay and may_replace
+        suspects = _suspects(difference.groups, plan, finding.local_world_size) if needs_tiebreak else ()
+        detail = _describe_tie(difference.groups, subject, difference.step)
+        cause = _unattributed_cause(reporter, detail, difference.step, suspects)
         return (CorruptionEvidence(cause=cause, reaction=reaction, evict=needs_tiebreak, trusted=trusted),)
 
     detail = f"differs from {format_ranks(verdict.right)} in {subject}"
-    causes = (cause_for_rank(rank, plan, detail) for rank in _one_per_node(verdict.wrong, plan, local_world_size))
+    faulty_ranks = _one_per_node(verdict.wrong, plan, finding.local_world_size)
+    causes = (finding.cause(rank, plan, detail) for rank in faulty_ranks)
     return tuple(
-        CorruptionEvidence(cause=c, reaction=reaction, evict=replace, attributed=True, trusted=trusted) for c in causes
+        CorruptionEvidence(cause=cause, reaction=reaction, evict=may_replace, attributed=True, trusted=trusted)
+        for cause in causes
     )
+
+
+def _start_of_job(view: StoreView) -> tuple[int, int] | None:
+    """Return the key of the checkpoint from which this job began, or None if it began the training."""
+    first_plan = view.get(Plan, 1)
+    if first_plan is None or not first_plan.recovery_step:
+        return None
+    return first_plan.recovery_step, first_plan.recovery_origin
 
 
 def may_be_corrupt(view: StoreView, newest: Plan, cause: Cause | None, state: ResumePoint | None) -> bool:
@@ -229,7 +262,7 @@ def evidence_from_worker(
             cause=_unattributed_cause(reporter, _describe_transient((difference.rank,), subject), difference.step),
             reaction="report",
         )
-    verdict = majority_vote(difference.groups)
+    verdict = blame(difference.groups)
     if not verdict.attributed:
         return CorruptionEvidence(
             cause=_unattributed_cause(
