@@ -22,25 +22,79 @@ import functools
 import math
 import os
 import re
-from collections.abc import Collection, Sequence
+import shlex
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.inputs import ARGUMENT_PREFIX, hash_files
 from lmres.autoresume.program.outputs import places
-from lmres.autoresume.resume.attempt import ResumeAttempt
+from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.autoresume.variables.difference import VariableDifference
+from lmres.errors import StateMismatch
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import changed_names, value_digests
+from lmres.system.advice import option_names
+from lmres.system.log_output import write_log_line
 
 MAX_MANUAL_SEED = 1_000_000
 """If the seeds of both jobs exceed this value, they are assumed to come from a clock or from system entropy."""
 WEIGHT_TOLERANCE = 0.02
 _CONFIG_NAME = re.compile(r"(^|_)(cfg|conf|config|args|opts?|options|settings|hps?|hparams|params)$")
 _TIMESTAMP = re.compile(r"\d{6}|\d\d[-_:]\d\d[-_:]\d\d")
+
+
+def check_new_job(
+    attempt: ResumeAttempt, writer: VariableWriter, changes: SetupChanges, fail: Callable[[StateMismatch], None]
+) -> None:
+    """Raise ``StateMismatch`` if a new job is a different training from the one that took the snapshot.
+
+    If the user chose the run id, the job may have different settings. Such a job is rejected only if the run has
+    already finished and the job would not run any step.
+
+    Args:
+        attempt: The resume attempt, at the end of the setup.
+        writer: Has the differences in the program's variables.
+        changes: Classifies these differences.
+        fail: Terminates the process, for a mismatch that shows only when the loop turns out to be empty.
+    """
+    settings = attempt.settings
+    step = attempt.captured.step
+    if not settings.is_new_job or settings.is_update:
+        return
+
+    changed: list[object] = []
+    if not attempt.follows_rank0:
+        identity = IdentityCheck(attempt, writer.setup_differences, changes)
+        if settings.check_identity and (differences := identity.differences()):
+            run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
+            option = option_names().run_id
+            raise StateMismatch(
+                f"this job differs from the training run that saved step {step}: "
+                f"{join_findings(differences)}. "
+                f"Pass a new {option} to start from the beginning, or {option}={run_id} to continue that run"
+            )
+        if identity.changed_sources:
+            files = join_findings(identity.changed_sources)
+            write_log_line(f"lmres: this job continues from step {step} with edited code: {files}")
+        changed += identity.initialization_differences()
+
+    if attempt.resharding is not None:  # the resize report lists the changes
+        return
+    loaded = map(Path, attempt.user_checkpoints.loaded_paths)
+    saved = [path for path in loaded if places.is_loop_output(attempt.engine, path)]
+    own_paths = {str(each) for path in saved for each in (path, path.parent)}
+    changed += writer.compare_jobs(settings.job_began_s, own_paths)
+    if changed and settings.is_finished and attempt.engine.end_listener is not None:
+        error = StateMismatch(
+            f"the run already finished at step {step}, so this job would not train although its data or"
+            f" settings differ: {join_findings(changed)}"
+        )
+        attempt.engine.end_listener.set_empty_loop_callback(functools.partial(fail, error))
 
 
 class IdentityCheck:

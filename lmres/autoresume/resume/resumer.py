@@ -15,13 +15,10 @@ snapshot is then restored at the program's first training forward pass.
 
 import contextlib
 import functools
-import os
-import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from pathlib import Path
 from types import FrameType
 
 import torch
@@ -40,16 +37,24 @@ from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
-from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
+from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
-from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops, reused_names
+from lmres.autoresume.program.outputs import places
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume import hiding, newer_checkpoint, restore, setup_data, stateful_files, warmup
+from lmres.autoresume.resume import (
+    earlier_outputs,
+    hiding,
+    newer_checkpoint,
+    restore,
+    setup_data,
+    stateful_files,
+    warmup,
+)
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
+from lmres.autoresume.resume.checkpoint_choice import LAST_ATTEMPT, CheckpointChoice
 from lmres.autoresume.resume.deferred_reads import DeferredReads
-from lmres.autoresume.resume.identity import IdentityCheck
-from lmres.autoresume.resume.loaded_step import infer_loaded_step
+from lmres.autoresume.resume.identity import check_new_job
 from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.restore_point import RestorePoint
 from lmres.autoresume.resume.sandbox import Sandbox
@@ -60,19 +65,13 @@ from lmres.autoresume.resume.update import ProgramUpdate, read_edit
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot
 from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state_tensors
-from lmres.autoresume.snapshots.stop_cause import needs_user_checkpoint
 from lmres.autoresume.variables.nodes import Kind
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
 from lmres.errors import CallError, ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
-from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, ResumeSettings
-from lmres.system.advice import option_names
-from lmres.system.log_output import write_log_line
+from lmres.link.settings import ResumeSettings
 from lmres.system.torch_support import explain_error
-
-LAST_ATTEMPT = 2
-"""The value of ``ResumeSettings.failures`` during the last resume attempt."""
 
 
 @dataclass(slots=True)
@@ -87,6 +86,7 @@ class _Seeking:
     """The state of a ``Resumer`` from the end of the setup until the restore point."""
 
     attempt: ResumeAttempt
+    checkpoint_choice: CheckpointChoice
     restore_point: RestorePoint
     warmup_controller: warmup.WarmupController | None = None
     """None if this attempt runs no warm-up iterations."""
@@ -155,14 +155,8 @@ class Resumer(ResumeListener):
         self._step = restored.step
         self._on_restored = on_restored
         self._on_failure = fail
-        self._has_loaded_last_save = False
-        """Whether the setup has loaded this job's checkpoint of the snapshot's step, which may leave its loop empty."""
         self._move_iterators = True
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
-        self._undoes_load = False
-        """Whether the snapshot is restored even if the loaded user checkpoint is newer. See ``newer_checkpoint``."""
-        self._may_hide_checkpoint = False
-        """Whether a next attempt can run without that checkpoint, if this attempt cannot undo its effects."""
 
         reporter.report_state_loaded(restored.bytes)
         captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
@@ -199,12 +193,8 @@ class Resumer(ResumeListener):
             hashes.retry_hints.discard_previous()
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
-        clearing.protect_outputs(engine, outputs, lambda: sandbox.is_in_setup)
+        earlier_outputs.protect_from_setup(attempt, outputs)
         self._strategy = choose_strategy(settings, hashes.retry_hints, engine.notes)
-        if not attempt.is_snapshot_shared:
-            stateful_files.back_up_before_setup(
-                captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
-            )
         hiding.prepare_resume(attempt, self._strategy)
 
         call_path = self._call_path_to_follow(captured.call_path)
@@ -418,8 +408,8 @@ class Resumer(ResumeListener):
         with self._fail_on_error():
             state = self._seeking
             was_loop_empty = state.writer is not None and not state.writer.written and not state.warmup_steps
-            if was_loop_empty and (self._undoes_load or self._has_loaded_last_save):
-                self._give_up_undoing()
+            if was_loop_empty:
+                state.checkpoint_choice.on_empty_loop()
             if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
                 if self._engine.end_listener is not None:
                     self._engine.end_listener.notify_empty_loop()
@@ -524,7 +514,7 @@ class Resumer(ResumeListener):
         contents = attempt.contents
         engine.start_seeking()
         self._reporter.report_seeking()
-        self._restore_open_files()
+        earlier_outputs.restore_open_files(attempt, self._outputs)
         # The baseline walk samples the tensors that the restore does not fill, so they must be read first.
         attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
         setup_walk = contents.take_baseline(frame)
@@ -543,29 +533,33 @@ class Resumer(ResumeListener):
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
-            self._compare_jobs(writer, changes)
+            check_new_job(attempt, writer, changes, self._fail)
 
-        step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
-        user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
-        self._record_changes(writer, changes, user_checkpoint_step)
-        if self._agree_to_undo_load(step, writer, changes):
-            step = min(step, self._step)
-            user_checkpoint_step = min(user_checkpoint_step, self._step)
+        choice = CheckpointChoice(
+            attempt,
+            writer,
+            changes,
+            are_checkpoints_hidden=self._strategy.hides_checkpoints,
+            move_iterators=self._move_iterators,
+        )
+        choice.find_step(setup_walk, rank0_step)
+        self._record_changes(writer, changes, choice.known_step)
+        choice.agree_on_undoing(has_call_path=self._seeker.has_call_path)
         update = None
         if self._settings.is_update and writer is not None:
-            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint_step)
-        restore_point = RestorePoint(attempt, writer, changes, schedules, user_checkpoint_step, update)
-        state = _Seeking(attempt, restore_point)
+            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, choice.known_step)
+        restore_point = RestorePoint(attempt, writer, changes, schedules, choice.known_step, update)
+        state = _Seeking(attempt, choice, restore_point)
         self._state = state
         if writer is not None:
-            self._copy_previous_outputs(writer, changes)
+            earlier_outputs.copy_to_new_paths(attempt, writer, changes)
         if isinstance(writer, ProgramWriter):
             self._prepare_graph(writer, setup_walk)
 
-        if self._prefers_user_checkpoint(step, writer):
-            self._use_user_checkpoint(step)
+        if choice.agree_on_use():
+            self._use_user_checkpoint(choice.step)
         elif self._settings.failures >= LAST_ATTEMPT and self._can_use_user_checkpoint:
-            self._use_user_checkpoint(step, "the position in the training loop cannot be restored")
+            self._use_user_checkpoint(choice.step, "the position in the training loop cannot be restored")
         elif (
             self._seeker.has_call_path
             and state.writer is not None
@@ -586,20 +580,6 @@ class Resumer(ResumeListener):
         if attempt.resize_rules is not None:
             writer.skip_nodes(attempt.resize_rules.compare_ranks(setup_walk))
 
-    def _restore_open_files(self) -> None:
-        has_left_loop = self._settings.is_new_job and bool(self._attempt.captured.call_path.exit)
-        has_stopped_itself = has_left_loop and self._attempt.stop.cause != "clock"  # no file was the cause then
-        stateful_files.restore_open_files(self._outputs, has_stopped_itself=has_stopped_itself)
-
-    def _copy_previous_outputs(self, writer: VariableWriter, changes: SetupChanges) -> None:
-        """Bring the earlier outputs to the paths that the new setup has chosen."""
-        old_files = self._attempt.captured.metadata.set_up.files
-        new_files = self._attempt.contents.setup_metadata.files
-        with self._sandbox.seek_to_end_after():
-            places.copy_previous_outputs(
-                self._engine, writer.renames, old_files, new_files, may_link=changes.new_inputs is None
-            )
-
     def _record_changes(self, writer: VariableWriter | None, changes: SetupChanges, user_checkpoint_step: int) -> None:
         """Tell the verifier what the setup has loaded, and whether the user has changed the program."""
         attempt = self._attempt
@@ -609,68 +589,6 @@ class Resumer(ResumeListener):
         findings.is_edited = (
             self._settings.is_update or has_new_settings or attempt.contents.has_edited_source(changes.old_setup)
         )
-
-    def _agree_to_undo_load(self, step: int, writer: VariableWriter | None, changes: SetupChanges) -> bool:
-        """Decide with all ranks whether to repeat the steps up to a user checkpoint that is, or may be, newer.
-
-        Raises:
-            ResumeError: If that needs a setup without the checkpoint.
-        """
-        attempt = self._attempt
-        settings = self._settings
-        is_newer = step > self._step
-        is_chosen = attempt.settings.must_use_snapshot or not self._move_iterators or attempt.resharding is not None
-        if step == self._step and not (is_chosen or settings.is_new_job):
-            self._has_loaded_last_save = True
-            is_first_try = not (settings.failures or self._strategy.hides_checkpoints)
-            self._may_hide_checkpoint = ranks.is_primary() and is_first_try and not changes.old_setup.has_loaded
-        if is_chosen or settings.failures >= LAST_ATTEMPT or not (is_newer or step == 1):
-            return False
-
-        loaded_paths = attempt.user_checkpoints.loaded_paths
-        is_foreign = ranks.is_primary() and not newer_checkpoint.is_saved_by_run(
-            settings, self._step, max(step, self._step + 1), loaded_paths
-        )
-        can_seek = self._seeker.has_call_path and not attempt.captured.call_path.exit
-        can_undo = isinstance(writer, ProgramWriter) and writer.can_undo_load()
-        any_needs_checkpoint, any_cannot_undo, any_had_loaded = ranks.reduce_any(
-            [is_foreign or not can_seek, not can_undo, changes.old_setup.has_loaded], "newer checkpoint"
-        )
-        if any_needs_checkpoint:
-            return False
-
-        # Without the checkpoint, the setup would also lack what the captured setup had loaded.
-        self._may_hide_checkpoint = not (any_had_loaded or settings.failures or self._strategy.hides_checkpoints)
-        if any_cannot_undo:
-            if is_newer:
-                self._give_up_undoing()
-            return False
-        self._undoes_load = True
-        if is_newer and writer is not None:
-            changes.undo_loaded_numbers(writer.setup_differences)
-        if is_newer and ranks.is_primary():
-            write_log_line(
-                f"lmres: repeating the steps from the snapshot of step {self._step}, because the program's own"
-                f" checkpoint of step {step} may hold less state"
-            )
-        return True
-
-    def _give_up_undoing(self) -> None:
-        """Ask for an attempt without the newer user checkpoint if that can help, and otherwise allow its use."""
-        self._undoes_load = False
-        if self._may_hide_checkpoint:
-            raise ResumeError(f"{USER_CHECKPOINT_IS_AHEAD}, so the setup must run again without it")
-
-    def _prefers_user_checkpoint(self, step: int, writer: VariableWriter | None) -> bool:
-        """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
-        attempt = self._attempt
-        is_at_loop_exit = step == self._step and attempt.captured.call_path.exit
-        if is_at_loop_exit and writer is not None and self._move_iterators and not attempt.settings.must_use_snapshot:
-            # The program must begin as under plain torchrun if the snapshot would end its loop.
-            is_needed = ranks.is_primary() and needs_user_checkpoint(attempt.stop, writer.setup_differences)
-            (any_rank_needs_it,) = ranks.reduce_any([is_needed], "stop")
-            return any_rank_needs_it
-        return step > self._step
 
     def _setup_changes(self) -> SetupChanges:
         """Collect the evidence by which the differences from the captured setup are classified."""
@@ -687,92 +605,13 @@ class Resumer(ResumeListener):
             changes.varying.update(self._engine.notes.varying_paths)
         return changes
 
-    def _compare_jobs(self, writer: VariableWriter, changes: SetupChanges) -> None:
-        """Raise ``StateMismatch`` if a new job is a different training from the one that took the snapshot.
-
-        If the user chose the run id, the job may have different settings. Such a job is rejected only if the run has
-        already finished and the job would not run any step.
-        """
-        if not self._settings.is_new_job or self._settings.is_update:
-            return
-
-        changed: list[object] = []
-        if not self._attempt.follows_rank0:
-            identity = IdentityCheck(self._attempt, writer.setup_differences, changes)
-            if self._settings.check_identity and (differences := identity.differences()):
-                run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
-                option = option_names().run_id
-                raise StateMismatch(
-                    f"this job differs from the training run that saved step {self._step}: "
-                    f"{join_findings(differences)}. "
-                    f"Pass a new {option} to start from the beginning, or {option}={run_id} to continue that run"
-                )
-            if identity.changed_sources:
-                files = join_findings(identity.changed_sources)
-                write_log_line(f"lmres: this job continues from step {self._step} with edited code: {files}")
-            changed += identity.initialization_differences()
-
-        if self._attempt.resharding is not None:  # the resize report lists the changes
-            return
-        loaded = map(Path, self._attempt.user_checkpoints.loaded_paths)
-        saved = [path for path in loaded if places.is_loop_output(self._engine, path)]
-        own_paths = {str(each) for path in saved for each in (path, path.parent)}
-        changed += writer.compare_jobs(self._settings.job_began_s, own_paths)
-        if changed and self._settings.is_finished and self._engine.end_listener is not None:
-            error = StateMismatch(
-                f"the run already finished at step {self._step}, so this job would not train although its data or"
-                f" settings differ: {join_findings(changed)}"
-            )
-            self._engine.end_listener.set_empty_loop_callback(functools.partial(self._fail, error))
-
-    def _user_checkpoint_step(self, writer: VariableWriter | None, setup_walk: WalkResult) -> int:
-        """Determine the step of the user checkpoint that the program has loaded, and publish it to the other ranks.
-
-        Returns:
-            The step, which is at least 1 after any load. It is capped at the snapshot's step if later steps must be
-            discarded. 0 if nothing was loaded, or if this rank does not decide.
-        """
-        attempt = self._attempt
-        if attempt.follows_rank0 or attempt.verifier.is_local_only:
-            return 0
-
-        step = 0
-        if attempt.user_checkpoints.variables_before_load is not None:
-            differences = writer.setup_differences if writer is not None else ()
-            infer_step = functools.partial(
-                infer_loaded_step,
-                attempt.captured,
-                self._engine.objects,
-                setup_walk.objects,
-                attempt.hashes,
-                differences,
-            )
-            step = infer_step()
-            # If the checkpoint may be newer than the snapshot, read its weights, which identify the step best.
-            if attempt.deferred_reads and max(step, attempt.hashes.last_saved_step()) > self._step:
-                attempt.deferred_reads.read_all()
-                step = infer_step()
-            step = max(1, step)
-        if attempt.settings.must_use_snapshot or not self._move_iterators:
-            step = min(step, self._step)
-        if step > self._step:  # the other ranks train as soon as they know this step
-            attempt.captured.await_tensors()
-
-        output_names = writer.renames.values() if writer is not None else ()
-        ranks.publish_start_step(step, output_names)
-        return step
-
     def _use_user_checkpoint_if_ahead(self, iterations: int) -> bool:
         """Continue from the loaded user checkpoint if it is ahead of the snapshot. Return whether it is used.
 
         Args:
             iterations: By how many iterations the program's first loop starts after the captured iteration.
         """
-        is_ahead = (
-            iterations > 0
-            and self._attempt.user_checkpoints.variables_before_load is not None
-            and not (self._attempt.settings.must_use_snapshot or self._undoes_load)
-        )
+        is_ahead = iterations > 0 and self._seeking.checkpoint_choice.may_use_if_ahead
         if is_ahead:
             self._use_user_checkpoint(self._step + iterations)
         return is_ahead
@@ -825,12 +664,8 @@ class Resumer(ResumeListener):
         """
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
-        places.record_loop_start(self._engine)
+        earlier_outputs.prepare_training(self._attempt)
         remember_strategy(self._strategy, self._engine.notes)
-        repeated_file_ops.install(self._engine, is_on_new_host=bool(self._attempt.verifier.findings.host_change))
-        if self._attempt.resize_rules is not None:
-            self._attempt.resize_rules.record_lowered_counters(self._engine)
-        reused_names.install(self._engine)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()
         self._state = None  # releases the snapshot and the setup's objects
