@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Literal
 
+from lmres.link import attempts
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 
 ResumeMode = Literal["auto", "declared"]
@@ -83,7 +84,7 @@ class ResumeSettings:
     job_began_s: float = 0.0
     """When this job began, in Unix seconds."""
     failures: int = 0
-    """The number of consecutive failed resumes. After a failure, seeking matches a loop regardless of its callers."""
+    """The number of consecutive failed resumes. With the cause of the last one, it selects the next attempt."""
     is_managed: bool = False
     """Whether the program's ``lmres.quorum.Manager`` captures and restores the state, so no engine is installed."""
     hides_own_checkpoints: bool = False
@@ -135,6 +136,11 @@ class ResumeSettings:
     def is_update(self) -> bool:
         """Whether the worker is the first to run a new code version, which may have new settings."""
         return self.trial_until_step > 0
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the snapshot is abandoned if this resume fails."""
+        return attempts.is_last_attempt(self.failures)
 
     @property
     def reruns_numerical_fault(self) -> bool:

@@ -84,4 +84,20 @@ def _to_fields(learned: dict[str, Any]) -> dict[str, Any]:
             notes.setdefault(_DICT_FIELDS[prefix], {})[key.removeprefix(prefix)] = value
         else:
             notes.setdefault("adapter_values", {})[key] = value
+    if "known_strategy" in notes:
+        command_digest, flags = notes["known_strategy"]
+        notes["known_strategy"] = [command_digest, _attempt_name(flags), flags.get("refused_folder", "")]
     return notes
+
+
+def _attempt_name(flags: dict[str, Any]) -> str:
+    """Return the attempt that has the options of a strategy that was stored as flags."""
+    seeking = ""
+    if flags.get("is_cautious"):
+        seeking = "loose" if flags.get("writes_objects_early", True) else "cautious"
+    hiding = ""
+    if flags.get("hides_leftovers"):
+        hiding = "clean"
+    elif flags.get("hides_checkpoints"):
+        hiding = "unsaved"
+    return "_".join(filter(None, (hiding, seeking))) or "plain"

@@ -34,34 +34,32 @@ class TrainingIdentity:
     sources: Mapping[str, str]
 
 
-@dataclass(frozen=True, kw_only=True)
-class Strategy:
-    """The choices of one attempt to resume. The defaults are those of a first attempt.
-
-    Attributes:
-        is_cautious: Whether loops match regardless of their callers, and a user checkpoint is read at once.
-        writes_objects_early: Whether objects are also written at outer loop heads.
-        hides_leftovers: Whether the setup finds the disk as the first setup did.
-        hides_checkpoints: Whether the setup runs without seeing the checkpoints that the loop has saved.
-        refused_folder: The key of another folder that is hidden with them, because the setup may have refused it.
-    """
-
-    is_cautious: bool = False
-    writes_objects_early: bool = True
-    hides_leftovers: bool = False
-    hides_checkpoints: bool = False
-    refused_folder: str = ""
-
-    @property
-    def sees_leftovers(self) -> bool:
-        return not (self.hides_leftovers or self.hides_checkpoints)
+AttemptName = Literal[
+    "plain",
+    "loose",
+    "cautious",
+    "clean",
+    "clean_loose",
+    "clean_cautious",
+    "unsaved",
+    "unsaved_loose",
+    "unsaved_cautious",
+]
+"""The rows of ``autoresume.resume.strategy.ATTEMPTS``."""
 
 
 class KnownStrategy(NamedTuple):
-    """A strategy that has worked, and the digest of the command line with which it did."""
+    """The attempt with which a resume has worked.
+
+    Attributes:
+        command_digest: The digest of the command line with which it did.
+        attempt: Its name.
+        refused_folder: The key of a folder that it has hidden besides the checkpoints.
+    """
 
     command_digest: int
-    strategy: Strategy
+    attempt: AttemptName
+    refused_folder: str = ""
 
 
 class VerifiedResume(NamedTuple):

@@ -111,7 +111,7 @@ def describe_host_change(captured: ArrivingState, setup: SetupMetadata, hashes: 
     # A replacement can have the old name, as a pod does. Its vault began empty, and had to fetch the snapshot.
     hints = hashes.retry_hints
     is_fetched = captured.restored.source in ("peer", "replica") and not hashes.read(notes.process, "batches")
-    if is_fetched or hints.previous.get("new_host"):
+    if is_fetched or hints.previous.new_host:
         hints.record(new_host=True)
         return f"rank {ranks.env_rank()} runs on a new instance of {setup.node}"
     return ""

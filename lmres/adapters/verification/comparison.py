@@ -161,7 +161,7 @@ class StepComparison:
         Returns:
             A copy of ``outcome`` with ``deviation`` and ``is_nondeterministic`` set.
         """
-        last_step, last_result = self._hashes.retry_hints.previous.get("result", (0, 0))
+        last_step, last_result = self._hashes.retry_hints.previous.result
         self._hashes.retry_hints.record(result=(step, result))
 
         is_same = result == last_result or (

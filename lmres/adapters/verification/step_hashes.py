@@ -9,13 +9,12 @@ The hashes and the ``RetryHints`` of a failed attempt are stored in memory of th
 worker. They never leave the host. Only the hash of the first batch is also stored in the snapshot (``held_seal``).
 """
 
-import json
 import os
 import struct
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 import xxhash
@@ -25,6 +24,7 @@ from lmres.adapters.capture.fingerprint import AsyncFingerprint, signature_eleme
 from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops, raw_real_view
 from lmres.adapters.verification.batch_sketch import make_sketch, sketches_match
+from lmres.adapters.verification.retry_hints import RetryHints
 from lmres.errors import CaptureError
 
 HASHED_STEPS = 4
@@ -216,42 +216,6 @@ def is_same_batch(batch_hash: HashValue, expected: int) -> bool:
 
 def _new_process_id() -> int:
     return int.from_bytes(os.urandom(6), "little") + 2
-
-
-class RetryHints:
-    """Hints that a resume attempt records for the next attempt on the same host.
-
-    The attribute ``previous`` has the hints of earlier processes, with these keys:
-
-    - ``in_round``: The attempt ended during its warm-up iterations.
-    - ``hides``: What was hidden from the setup: ``leftovers``, ``checkpoints``, or nothing.
-    - ``in_setup``: The attempt ended during the program's setup.
-    - ``refused``: Identifies the last folder of this run that the setup looked up.
-    - ``series``: Identifies the numbered folders of which the setup has created a new one.
-    - ``other_structure``: The warm-up iterations produced a different model structure.
-    - ``other_data``: A repositioned data loader raised an error or returned a different batch.
-    - ``new_host``: This host has replaced another one of the same name.
-    - ``batch``: How the attempt has positioned the data, and the step and the hash of the batch that deviated.
-    - ``result``: The step that the attempt could not reproduce, and the value that it computed there.
-    """
-
-    def __init__(self, memory: memoryview) -> None:
-        self._memory = memory
-        self.previous: dict[str, Any] = json.loads(bytes(memory).rstrip(b"\0") or b"{}")
-        self._current = dict(self.previous)
-
-    def record(self, **hints: object) -> None:
-        self._current |= hints
-        self._memory[:] = json.dumps(self._current).encode().ljust(len(self._memory), b"\0")
-
-    def discard_previous(self) -> None:
-        """Forget the hints of earlier processes, which ran another version of the program."""
-        self.previous = {}
-        self.clear()
-
-    def clear(self) -> None:
-        self._current = {}
-        self.record()
 
 
 class StepHashes:

@@ -56,7 +56,6 @@ from lmres.system.log_output import write_log_line
 
 MAX_SHOWN_FINDINGS = 6
 MAX_MINOR_FINDINGS = 2
-FAILURES_BEFORE_LAST_ATTEMPT = 2
 MAX_BATCHES = 16
 MAX_LOSSES = 8
 ROUNDING_ULPS = 4
@@ -390,7 +389,7 @@ class ResumeVerifier:
         hints = self._hashes.retry_hints
         method = [verification.can_reread_data, self._settings.hides_own_checkpoints]
         batch = [step, resolve_hash(self._batches[-1]) if self._batches else 0]
-        last_method, last_batch = hints.previous.get("batch", (None, None))
+        last_method, last_batch = hints.previous.batch
         hints.record(batch=[method, batch])
         return bool(method == last_method and batch != last_batch)
 
@@ -600,7 +599,7 @@ class ResumeVerifier:
         # No new host explains another batch on a rank that has stayed. ``has_other_data`` covers a rank that has moved.
         if vote.host_evidence and not vote.has_different_batch:
             return True
-        return self._settings.failures >= FAILURES_BEFORE_LAST_ATTEMPT and bool(vote.suspected_host)
+        return self._settings.is_last_attempt and bool(vote.suspected_host)
 
     def _require_explanation(self, vote: _Vote) -> None:
         """Fail the attempt unless something other than the resume explains the deviation of a step."""
@@ -615,7 +614,7 @@ class ResumeVerifier:
         if vote.unverified:
             details += f"; {vote.unverified}"
         lacks_state = vote.has_different_batch or self.findings.deviation_advice
-        if lacks_state and self._settings.failures >= FAILURES_BEFORE_LAST_ATTEMPT:
+        if lacks_state and self._settings.is_last_attempt:
             self.findings.differences.append(details)
             self._require_accepted([details])
         self._fail(Unproved(f"the resumed training diverged from the original run: {details}"))

@@ -22,8 +22,6 @@ from lmres.errors import ResumeError
 from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD
 from lmres.system.log_output import write_log_line
 
-LAST_ATTEMPT = 2
-"""The value of ``ResumeSettings.failures`` during the last resume attempt."""
 _SOME_STEP = 1
 """The step that stands for any loaded checkpoint whose step is not known."""
 
@@ -117,7 +115,7 @@ class CheckpointChoice:
             self._has_loaded_last_save = True
             self._may_hide_checkpoint = ranks.is_primary() and self._is_first_attempt and not had_loaded
         is_newer = self.step > self._snapshot_step
-        if settings.failures >= LAST_ATTEMPT or not (is_newer or self.step == _SOME_STEP):
+        if settings.is_last_attempt or not (is_newer or self.step == _SOME_STEP):
             return
 
         is_foreign = ranks.is_primary() and not newer_checkpoint.is_saved_by_run(

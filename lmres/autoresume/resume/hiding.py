@@ -9,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.schema.notes import Strategy
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.outputs import path_calls, places, setup_paths
 from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
@@ -17,7 +16,7 @@ from lmres.autoresume.program.outputs.hider import hide
 from lmres.autoresume.program.outputs.leftovers import Leftovers
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecorder
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.strategy import continues_run
+from lmres.autoresume.resume.strategy import Choice, continues_run
 from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import write_log_line
 
@@ -41,15 +40,16 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     recorder.start(record, journal)
 
 
-def prepare_resume(attempt: ResumeAttempt, strategy: Strategy) -> None:
+def prepare_resume(attempt: ResumeAttempt, choice: Choice) -> None:
     """Prepare a setup that leads to a restore."""
+    hides = choice.strategy.hides
     engine = attempt.engine
     settings = attempt.settings
     is_same_run = continues_run(settings, engine.notes)
     record = SetupRecord(engine.notes.setup_record if is_same_run else "")
     hints = attempt.hashes.retry_hints
-    if record.text and (fact := hints.previous.get("series")):
-        record.add(f"{fact}\n")
+    if record.text and hints.previous.series:
+        record.add(f"{hints.previous.series}\n")
     attempt.contents.paths.on_series = lambda fact: hints.record(series=fact)
     run_start = engine.notes.run_start
     began_s = run_start.began_s if run_start else settings.job_began_s
@@ -58,17 +58,17 @@ def prepare_resume(attempt: ResumeAttempt, strategy: Strategy) -> None:
         return attempt.sandbox.is_in_setup
 
     def is_refused(path: Path) -> bool:
-        is_suspect = record.key(str(path)) == strategy.refused_folder
+        is_suspect = record.key(str(path)) == choice.refused_folder
         return is_suspect or places.is_unfinished_save(engine, attempt.captured.step, path)
 
-    if strategy.hides_leftovers:
+    if hides == "leftovers":
         hide(Leftovers(record, began_s), is_in_setup)
         _log_retry(settings, _FIRST_SETUP)
-    elif strategy.hides_checkpoints:
+    elif hides == "checkpoints":
         hide(LoopCheckpoints(functools.partial(places.is_loop_output, engine), is_refused), is_in_setup)
         _log_retry(settings, "without the checkpoints that the program saved")
-    if is_same_run and not strategy.hides_checkpoints and (settings.has_set_up_failed or not record.text):
-        suspects = _SuspectFolders(began_s, lambda path: hints.record(refused=record.key(path)))
+    if is_same_run and hides != "checkpoints" and (settings.has_set_up_failed or not record.text):
+        suspects = _SuspectFolders(began_s, lambda path: hints.record(refused_folder=record.key(path)))
         path_calls.intercept(table.HIDDEN_OUTPUTS, suspects)
     attempt.contents.paths.start(record)
 

@@ -87,8 +87,8 @@ class ProgramWriter(VariableWriter):
         changes: Classifies the differences from the captured setup.
         verifier: Receives the findings.
         donor_rules: The rules for another rank's snapshot, or None if this rank took the snapshot.
-        is_last_attempt: Whether no further attempt follows. If so, library objects are never created without their
-            constructors.
+        is_direct: Whether this is the last attempt, which does not seek. If so, library objects are never created
+            without their constructors.
         rank0_output_names: The new output names that rank 0 has chosen.
     """
 
@@ -103,7 +103,7 @@ class ProgramWriter(VariableWriter):
         changes: SetupChanges,
         verifier: ResumeVerifier,
         donor_rules: CrossRankRules | None,
-        is_last_attempt: bool = False,
+        is_direct: bool = False,
         rank0_output_names: Sequence[str] = (),
     ) -> None:
         self._reread_all_data = engine.notes.rereads_data
@@ -157,7 +157,7 @@ class ProgramWriter(VariableWriter):
             has_new_length=changes.may_change_loop_length
             and (donor_rules is None or donor_rules.uses_local_loop_length or changes.edit is not None),
             move_pass=self.mover,
-            creates_library_object=lambda _: not is_last_attempt,
+            creates_library_object=lambda _: not is_direct,
             may_be_disabled=changes.expects_new_settings and any(diff.live in (None, MISSING, 0) for diff in settings),
             has_same_settings=not changes.is_new_job and donor_rules is None and not changes.changed_arguments,
             expects_edits=changes.expects_new_settings,
@@ -207,7 +207,6 @@ class ProgramWriter(VariableWriter):
             restore.check_parameter_shapes(attempt.captured, setup_walk.graph)
 
         output_names = ranks.rank0_output_names() if attempt.follows_rank0 else ()
-        is_last_attempt = attempt.settings.direct
         return cls(
             attempt.engine,
             attempt.captured,
@@ -216,7 +215,7 @@ class ProgramWriter(VariableWriter):
             changes,
             attempt.verifier,
             attempt.resize_rules,
-            is_last_attempt,
+            attempt.settings.direct,
             output_names,
         )
 

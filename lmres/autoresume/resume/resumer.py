@@ -6,7 +6,7 @@ output files whose paths have changed. Then the warm-up iterations run (``warmup
 at the head of each outer loop, and the whole training state is restored at the head of the innermost loop
 (``restore_point``).
 
-A failed attempt records retry hints, from which the next attempt chooses a fallback. That attempt skips the warm-up
+After a failure, ``strategy`` chooses the next attempt. By the retry hints, that attempt also skips the warm-up
 iterations if they caused the failure, and rereads all data if a data loader did.
 
 If the program starts its loop at the resume step by itself, or if seeking is impossible, no call path is followed. The
@@ -52,7 +52,7 @@ from lmres.autoresume.resume import (
     warmup,
 )
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.checkpoint_choice import LAST_ATTEMPT, CheckpointChoice
+from lmres.autoresume.resume.checkpoint_choice import CheckpointChoice
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.identity import check_new_job
 from lmres.autoresume.resume.program_writer import ProgramWriter
@@ -60,7 +60,7 @@ from lmres.autoresume.resume.restore_point import RestorePoint
 from lmres.autoresume.resume.sandbox import Sandbox
 from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import SetupChanges
-from lmres.autoresume.resume.strategy import choose_strategy, remember_strategy
+from lmres.autoresume.resume.strategy import choose_attempt
 from lmres.autoresume.resume.update import ProgramUpdate, read_edit
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot
@@ -194,8 +194,10 @@ class Resumer(ResumeListener):
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
         earlier_outputs.protect_from_setup(attempt, outputs)
-        self._strategy = choose_strategy(settings, hashes.retry_hints, engine.notes)
-        hiding.prepare_resume(attempt, self._strategy)
+        self._choice = choose_attempt(settings, hashes.retry_hints, engine.notes)
+        self._strategy = self._choice.strategy
+        self._writes_objects_early = self._strategy.seeking != "cautious"
+        hiding.prepare_resume(attempt, self._choice)
 
         call_path = self._call_path_to_follow(captured.call_path)
         self._seeker: Seeker = Seeker(
@@ -203,7 +205,7 @@ class Resumer(ResumeListener):
             self,
             sandbox,
             deferred_reads,
-            match_any_caller=self._strategy.is_cautious,
+            match_any_caller=self._strategy.seeking != "strict",
             after_blocked_call=self._replace_placeholders,
         )
 
@@ -213,7 +215,7 @@ class Resumer(ResumeListener):
         user_checkpoints.register_save_hook(sandbox.before_save)
         contents.passes.set_error_callback(functools.partial(hashes.retry_hints.record, other_data=True))
         needs_loaded_values = settings.is_new_job and settings.check_identity
-        if not self._strategy.is_cautious and not needs_loaded_values:  # a deferred read may have caused the failure
+        if self._strategy.seeking == "strict" and not needs_loaded_values:  # else a deferred read may be at fault
             user_checkpoints.register_save_hook(lambda _: deferred_reads.read_all())
             deferred_reads.install()
         with attempt.best_effort("the position in the training loop"):
@@ -360,7 +362,7 @@ class Resumer(ResumeListener):
             state.restore_point.save_stop_flags(frame)
             state.has_stale_models = True
             if state.writer is not None:
-                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._strategy.writes_objects_early)
+                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._writes_objects_early)
                 state.restore_point.restore_stop_flags(frame)
 
     def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
@@ -398,7 +400,7 @@ class Resumer(ResumeListener):
             with state.attempt.best_effort(VARIABLES_LABEL):
                 state.has_stale_models = True
                 if writer is not None:
-                    writer.write_early(frame, is_deep=self._strategy.writes_objects_early)
+                    writer.write_early(frame, is_deep=self._writes_objects_early)
                     state.restore_point.restore_stop_flags(frame)
 
     def on_loop_exited(self, site: LoopSite) -> None:
@@ -497,7 +499,8 @@ class Resumer(ResumeListener):
             return  # the earlier job stopped itself, and after loading its checkpoint the program chose not to train
         # A program that ends without an optimizer has only printed its usage, unless it has met the run's leftovers.
         was_training = not has_stopped_itself and not self._attempt.captured.call_path.exit
-        may_have_refused = was_training and self._strategy.sees_leftovers and places.is_same_command(self._engine.notes)
+        sees_leftovers = self._strategy.hides == "nothing"
+        may_have_refused = was_training and sees_leftovers and places.is_same_command(self._engine.notes)
         if may_have_refused or self._engine.objects.optimizers.count or self._engine.phase != "setup":
             self._on_failure(self._early_exit_error("ended"))
 
@@ -535,31 +538,31 @@ class Resumer(ResumeListener):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
             check_new_job(attempt, writer, changes, self._fail)
 
-        choice = CheckpointChoice(
+        user_checkpoint = CheckpointChoice(
             attempt,
             writer,
             changes,
-            are_checkpoints_hidden=self._strategy.hides_checkpoints,
+            are_checkpoints_hidden=self._strategy.hides == "checkpoints",
             move_iterators=self._move_iterators,
         )
-        choice.find_step(setup_walk, rank0_step)
-        self._record_changes(writer, changes, choice.known_step)
-        choice.agree_on_undoing(has_call_path=self._seeker.has_call_path)
+        user_checkpoint.find_step(setup_walk, rank0_step)
+        self._record_changes(writer, changes, user_checkpoint.known_step)
+        user_checkpoint.agree_on_undoing(has_call_path=self._seeker.has_call_path)
         update = None
         if self._settings.is_update and writer is not None:
-            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, choice.known_step)
-        restore_point = RestorePoint(attempt, writer, changes, schedules, choice.known_step, update)
-        state = _Seeking(attempt, choice, restore_point)
+            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint.known_step)
+        restore_point = RestorePoint(attempt, writer, changes, schedules, user_checkpoint.known_step, update)
+        state = _Seeking(attempt, user_checkpoint, restore_point)
         self._state = state
         if writer is not None:
             earlier_outputs.copy_to_new_paths(attempt, writer, changes)
         if isinstance(writer, ProgramWriter):
             self._prepare_graph(writer, setup_walk)
 
-        if choice.agree_on_use():
-            self._use_user_checkpoint(choice.step)
-        elif self._settings.failures >= LAST_ATTEMPT and self._can_use_user_checkpoint:
-            self._use_user_checkpoint(choice.step, "the position in the training loop cannot be restored")
+        if user_checkpoint.agree_on_use():
+            self._use_user_checkpoint(user_checkpoint.step)
+        elif self._settings.is_last_attempt and self._can_use_user_checkpoint:
+            self._use_user_checkpoint(user_checkpoint.step, "the position in the training loop cannot be restored")
         elif (
             self._seeker.has_call_path
             and state.writer is not None
@@ -665,7 +668,7 @@ class Resumer(ResumeListener):
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
         earlier_outputs.prepare_training(self._attempt)
-        remember_strategy(self._strategy, self._engine.notes)
+        self._choice.remember(self._engine.notes)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()
         self._state = None  # releases the snapshot and the setup's objects
@@ -706,7 +709,7 @@ def _restore_engine_state(attempt: ResumeAttempt) -> None:
         is_resharded=attempt.resharding is not None,
         is_shared=attempt.is_snapshot_shared,
     )
-    if attempt.hashes.retry_hints.previous.get("other_data"):
+    if attempt.hashes.retry_hints.previous.other_data:
         attempt.engine.notes.rereads_data = True
 
 

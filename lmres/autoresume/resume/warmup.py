@@ -150,7 +150,7 @@ class WarmupController:
 
         hints = attempt.hashes.retry_hints.previous
         failures = attempt.settings.failures
-        caused_last_failure = bool(failures and (hints.get("in_round") or hints.get("other_structure")))
+        caused_last_failure = bool(failures and (hints.in_warmup or hints.other_structure))
         has_failed = caused_last_failure or notes.skips_warmup
 
         is_at_step = self._user_checkpoint_step == self._captured.step
@@ -244,7 +244,7 @@ class WarmupController:
 
     def _start_iteration(self, steps: int = 1, until: LoopSite | None = None) -> None:
         # If the initial weights cause a failure, the next attempt reads the user checkpoint and can still warm up.
-        self._attempt.hashes.retry_hints.record(in_round=not self.uses_initial_weights)
+        self._attempt.hashes.retry_hints.record(in_warmup=not self.uses_initial_weights)
         self._sandbox.begin_warmup()
         if self._pending_ranges is None:
             self._exempt_compiler()
@@ -401,7 +401,7 @@ class WarmupController:
 
     def _finish(self) -> None:
         """Undo the warm-up's changes to NumPy arrays and new variables, and switch to the restore point's writer."""
-        self._attempt.hashes.retry_hints.record(in_round=False)
+        self._attempt.hashes.retry_hints.record(in_warmup=False)
         for array, backup in self._array_backups:
             if array.shape == backup.shape and array.tobytes() != backup.tobytes():
                 array[...] = backup

@@ -184,7 +184,7 @@ class Fallback:
             the loop.
         hands_off: Whether snapshots and replay are disabled in the workers, because they may cause the failure.
         withheld_steps: The first and the last step that get no scheduled snapshot. ``hands_off`` ends after them.
-        failures: The number of consecutive failed resumes. After the first, call sites are matched loosely.
+        failures: The number of consecutive failed resumes. The workers choose their attempt by it.
         own_failure: The ``FailureStreak.signature`` of the latest failure that is not attributed to a restore.
     """
 

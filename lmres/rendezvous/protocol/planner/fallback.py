@@ -1,19 +1,19 @@
-"""Choose the resume strategy after a failure.
+"""Count the failed attempts of a resume, and decide when to give up.
 
-A good snapshot is abandoned only as a last resort, and never without writing it to files.
+A good snapshot is abandoned only as a last resort, and never without writing it to files. The workers choose each
+attempt from this count and from the cause of the failure (``autoresume.resume.strategy``).
 
 ============== =====================================================================================================
-failed resumes next strategy
+failed resumes next
 ============== =====================================================================================================
-0              seek the snapshot's position in the training loop, and restore it there
-1              the same, but match call sites loosely
-2              assume that the loop cannot be found, and restore the snapshot at the first forward pass (``direct``)
+0, 1           an attempt that seeks the snapshot's position in the training loop
+2              the last attempt: restore the snapshot at the first forward pass, without seeking (``direct``)
 3              set the snapshot aside in files, and start from the user checkpoint; without one, stop the run
 ============== =====================================================================================================
 
 A resume has failed if the workers fail before their first new step, or if verification fails. After a failed
-verification, the workers choose the next strategy themselves, and ``direct`` is not used. Failed resumes do not count
-against ``--max-restarts``. A new step resets the count to 0.
+verification, the last attempt seeks too. Failed resumes do not count against ``--max-restarts``. A new step resets the
+count to 0.
 
 These failures skip straight to the last row:
 
@@ -40,6 +40,7 @@ from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import describe_topology
+from lmres.link.attempts import MAX_FAILURES, is_last_attempt
 from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Fallback, Plan
 from lmres.rendezvous.protocol.planner.blame import HOST_LEAD_STEPS, LOW_PROGRESS_STEPS, device_error_source
 from lmres.scout.evidence import is_address_in_use
@@ -71,9 +72,6 @@ _STATE_LOST = "lmres.quorum.epoch.StateLost"
 _PROGRAM_ERROR = "lmres.errors.ProgramError"
 _CONFIG_ERROR = "lmres.errors.ConfigError"
 _STORAGE_ERRNOS = (errno.ENOENT, errno.EIO, errno.EACCES, errno.EROFS, errno.ESTALE)
-DIRECT_AFTER_FAILURES = 2
-MAX_FAILURES = 3
-"""The number of consecutive failed resumes after which the snapshot is abandoned."""
 HANDS_OFF_STEPS = 10
 """The attempt that rules out lmres takes its first snapshot this many steps after the failing one."""
 LOW_PROGRESS_LIMIT_FACTOR = 2
@@ -186,8 +184,8 @@ def awaits_work_until_step(plan: Plan, *, limit: int, has_stepped: bool) -> int 
     if cause is None or cause.failure_class != "hang":
         return None
     streak = replace(plan.streak, count=plan.streak.count + 1)
-    is_last_attempt = has_no_progress(cause, streak, limit=limit) or _follows_each_restore(cause, streak, limit=limit)
-    if is_last_attempt or (cause.on_way_back and not has_stepped):
+    would_give_up = has_no_progress(cause, streak, limit=limit) or _follows_each_restore(cause, streak, limit=limit)
+    if would_give_up or (cause.on_way_back and not has_stepped):
         return max(cause.step or 0, plan.recovery_step) + HANDS_OFF_STEPS
     return None
 
@@ -252,7 +250,7 @@ def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, 
         program_streak = newest.streak
 
     if failures < MAX_FAILURES:
-        is_last = failures >= DIRECT_AFTER_FAILURES
+        is_last = is_last_attempt(failures)
         fallback = Fallback(failures=failures, direct=is_last and not exact, own_failure=program_failure)
         if is_last and exact and had_resumed:
             fallback = _hands_off(fallback, cause, newest.recovery_step)

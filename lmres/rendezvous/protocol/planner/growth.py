@@ -17,12 +17,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from lmres.gemini.protocol.inventory import parse_topology
+from lmres.link.attempts import is_last_attempt
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner import elastic, restarts
 from lmres.rendezvous.protocol.planner.assignment import assign_standbys
 from lmres.rendezvous.protocol.planner.decisions import Decision, PlannerContext, Wait
-from lmres.rendezvous.protocol.planner.fallback import DIRECT_AFTER_FAILURES
 from lmres.rendezvous.protocol.planner.planning import RecoveryCase
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.spares import healthy_standbys
@@ -55,7 +55,7 @@ def blocked_reason(view: StoreView, newest: Plan, policy: Recovery, checkpointin
         return "recovery.grow is false"
     if newest.reshard_refused or newest.growth_refused or checkpointing.exact:
         return "the training state cannot be resharded"
-    if newest.fallback.failures >= DIRECT_AFTER_FAILURES:
+    if is_last_attempt(newest.fallback.failures):
         return "earlier resume attempts failed, so a restart might lose the training state"
     if pause_problem := restarts.pause_blocked_reason(view, newest, checkpointing):
         return pause_problem

@@ -10,6 +10,7 @@ snapshot that the new version made. Such a plan charges no restart and no strike
 
 from dataclasses import replace
 
+from lmres.link.attempts import is_last_attempt
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan
 from lmres.rendezvous.protocol.planner import fallback
 from lmres.rendezvous.protocol.planner.blame import ObservedFault
@@ -81,7 +82,7 @@ def may_retry(newest: Plan, cause: Cause | None) -> bool:
         return False
     type_name = cause.exception.type_name
     if type_name in (fallback.RESUME_ERROR, fallback.VERIFICATION_FAILED):
-        return newest.fallback.failures + 1 < fallback.MAX_FAILURES
+        return not is_last_attempt(newest.fallback.failures)
     # The warm-up iteration may have provoked the program's exception. The second strategy omits that iteration.
     is_during_resume = cause.on_way_back and not cause.in_set_up and not cause.after_loop
     return is_during_resume and not type_name.startswith("lmres.") and not newest.fallback.failures
