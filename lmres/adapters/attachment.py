@@ -30,12 +30,13 @@ from lmres.adapters.snapshots.start_step import StartStep
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.snapshots.writer import SnapshotWriter
-from lmres.adapters.steps.engine import ResumeListener, StepEngine
+from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.graphed_steps import GraphedSteps
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.limits import InternalTimeLimit
 from lmres.adapters.steps.listeners import StepListener
 from lmres.adapters.steps.patches import ForwardPatch, patch_steps
+from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import CallError, ResumeError, VaultError
@@ -176,7 +177,7 @@ class Attachment(abc.ABC):
         self.checkpointer = Checkpointer(engine, guard, reporter, schedule, source, collection, writer, self.verifier)
         hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier, writer)
 
-        if settings.steps_made and not engine.has_declared_steps:
+        if settings.steps_made and not engine.declared.is_active:
             engine.listeners.add(self.start_step)
         engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, reporter, schedule))
         engine.listeners.add(NumericsReadings(engine, guard, self.numerics.monitor), self.numerics)
@@ -188,7 +189,7 @@ class Attachment(abc.ABC):
         engine.listeners.add(*(detector for detector in detectors if detector.is_enabled()))
         engine.start_protection(_AdapterView(self.contents, self.verifier))
         if self.signals is not None:
-            engine.watch_training_forwards(self.signals.on_forward)
+            engine.callbacks.on_training_forward = self.signals.on_forward
 
         self.user_checkpoints.register_training_save_hook(self.checkpointer.on_user_save)
         self.user_checkpoints.register_training_save_hook(hashing.on_user_save)

@@ -28,8 +28,8 @@ class Session:
     def step(self) -> int:
         """The number of steps completed since the beginning of the run: of optimizers, or as ``end_step`` says."""
         attachment = self._inner.attachment
-        if attachment is not None and attachment.engine.has_declared_steps and attachment.engine.phase == "live":
-            return int(attachment.engine.ended_step)
+        if attachment is not None and attachment.engine.declared.is_active and attachment.engine.phase == "live":
+            return int(attachment.engine.declared.ended_step)
         return self._inner.step
 
     @property

@@ -54,7 +54,7 @@ class ProgramAttachment(Attachment):
         self.protect(self._source, DataSourceCounting(engine, self.guard, contents))
         self.user_checkpoints.on_saved_contents = self._on_saved_contents
         if not settings.is_of_replica:
-            engine.watch_other_forwards(self._on_other_forward)
+            engine.callbacks.on_other_forward = self._on_other_forward
         if self.signals is not None:
             self.signals.register_program(handlers)
         self.training_end = TrainingEndHandler(

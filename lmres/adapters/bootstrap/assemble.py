@@ -51,7 +51,7 @@ def build(
     def after_last_protected_step(step: int) -> None:
         on_step(step)
         if on_protection_stopped is not None:
-            attachment.engine.disable_at_next_forward(on_protection_stopped)
+            attachment.engine.protection.disable_at_next_forward(on_protection_stopped)
 
     context = WorkerContext(
         settings=settings,

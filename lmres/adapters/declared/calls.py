@@ -126,7 +126,7 @@ class DeclaredCalls(StepListener):
         if self._engine.is_protected:
             attachment.guard.run(lambda: self._source.audit.look(frame, step), Activity.SNAPSHOTS)
             patches.wrap(table.WEIGHT_LOADS, torch.nn.Module, "load_state_dict", self._wrap_load)
-        self._engine.require_end_step(self._on_missing_call)
+        self._engine.declared.require_end_step(self._on_missing_call)
         return step
 
     def _describe_data(self, frame: FrameType, own_step: int) -> None:
@@ -153,26 +153,27 @@ class DeclaredCalls(StepListener):
     def end_step(self, step: int, frame: FrameType) -> None:
         """Implement ``Session.end_step``, which the program has called from ``frame``."""
         engine = self._engine
-        previous_step = engine.ended_step
+        previous_step = engine.declared.ended_step
         if step != previous_step + 1 or not self._has_restored:
             try:
                 self.activate()
-                steps.check_step(step, previous_step, has_restored=self._has_restored, has_updated=engine.has_updated)
+                has_updated = engine.steps != engine.declared.ended_step
+                steps.check_step(step, previous_step, has_restored=self._has_restored, has_updated=has_updated)
             except CallError as error:
                 self._fail(error)
-            engine.require_end_step(None)
+            engine.declared.require_end_step(None)
             if step > previous_step + 1 and engine.is_protected:
                 self._attachment.checkpointer.on_jump(previous_step, step)
 
         is_new = step > previous_step
-        if engine.checkpointer is None:
+        if engine.protection.checkpointer is None:
             self._release()
         elif self._has_restored and (is_new or self._marked_work is not None):
             self._set_bookmark()
         if is_new:
             engine.end_step(step, frame)
             if not engine.listeners.is_quiet and self._attachment.checkpointer.is_copying:
-                engine.watch_other_forwards(lambda *_: self._check_pending_copy())
+                engine.callbacks.on_other_forward = lambda *_: self._check_pending_copy()
 
     def checkpoint(self) -> None:
         """Implement ``Session.checkpoint``. Between two steps, that is a snapshot of the latest ``end_step``."""
@@ -207,11 +208,11 @@ class DeclaredCalls(StepListener):
         engine = self._engine
         if not engine.outside():
             return
-        engine.watch_other_forwards(None)
+        engine.callbacks.on_other_forward = None
         checkpointer = self._attachment.checkpointer
         is_exposed = self._is_at_bookmark and checkpointer.is_copying
         if is_exposed and self._attachment.guard.run(self._bookmark.has_other_weights, Activity.SNAPSHOTS):
-            checkpointer.on_torn_copy(engine.ended_step)
+            checkpointer.on_torn_copy(engine.declared.ended_step)
 
     def _on_saved_contents(self, contents: Sequence[object]) -> None:
         self._attachment.numerics.record_saved_contents(contents)
@@ -243,7 +244,7 @@ class DeclaredCalls(StepListener):
         """Take the snapshot of the last ``end_step``, unless it exists. Return why that is not possible, if so."""
         attachment = self._attachment
         checkpointer = attachment.checkpointer
-        step = self._engine.ended_step
+        step = self._engine.declared.ended_step
         self._check_pending_copy()
         checkpointer.flush()
         self._marked_work = None
@@ -271,9 +272,10 @@ class DeclaredCalls(StepListener):
 
         if self._marked_work is not None and engine.is_protected:
             problem = self._capture_bookmark() if self._is_at_bookmark else "the program has trained on"
-            if problem and not self._attachment.checkpointer.has_snapshot(engine.ended_step) and not ranks.env_rank():
+            step = engine.declared.ended_step
+            if problem and not self._attachment.checkpointer.has_snapshot(step) and not ranks.env_rank():
                 write_log_line(
-                    f"lmres: the last step, {engine.ended_step}, has no snapshot, because {problem} after its end_step."
+                    f"lmres: the last step, {step}, has no snapshot, because {problem} after its end_step."
                     " Call session.checkpoint() directly after the loop"
                 )
         self._release()

@@ -17,7 +17,7 @@ from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.snapshots import restoring
 from lmres.adapters.spi.registry import incompatibilities
-from lmres.adapters.steps.engine import ResumeListener
+from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.update_report import limit_lines, refuse_state_loss
 from lmres.adapters.verification.verifier import join_findings
@@ -149,8 +149,8 @@ class DeclaredResumer(ResumeListener):
         for restore_rng in rng_restorers:
             restore_rng()
         self._findings.unverified += incompatibilities(engine.objects.roots, "exactness")
-        if engine.refusal_reason:
-            self._findings.differences.append(engine.refusal_reason)
+        if engine.protection.refusal_reason:
+            self._findings.differences.append(engine.protection.refusal_reason)
 
         restored = captured.restored
         self._reporter.report_restored(

@@ -62,7 +62,7 @@ class DeclaredSource(SnapshotSource):
         return tracked_names
 
     def on_user_save(self, contents: Sequence[object]) -> None:
-        self.audit.look_at_save(contents, self._engine.ended_step)
+        self.audit.look_at_save(contents, self._engine.declared.ended_step)
 
     @contextlib.contextmanager
     def substituting(self, states: Mapping[str, object], stored_at_exit: Sequence[str]) -> Iterator[None]:
@@ -79,7 +79,7 @@ class DeclaredSource(SnapshotSource):
         frame, _ = capture_point
         self._engine.objects.drop_drafts()
         if self._substitutes is None:
-            self.audit.look_if_due(frame, self._engine.ended_step)
+            self.audit.look_if_due(frame, self._engine.declared.ended_step)
         if not self._has_listed and ranks.env_rank() == 0:
             write_log_line(f"lmres: snapshots hold {self.audit.describe_protected()}", level="info")
         self._has_listed = True

@@ -294,4 +294,4 @@ class Checkpointer(StepListener):
                     has_older = self._writer.saved_step > 0 or self._engine.resume_step > 0
                     self._is_batch_untried = has_older and self._source.may_hold_batch(capture_point)
                     self._batch_step = step if self._is_batch_untried else -1
-                self._engine.poll()
+                self._engine.dispatcher.poll()

@@ -114,8 +114,9 @@ class ForcedSnapshots:
         self._cancel_late_report()
         self._writer.release()
         self._guard.run(lambda: self.pause.pause(step, functools.partial(self._poll_replication, step)))
-        if self._engine.on_training_forward is not None:  # delivers the signals that have waited for this pause
-            self._engine.on_training_forward(frame)
+        deliver_signals = self._engine.callbacks.on_training_forward
+        if deliver_signals is not None:  # they have waited for this pause
+            deliver_signals(frame)
 
     def on_user_save(self) -> None:
         """Keep a pause from being reported while the program writes a checkpoint, which a stop would tear."""

@@ -81,7 +81,7 @@ class StepHashing(StepListener):
             self._guard.run(lambda: self._hash_step(step), Activity.STEP_HASHES)
         if not self._verifier.is_done:  # the other ranks wait for this rank's result
             vote = functools.partial(self._verifier.after_step, votes=not engine.is_passive)
-            engine.run_or_give_up(f"failed to record step {step}", vote)
+            engine.protection.run_or_give_up(f"failed to record step {step}", vote)
 
     def _hash_step(self, step: int) -> None:
         if step <= self._hashes.hash_until_step:

@@ -17,6 +17,14 @@ Two kinds of programs do not produce these events by themselves:
 
 * A CUDA graph runs no Python code. ``graphed_steps`` repeats the recorded events at each replay.
 * A compiled or traced step calls no module. ``infer_forward`` reports a forward of the optimizers' models instead.
+
+The engine owns the phase and the step count. Each other job has a collaborator with its own state:
+
+* ``protection``: whether snapshots are taken, and why that ends.
+* ``dispatcher`` and ``callbacks``: pass the events on, to the listeners that are due and to single functions.
+* ``declared``: the steps that the program declares.
+* ``skips``: the steps whose updates are skipped.
+* ``objects`` and ``boundaries``: the program's models and optimizers, and the boundaries that can be captured.
 """
 
 from __future__ import annotations
@@ -28,57 +36,26 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from types import FrameType, SimpleNamespace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 
-from lmres.adapters.interpose import patches
-from lmres.adapters.runtime import device_waits, step_hooks
-from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.runtime import device_waits
 from lmres.adapters.schema.notes import Notes
 from lmres.adapters.spi.engine import AddedStates, Phase, Running
-from lmres.adapters.steps.boundaries import (
-    CROSSED_BOUNDARY_REASON,
-    MAX_BACKWARDS_WITHOUT_STEP,
-    NO_STEP_REASON,
-    BoundaryTracker,
-)
+from lmres.adapters.steps.boundaries import MAX_BACKWARDS_WITHOUT_STEP, NO_STEP_REASON, BoundaryTracker
+from lmres.adapters.steps.declared_steps import DeclaredSteps
+from lmres.adapters.steps.dispatch import Dispatcher, StepCallbacks
 from lmres.adapters.steps.inference import ForwardInference
 from lmres.adapters.steps.internal import DISABLED_DEPTH, InternalCode
-from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
+from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.steps.protection import Protection
 from lmres.adapters.steps.registry import ProgramObjects, RootModuleRegistry, WeakRegistry
+from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.steps.skips import SkippedSteps
 from lmres.adapters.steps.state import EngineStepState
-from lmres.errors import ResumeError
-from lmres.system.torch_support import explain_error
 
-_R = TypeVar("_R")
 _NO_OPTIMIZER = -1
-
-
-class ResumeListener:
-    """Steers a restarted program to its resume step. It receives events until it calls ``start_training``."""
-
-    def before_module(self, module: torch.nn.Module) -> None:
-        """Handle a module call by the program, whether or not it is a training forward."""
-
-    def before_recording(self) -> None:
-        """Handle the start of a CUDA graph's recording. Module calls in the recording are not reported."""
-
-    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
-        """Handle the start of a training forward."""
-
-    def on_step_in_loop(self) -> None:
-        """Handle an optimizer step in a loop that contains training forwards."""
-
-    def on_program_end(self) -> None:
-        """Handle a successful exit of the program."""
-
-    def on_explicit_start(self) -> None:
-        """Handle the program's declaration that it starts its loop at the resume step by itself."""
-
-    def stop(self) -> None:
-        """Abandon the resume, because the program has failed or this process is a forked child."""
 
 
 class GraphListener(Protocol):
@@ -119,45 +96,31 @@ class StepEngine(InternalCode):
         self.hooks = SimpleNamespace(restored=[])
         self.phase: Phase = "setup"
         self.steps = 0
-        self.has_declared_steps = False
-        self.ended_step = 0
-        """With declared steps, the last completed one."""
+        self.is_passive = False
+        """Whether this rank has no optimizer step, and derives its steps from those of other ranks."""
+        self.resumer: ResumeListener | None = None
         self.step_state = EngineStepState()
         self.objects = ProgramObjects()
         self.boundaries = BoundaryTracker()
-        self.skips = SkippedSteps(skipped_ranges, self.objects)
-        self.on_training_forward: Callable[[FrameType], None] | None = None
-        """Called at each training forward, even if the worker is not protected."""
-        self.on_other_forward: Callable[[torch.nn.Module, ForwardArguments], None] | None = None
-        """Called for each outermost module call that is not a training forward, until this rank trains."""
-        self.on_evaluation_forward: Callable[[torch.nn.Module], bool] | None = None
-        """Called for each such call between two steps in quorum mode. Returns whether it belongs to an evaluation."""
-        self.is_passive = False
-        """Whether this rank has no optimizer step, and derives its steps from those of other ranks."""
-        self.checkpointer: AddedStates | None = None
-        self.resumer: ResumeListener | None = None
-        self.refusal_reason: str | None = None
-        """If set, protection ends for this reason once the program is in the live phase."""
+        self.protection: Protection = Protection(self, on_problem)
+        self.dispatcher: Dispatcher = Dispatcher(self, self.listeners, self.protection, self.boundaries, on_step)
+        self.callbacks = StepCallbacks()
+        self.declared = DeclaredSteps(self.step_state)
+        self.skips = SkippedSteps(skipped_ranges, self.objects, self.protection)
+        self._inference: ForwardInference = ForwardInference(self, self.objects, self.step_state, self.protection)
         self._graphs: GraphListener | None = None
         """Set while a CUDA graph is recorded."""
-        self._inference = ForwardInference(self.objects, self.step_state, self.run_or_give_up)
-        self._counted_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
-        self._announce_update: Callable[[torch.optim.Optimizer | None], None] | None = None
-        """Called before each update of the live program, even if the worker is not protected."""
-        self._after_update: Callable[[], None] | None = None
-        """Called at the very end of each update."""
         self._is_known_forward: Callable[[FrameType], bool] = bool
         self._is_known_step: Callable[[FrameType], bool] = bool
         """These two return whether the event is in the training loop as before, so that it need not be located."""
-        self._on_missing_call: Callable[[], None] | None = None
-        self._undeclared_steps = 0
-        self._on_step = on_step
-        self._on_problem = on_problem
-        self._on_disabled: Callable[[], None] | None = None
+
+    @property
+    def checkpointer(self) -> AddedStates | None:
+        return self.protection.checkpointer
 
     @property
     def is_protected(self) -> bool:
-        return self.checkpointer is not None
+        return self.protection.checkpointer is not None
 
     @property
     def is_followed(self) -> bool:
@@ -168,11 +131,6 @@ class StepEngine(InternalCode):
     def has_loop_started(self) -> bool:
         """Whether a training forward has run in the training loop."""
         return self.phase == "live" and bool(self.objects.optimizers.count)
-
-    @property
-    def has_updated(self) -> bool:
-        """With declared steps, whether an optimizer has stepped since the last completed one."""
-        return self.steps != self.ended_step
 
     @property
     def attempts(self) -> int:
@@ -190,10 +148,6 @@ class StepEngine(InternalCode):
     @property
     def optimizers(self) -> WeakRegistry:
         return self.objects.optimizers
-
-    @property
-    def schedulers(self) -> WeakRegistry:
-        return self.objects.schedulers
 
     @property
     def learned(self) -> dict[str, Any]:
@@ -220,8 +174,8 @@ class StepEngine(InternalCode):
         return ()
 
     def start_protection(self, checkpointer: AddedStates) -> None:
-        self.checkpointer = checkpointer
-        self.objects.set_drop_callback(self._on_drop)
+        self.protection.checkpointer = checkpointer
+        self.objects.set_drop_callback(self.dispatcher.on_drop)
 
     def set_resumer(self, resumer: ResumeListener | None) -> None:
         """Send the program's events to ``resumer`` until training starts. Pass None if the resume is abandoned."""
@@ -230,12 +184,6 @@ class StepEngine(InternalCode):
     def set_graph_listener(self, listener: GraphListener | None) -> None:
         self._graphs = listener
         self.listeners.wake()
-
-    def watch_training_forwards(self, callback: Callable[[FrameType], None]) -> None:
-        self.on_training_forward = callback
-
-    def watch_other_forwards(self, callback: Callable[[torch.nn.Module, ForwardArguments], None] | None) -> None:
-        self.on_other_forward = callback
 
     def set_eval_is_training(self, *, enabled: bool) -> None:
         self.step_state.eval_is_training = enabled
@@ -252,71 +200,68 @@ class StepEngine(InternalCode):
         self.phase = "live"
         self.resumer = None
         self.steps = step
-        self.ended_step = step
+        self.declared.ended_step = step
         self.step_state.start_at(step, stepped_optimizers)
         if not needs_verification:
-            self._give_up_if_refused()
+            self.protection.give_up_if_refused()
 
     # -- steps that the program declares -------------------------------------------------------------------------------
 
     def declare_steps(self, on_missing_call: Callable[[], None]) -> None:
-        """Stop counting optimizer steps, and return to the setup. See ``require_end_step`` for the argument."""
-        self.has_declared_steps = True
+        """Stop counting optimizer steps, and return to the setup. See ``DeclaredSteps`` for the argument."""
+        self.declared.is_active = True
         self.phase = "setup"
         self.steps = 0
-        self.on_other_forward = None
-        self.require_end_step(on_missing_call)
-
-    def require_end_step(self, on_missing_call: Callable[[], None] | None) -> None:
-        """Call a function if an optimizer trains twice before the next ``end_step``. None lifts the requirement."""
-        self._on_missing_call = on_missing_call
-        self._undeclared_steps = 0
-        self.step_state.stepped_optimizers = set()
+        self.callbacks.on_other_forward = None
+        self.declared.require_end_step(on_missing_call)
 
     def end_step(self, step: int, frame: FrameType) -> None:
         """Complete a declared step, and handle its boundary."""
-        has_updated = self.steps != self.ended_step
+        has_updated = self.steps != self.declared.ended_step
         self.steps = step
-        self.ended_step = step
+        self.declared.ended_step = step
         if self.inside >= DISABLED_DEPTH:
             return
         state = self.step_state
         listeners = self.listeners
-        self._on_missing_call = None
+        self.declared.on_missing_call = None
         state.has_forward = False
         optimizer_number = state.pop_boundary() or _NO_OPTIMIZER
         if step >= listeners.due_step or time.monotonic() >= listeners.due_s:
             listeners.wake()
         if self.skips.last_step and not has_updated:
-            self._undo_skipped_forwards()
-        self._dispatch_step()
+            self.skips.on_update(self.steps)
+        self.dispatcher.on_step()
         if not listeners.is_quiet:
             self._plan()
         if not listeners.is_quiet:
-            self._on_boundary(optimizer_number, (frame, None))
+            self.dispatcher.on_boundary(optimizer_number, (frame, None))
 
-    def _on_declared_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+    def _count_declared_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """Count the step in progress from its first update on. Only ``end_step`` completes it."""
         state = self.step_state
-        number = _NO_OPTIMIZER if optimizer is None else self.objects.optimizers.record_use(optimizer, self.ended_step)
+        declared = self.declared
+        optimizers = self.objects.optimizers
+        number = _NO_OPTIMIZER if optimizer is None else optimizers.record_use(optimizer, declared.ended_step)
         if not state.has_forward:
             state.eval_is_training = True
-        elif self._on_missing_call is not None and state.record_step(number):
-            self._undeclared_steps += 1
-            if self._undeclared_steps > 1:
-                self._on_missing_call()
+        elif declared.on_missing_call is not None:
+            declared.count_undeclared_update(number)
         if self.phase != "live":
             state.steps_since_forward += 1
             state.has_forward = False
             return
 
-        is_new_step = self.steps == self.ended_step
+        is_new_step = self.steps == declared.ended_step
         if is_new_step or not state.has_forward:
             state.steps_since_forward += 1
-        self.steps = self.ended_step + 1
+        self.steps = declared.ended_step + 1
         state.last_optimizer = number
-        if not self.listeners.is_quiet or self.objects.optimizers.count > 1:
+        if not self.listeners.is_quiet or optimizers.count > 1:
             self.boundaries.record_step(number, had_forward=is_new_step)
-        self._dispatch_update(optimizer, is_new_step=is_new_step)
+        if self.skips.last_step:
+            self.skips.on_update(self.steps)
+        self.dispatcher.after_update(optimizer, is_new_step=is_new_step)
 
     # -- the program's events, in the order of a step ------------------------------------------------------------------
 
@@ -336,24 +281,22 @@ class StepEngine(InternalCode):
             self.step_state.is_evaluating = False
         frame = sys._getframe(1)
         if not self.is_passive:
-            self.on_other_forward = None
-        if self._on_disabled is not None:
+            self.callbacks.on_other_forward = None
+        if self.protection.on_disabled is not None:
             self.disable()
-            self._on_disabled()
+            self.protection.on_disabled()
             return
-        if self.on_training_forward is not None:
-            self.on_training_forward(frame)
+        if self.callbacks.on_training_forward is not None:
+            self.callbacks.on_training_forward(frame)
 
         if module is not None and not self.objects.roots.record_known_use(module, self.steps):
             self._register_model(module)
         if not self.step_state.has_forward:
             self._on_first_forward(frame, arguments)
         if not self.listeners.is_quiet:
-            self.poll()
+            self.dispatcher.poll()
         if self.skips.last_step and self.steps <= self.skips.last_step and self.phase == "live":
-            self.run_or_give_up(
-                "failed to back up the module buffers for a skipped step", self.skips.on_forward, self.steps
-            )
+            self.skips.on_forward(self.steps)
 
     def infer_forward(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         """Report a forward of the optimizers' models if the program trains without a visible one.
@@ -361,13 +304,9 @@ class StepEngine(InternalCode):
         Args:
             optimizer: The optimizer that is stepping, or None at a backward pass.
         """
-        state = self.step_state
-        if state.has_forward or not self.objects.optimizers:
+        if self.step_state.has_forward or not self.objects.optimizers:
             return
-        if self.resumer is not None:
-            if not self.notes.has_inferred_forwards or (self.phase == "setup" and not state.attempts):
-                return
-        elif not self._inference.has_evidence() or (optimizer is not None and not self._begins_step(optimizer)):
+        if not self._inference.is_training(optimizer, is_resuming=self.resumer is not None):
             return
         for model in self._inference.models(optimizer):
             self.notes.has_inferred_forwards = True
@@ -377,28 +316,17 @@ class StepEngine(InternalCode):
         if self.objects.roots.has_submodule(module):
             return
         self.objects.roots.record_use(module, self.steps)
-        if self.checkpointer is not None:
+        if self.is_protected:
             for parameter in module.parameters():
                 device_waits.register_device(parameter.device)
-            self.announce_new_model()
-
-    def announce_new_model(self) -> None:
-        """Make the listeners drop what they have cached about the program's objects."""
-        self.listeners.wake()
-        for listener in self.listeners.all:
-            listener.on_new_model()
-
-    def _on_drop(self) -> None:
-        self.listeners.wake()
-        for listener in self.listeners.all:
-            listener.on_drop()
+            self.dispatcher.on_new_model()
 
     def _on_first_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
         """Handle the first training forward of a step."""
-        if self.has_declared_steps:
+        if self.declared.is_active:
             self.step_state.has_forward = True
             if self.phase == "live":
-                self._dispatch_forward(frame, arguments, is_in_loop=True)
+                self.dispatcher.on_forward(frame, arguments, is_in_loop=True)
             return
 
         is_in_loop = (self.listeners.is_quiet and self._is_known_forward(frame)) or self._locate_forward(frame)
@@ -415,30 +343,7 @@ class StepEngine(InternalCode):
             self.step_state.last_optimizer = None
         else:
             self._reach_forward(frame, arguments, is_in_loop=is_in_loop)
-        self._dispatch_forward(frame, arguments, is_in_loop=is_in_loop)
-
-    def _dispatch_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
-        for listener, on_forward in self.listeners.on_forward:
-            if listener.is_due:
-                on_forward(frame, arguments, is_in_loop=is_in_loop)
-
-    def _on_boundary(self, optimizer_number: int, capture_point: CapturePoint | None) -> None:
-        """Handle the boundary after an optimizer's step. Pass None if no program could resume from this point."""
-        if self.checkpointer is None:
-            return
-        may_capture = capture_point is not None
-        should_capture = self.boundaries.add_boundary(self.steps, optimizer_number, may_capture=may_capture)
-        if self.boundaries.is_always_crossed:
-            self.give_up(CROSSED_BOUNDARY_REASON)
-        for listener, on_boundary in self.listeners.on_boundary:
-            if listener.is_due:
-                on_boundary(self.steps, capture_point if should_capture else None)
-
-    def poll(self) -> None:
-        """Let the listeners continue their pending work."""
-        for listener, poll in self.listeners.poll:
-            if listener.is_due:
-                poll()
+        self.dispatcher.on_forward(frame, arguments, is_in_loop=is_in_loop)
 
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
         """Handle the start of a backward pass.
@@ -457,7 +362,7 @@ class StepEngine(InternalCode):
         if is_before_steps and self.boundaries.count_backward_without_step() >= MAX_BACKWARDS_WITHOUT_STEP:
             self.give_up(NO_STEP_REASON)
         if not self.listeners.is_quiet:
-            self.poll()
+            self.dispatcher.poll()
         for listener, on_backward in self.listeners.on_backward:
             if listener.is_due:
                 on_backward(tensors, accumulates_grad=accumulates_grad)
@@ -473,12 +378,12 @@ class StepEngine(InternalCode):
             self.infer_forward(optimizer)
 
         if counted is not None and self.skips.last_step:
-            self._counted_optimizer = weakref.ref(counted)
+            self.skips.counted_optimizer = weakref.ref(counted)
         else:
-            self._counted_optimizer = None
+            self.skips.counted_optimizer = None
 
-        if self._announce_update is not None and self.phase == "live":
-            self._announce_update(optimizer)
+        if self.callbacks.before_update is not None and self.phase == "live":
+            self.callbacks.before_update(optimizer)
         if self.boundaries.invalid_steps:
             self.listeners.wake()
         for listener, before_update in self.listeners.before_update:
@@ -497,86 +402,56 @@ class StepEngine(InternalCode):
         if optimizer is not None and not self.step_state.has_forward:  # a compiled step is not announced
             self.infer_forward(optimizer)
         if not self.is_passive:
-            self.on_other_forward = None
+            self.callbacks.on_other_forward = None
 
         state = self.step_state
         listeners = self.listeners
         state.attempts += 1
         if self.steps + 1 >= listeners.due_step or time.monotonic() >= listeners.due_s:
             listeners.wake()
-        if self.has_declared_steps:
-            self._on_declared_update(optimizer)
+        if self.declared.is_active:
+            self._count_declared_update(optimizer)
             return
 
         frame = sys._getframe(1)
         is_in_loop = (listeners.is_quiet and self._is_known_step(frame)) or self._locate_step(frame)
         if self.resumer is not None:
-            if is_in_loop:
-                state.record_step(id(optimizer))
-                self.resumer.on_step_in_loop()
-            # Outside a warm-up iteration, this is a setup step without a training forward.
-            if self.ours.on_change is None:
-                state.eval_is_training = True
+            self._note_step_of_resume(self.resumer, optimizer, is_in_loop=is_in_loop)
             return
 
         had_forward = state.has_forward
         state.has_forward = False
-        if optimizer is None:
-            state.last_optimizer = _NO_OPTIMIZER
-        else:
-            state.last_optimizer = self.objects.optimizers.record_use(optimizer, self.steps)
+        number = _NO_OPTIMIZER if optimizer is None else self.objects.optimizers.record_use(optimizer, self.steps)
+        state.last_optimizer = number
         if not listeners.is_quiet or self.objects.optimizers.count > 1:
-            self.boundaries.record_step(state.last_optimizer, had_forward=had_forward)
-        is_new_step = state.record_step(state.last_optimizer)
+            self.boundaries.record_step(number, had_forward=had_forward)
+        is_new_step = state.record_step(number)
         if is_new_step:
             self.steps = state.count
             state.steps_since_forward += 1
             if self.phase == "setup" or not had_forward:
                 state.eval_is_training = True
-        self._dispatch_update(optimizer, is_new_step=is_new_step)
+
+        if self.skips.last_step:
+            self.skips.on_update(self.steps)
+        self.dispatcher.after_update(optimizer, is_new_step=is_new_step)
         if is_new_step:
-            self._dispatch_step()
+            self.dispatcher.on_step()
         if not listeners.is_quiet:
             self._plan()
-        if self._after_update is not None:
-            self._after_update()
+        if self.callbacks.after_update is not None:
+            self.callbacks.after_update()
 
-    def _dispatch_update(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
-        if self.skips.last_step:
-            self._undo_skipped_forwards()
-        if self.phase == "live":
-            for listener, after_update in self.listeners.after_update:
-                if listener.is_due:
-                    after_update(optimizer, is_new_step=is_new_step)
-
-    def _undo_skipped_forwards(self) -> None:
-        if self.steps <= self.skips.last_step + 1:
-            self.run_or_give_up(
-                "failed to restore the module buffers after a skipped step", self.skips.on_step, self.steps
-            )
-
-    def _dispatch_step(self) -> None:
-        if self.phase == "live":
-            for listener, on_step in self.listeners.on_step:
-                if listener.is_due:
-                    on_step(self.steps)
-            if self.refusal_reason is not None:
-                self._give_up_if_refused()
-        if patches.setup_only_patches:
-            patches.remove_setup_patches()
-        self._on_step(self.steps)
-
-    def _plan(self) -> None:
-        """Ask the listeners when they are due next, and let those that are due now prepare the boundary."""
-        if self.checkpointer is None or self.phase != "live":
-            return
-        due_steps = self.run_or_give_up("failed to plan the next steps", self.listeners.ask, self.steps)
-        if due_steps is not None:
-            self.listeners.follow(self.steps, due_steps)
-            step_hooks.review_submodules()
-        for listener, before_boundary in self.listeners.before_boundary:
-            if listener.is_due:
-                before_boundary(self.steps)
+    def _note_step_of_resume(
+        self, resumer: ResumeListener, optimizer: torch.optim.Optimizer | None, *, is_in_loop: bool
+    ) -> None:
+        """Tell the resumer of an optimizer step before the restore, which does not count."""
+        if is_in_loop:
+            self.step_state.record_step(id(optimizer))
+            resumer.on_step_in_loop()
+        # Outside a warm-up iteration, this is a setup step without a training forward.
+        if self.ours.on_change is None:
+            self.step_state.eval_is_training = True
 
     def is_skipped(self, optimizer: torch.optim.Optimizer | None) -> bool:
         """Return whether the upcoming update belongs to a skipped step.
@@ -594,19 +469,9 @@ class StepEngine(InternalCode):
         if optimizer is None and self.phase != "live":  # a framework is initializing the optimizer state
             return False
 
-        if self.has_declared_steps:
-            return self.phase == "live" and self.ended_step + 1 in self.skips
-        if not optimizer:
-            optimizer = self._counted_optimizer() if self._counted_optimizer is not None else None
-        step = self.steps
-        if optimizer is None or self._begins_step(optimizer):
-            step += 1
-        return step in self.skips
-
-    def _begins_step(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether a step of this optimizer would begin a new training step."""
-        stepped = self.step_state.stepped_optimizers
-        return not stepped or self.objects.optimizers.record_use(optimizer, self.steps) in stepped
+        if self.declared.is_active:
+            return self.phase == "live" and self.declared.ended_step + 1 in self.skips
+        return self.skips.has_next_update(optimizer, self.steps, self.step_state)
 
     # -- what a subclass implements to find the steps of a program that does not declare them --------------------------
 
@@ -622,36 +487,23 @@ class StepEngine(InternalCode):
         """Handle the boundary at the first training forward of a step, unless it was already handled."""
         optimizer_number = self.step_state.pop_boundary()
         if optimizer_number is not None:
-            self._on_boundary(optimizer_number, None)
+            self.dispatcher.on_boundary(optimizer_number, None)
 
     def _locate_step(self, frame: FrameType) -> bool:
         """Return whether an optimizer step belongs to the training loop. During a resume, none does."""
         return self.resumer is None
 
-    # -- the end of protection -----------------------------------------------------------------------------------------
+    def _plan(self) -> None:
+        """Prepare the boundary after a step that is not quiet."""
+        self.dispatcher.plan()
 
-    def run_or_give_up(self, failure_message: str, call: Callable[..., _R], *arguments: object) -> _R | None:
-        """Run a function like ``guarded``. On any error but ``ResumeError``, end protection and return None."""
-        try:
-            return self.guarded(call, *arguments)
-        except ResumeError:
-            raise
-        except Exception as error:
-            reraise_if_from_signal(error)
-            if self.checkpointer is not None:
-                self.give_up(f"{failure_message}: {explain_error(error)}")
-            return None
+    # -- the end of protection -----------------------------------------------------------------------------------------
 
     def disable(self) -> None:
         """Deactivate all patches for the rest of this process."""
         self.inside = DISABLED_DEPTH
         self.resumer = None
-        self._end_protection()
-
-    def disable_at_next_forward(self, callback: Callable[[], None]) -> None:
-        """Stop taking snapshots. At the next training forward, deactivate all patches and call ``callback``."""
-        self._end_protection()
-        self._on_disabled = callback
+        self.protection.end()
 
     def on_program_end(self) -> None:
         """Handle the end of the program."""
@@ -660,28 +512,7 @@ class StepEngine(InternalCode):
             self.resumer.on_program_end()
 
     def refuse(self, reason: str) -> None:
-        """End protection because the program uses an unsupported feature. During setup, wait until training starts."""
-        if self.phase == "setup":
-            self.refusal_reason = reason
-        else:
-            self.give_up(reason)
-
-    def refuse_after_step(self, reason: str) -> None:
-        """End protection after the training thread's next step. Any thread may call this."""
-        self.refusal_reason = reason
+        self.protection.refuse(reason)
 
     def give_up(self, reason: str) -> None:
-        """End protection and report the reason. During a resume, this is deferred."""
-        if self.resumer is not None:  # the snapshot is restored first
-            self.refusal_reason = reason
-            return
-        self._end_protection()
-        self._on_problem(reason)
-
-    def _give_up_if_refused(self) -> None:
-        if self.refusal_reason is not None and self.checkpointer is not None:
-            self.give_up(self.refusal_reason)
-
-    def _end_protection(self) -> None:
-        self.checkpointer = None
-        self.listeners.stop()
+        self.protection.give_up(reason)

@@ -112,7 +112,9 @@ class ForwardPatch:
         engine = self._engine
         outer = self._outer_call
         if not training_thread.is_current():
-            is_thread_decided = engine.refusal_reason or (engine.has_loop_started and training_thread.is_main())
+            is_thread_decided = engine.protection.refusal_reason or (
+                engine.has_loop_started and training_thread.is_main()
+            )
             if not is_thread_decided and torch.is_grad_enabled() and self._is_optimized(module):
                 on_other_thread(engine)
             return engine.outside()
@@ -164,10 +166,10 @@ class ForwardPatch:
         )
         if is_training and not engine.is_passive and self._has_trainable(module):
             engine.on_forward(module, (args, kwargs))
-        elif engine.on_other_forward is not None and not cuda_graphs.is_recording():
-            engine.on_other_forward(module, (args, kwargs))
-        elif engine.on_evaluation_forward is not None and not engine.step_state.has_forward:
-            engine.step_state.is_evaluating |= engine.on_evaluation_forward(module)
+        elif engine.callbacks.on_other_forward is not None and not cuda_graphs.is_recording():
+            engine.callbacks.on_other_forward(module, (args, kwargs))
+        elif engine.callbacks.on_evaluation_forward is not None and not engine.step_state.has_forward:
+            engine.step_state.is_evaluating |= engine.callbacks.on_evaluation_forward(module)
 
     def _has_trainable(self, module: torch.nn.Module) -> bool:
         """Return whether a module has a trainable parameter.
@@ -375,7 +377,7 @@ def _patch_backward(engine: StepEngine, step_state: _NestedStepState) -> None:
 
             step_state.skips_compiled = bool(engine.skips.last_step) and engine.is_skipped(None)
             if not engine.listeners.is_quiet:
-                engine.poll()
+                engine.dispatcher.poll()
             if step_state.is_compiled:
                 engine.before_step()
             return result

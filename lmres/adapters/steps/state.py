@@ -2,7 +2,10 @@
 
 from collections.abc import Iterable
 
+import torch
+
 from lmres.adapters.runtime.steps import MultiOptimizerCounter
+from lmres.adapters.steps.registry import WeakRegistry
 
 
 class EngineStepState(MultiOptimizerCounter):
@@ -47,6 +50,10 @@ class EngineStepState(MultiOptimizerCounter):
         self.stepped_optimizers = set(stepped_optimizers)
         self.last_optimizer = None
         self.has_forward = False
+
+    def begins_step(self, optimizer: torch.optim.Optimizer, registry: WeakRegistry, steps: int) -> bool:
+        """Return whether a step of this optimizer would begin a new training step, after ``steps`` of them."""
+        return not self.stepped_optimizers or registry.record_use(optimizer, steps) in self.stepped_optimizers
 
     def pop_boundary(self) -> int | None:
         """Return the number of the optimizer whose boundary is still to be handled, if any, and mark it as handled."""

@@ -38,7 +38,7 @@ def on_other_thread(engine: StepEngine, *, builds_optimizer: bool = False) -> No
             training_thread.claim()
         return
 
-    engine.refuse_after_step(MULTIPLE_THREADS_REASON)
+    engine.protection.refuse_after_step(MULTIPLE_THREADS_REASON)
     if all(thread.ident != training_thread.ident for thread in threading.enumerate()):
         training_thread.claim()
 

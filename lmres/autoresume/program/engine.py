@@ -86,7 +86,7 @@ class ProgramEngine(StepEngine):
         self.listeners.add(_LoopInspection(self))
         self._is_known_forward = self.loops.is_repeated_forward
         self._is_known_step = self.loops.on_repeated_step
-        self._after_update = self.loops.exit_watcher.rearm
+        self.callbacks.after_update = self.loops.exit_watcher.rearm
 
     @property
     def is_followed(self) -> bool:
@@ -94,7 +94,7 @@ class ProgramEngine(StepEngine):
 
     @property
     def has_loop_started(self) -> bool:
-        return super().has_loop_started if self.has_declared_steps else self.loops.has_started
+        return super().has_loop_started if self.declared.is_active else self.loops.has_started
 
     def restore_metadata(self, notes: Notes, lost_times: Sequence[tuple[float, float]]) -> None:
         super().restore_metadata(notes, lost_times)
@@ -122,7 +122,7 @@ class ProgramEngine(StepEngine):
 
     def set_replica(self, replica: ReplicaListener) -> None:
         self.replica = replica
-        self._announce_update = replica.before_update
+        self.callbacks.before_update = replica.before_update
 
     def start_seeking(self) -> None:
         self.phase = "seek"
@@ -130,14 +130,14 @@ class ProgramEngine(StepEngine):
     def start_training(self, step: int, stepped_optimizers: Sequence[int] = ()) -> None:
         has_resumed = self.resumer is not None
         super().start_training(step, stepped_optimizers)
-        if self.has_declared_steps:
+        if self.declared.is_active:
             return
         self.loops.setup.record_variables(sys._getframe())
         if has_resumed and self.is_protected:
             self.loops.watch_current_loop()
 
     def _locate_forward(self, frame: FrameType) -> bool:
-        return bool(self.run_or_give_up(_LOOP_INSPECTION_FAILED, self.loops.on_forward, frame))
+        return bool(self.protection.run_or_give_up(_LOOP_INSPECTION_FAILED, self.loops.on_forward, frame))
 
     def _start_at_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
         super()._start_at_forward(frame, arguments)
@@ -155,7 +155,7 @@ class ProgramEngine(StepEngine):
         if optimizer_number is not None:
             self._notify_replica(frame, arguments)
             may_capture = arguments is None or bool(self.loops.problem) or self.captures_at_forward
-            self._on_boundary(optimizer_number, (frame, arguments) if may_capture else None)
+            self.dispatcher.on_boundary(optimizer_number, (frame, arguments) if may_capture else None)
 
     def _notify_replica(self, frame: FrameType, arguments: ForwardArguments | None) -> None:
         if self.replica is not None:
@@ -164,7 +164,7 @@ class ProgramEngine(StepEngine):
                 self.replica.on_boundary(self.steps, frame, arguments)
 
     def _locate_step(self, frame: FrameType) -> bool:
-        return bool(self.run_or_give_up(_LOOP_INSPECTION_FAILED, self._inspect_step, frame))
+        return bool(self.protection.run_or_give_up(_LOOP_INSPECTION_FAILED, self._inspect_step, frame))
 
     def _inspect_step(self, frame: FrameType) -> bool:
         """Update the loop tracker after an optimizer step, and return whether the step is in a training loop."""
@@ -179,7 +179,7 @@ class ProgramEngine(StepEngine):
 
         is_loop_elsewhere = loops.is_driven_from_outside or not loops.has_started
         if is_loop_elsewhere and self.steps and not training_thread.is_main():
-            self.refusal_reason = MULTIPLE_THREADS_REASON
+            self.protection.refusal_reason = MULTIPLE_THREADS_REASON
         return is_in_loop
 
     def _plan(self) -> None:

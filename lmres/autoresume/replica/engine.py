@@ -122,7 +122,7 @@ class ReplicaEngine:
         self._loop_exit_callback: Callable[[], None] = lambda: None
         self._evaluations = EvaluationDetector()
         self._is_updating = False
-        self._engine.on_evaluation_forward = self._evaluations.on_forward
+        self._engine.callbacks.on_evaluation_forward = self._evaluations.on_forward
 
     def _fail(self, error: Exception) -> None:
         fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))

@@ -26,8 +26,8 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
 from lmres.adapters.spi.registry import incompatibilities, managed_modules
-from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
@@ -559,7 +559,7 @@ class JoiningReplica(ResumeListener):
             raise ResumeError(self._uneven_batches_message)
 
         live_objects = restore.find_targets(captured, written, objects, search_heap=True, is_matched=writer.is_matched)
-        self._attachment.engine.announce_new_model()
+        self._attachment.engine.dispatcher.on_new_model()
         if self._donor_state is not None and self._donor_state.is_live:  # the donor has already trained
             buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
         if is_complete:

@@ -283,8 +283,8 @@ class RestorePoint:
         elif skipped_seek:  # the loops have got their positions back
             findings.unverified.append(notes.unsought or LOOP_NOT_FOUND)
         findings.unverified += incompatibilities(attempt.engine.objects.roots, "exactness")
-        if attempt.engine.refusal_reason:
-            findings.unverified.append(attempt.engine.refusal_reason)
+        if attempt.engine.protection.refusal_reason:
+            findings.unverified.append(attempt.engine.protection.refusal_reason)
 
         if attempt.contents.has_edited_source(notes.set_up):
             environment_changes.append("source")

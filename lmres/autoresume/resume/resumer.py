@@ -33,8 +33,8 @@ from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.restoring import describe_host_change, prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
-from lmres.adapters.steps.engine import ResumeListener
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier

@@ -98,7 +98,7 @@ class StepAlignment:
         engine = self._engine
         if engine.resumer is not None and engine.notes.passive_rhythm is None:
             return
-        call = engine.run_or_give_up("failed to follow the steps of the other ranks", self._note_call)
+        call = engine.protection.run_or_give_up("failed to follow the steps of the other ranks", self._note_call)
         rhythm = self._rhythm
         if call is None or rhythm is None or call.site != rhythm.site:
             return

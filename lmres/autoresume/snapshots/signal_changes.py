@@ -67,7 +67,7 @@ class SignalChangeTracker:
         walked = self._walk(frame)
         if walked is not None and self._flags is None:
             self.revert_in_graph(walked)
-            flags = self._engine.run_or_give_up(_READ_FAILED, ExitFlags, frame, walked)
+            flags = self._engine.protection.run_or_give_up(_READ_FAILED, ExitFlags, frame, walked)
             self._flags = self._flags or flags
 
     def changed_flag(self, frame: FrameType) -> str:
@@ -84,7 +84,7 @@ class SignalChangeTracker:
         if is_expired:
             self._flags.drop_innermost_flags()
 
-        name: str = self._engine.run_or_give_up(_READ_FAILED, self._flags.changed_flag, walked) or ""
+        name: str = self._engine.protection.run_or_give_up(_READ_FAILED, self._flags.changed_flag, walked) or ""
         if is_expired and not name:
             self._flags = None
         return name
@@ -111,12 +111,12 @@ class SignalChangeTracker:
         """Run one of the program's signal handlers and record which variables it changes."""
         self.on_signal(frame)
         packages = self._contents.packages
-        self._engine.run_or_give_up(_READ_FAILED, packages.capture_changes)
+        self._engine.protection.run_or_give_up(_READ_FAILED, packages.capture_changes)
         before = self._walk(frame)
         try:
             call()
         finally:
-            self._engine.run_or_give_up(_READ_FAILED, packages.find_changes)  # these are no training state
+            self._engine.protection.run_or_give_up(_READ_FAILED, packages.find_changes)  # these are no training state
             if before is not None:
                 after = self._walk(frame)
                 if after is not None:
@@ -154,7 +154,9 @@ class SignalChangeTracker:
     def _walk(self, frame: FrameType | None) -> WalkResult | None:
         if not (self.is_protected and self._contents.setup_metadata):
             return None
-        walked: WalkResult | None = self._engine.run_or_give_up(_READ_FAILED, self._contents.walk, scopes(frame))
+        walked: WalkResult | None = self._engine.protection.run_or_give_up(
+            _READ_FAILED, self._contents.walk, scopes(frame)
+        )
         return walked
 
     def _record_changes(self, before: dict[tuple[int, str], GraphNode], after: WalkResult) -> None:

@@ -121,7 +121,9 @@ class TrainingEndHandler:
     ) -> None:
         """Force a snapshot that records why the loop ended and report the end, unless ``classify`` returns None."""
         engine = self._engine
-        stop = engine.run_or_give_up("failed to inspect the training loop", classify, frame, loop_exit, engine.steps)
+        stop = engine.protection.run_or_give_up(
+            "failed to inspect the training loop", classify, frame, loop_exit, engine.steps
+        )
         if stop is not None and self.has_vault:
             engine.notes.loop_stop = stop
             if self._checkpointer.capture_now(stop.step, (frame, None)):

@@ -132,7 +132,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
 def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     """Else each would train for itself, or the others would wait for this one."""
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
-    engine.checkpointer = SimpleNamespace()  # type: ignore[assignment]
+    engine.protection.checkpointer = SimpleNamespace()  # type: ignore[assignment]
     averages: list[int] = []
     replicas: Any = SimpleNamespace(set_program=id, disable=int, refuse_donation=lambda reason: None)
     HealSender(following(engine), replicas, replicas, replicas, boundary_hooks=[averages.append])

@@ -41,7 +41,7 @@ def test_its_own_fsdp_is_refused_with_the_option_to_change() -> None:
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
     megatron._refuse_fsdp(engine, SimpleNamespace(FullyShardedDataParallel=FullyShardedDataParallel))
     FullyShardedDataParallel()
-    assert "--use-megatron-fsdp" in engine.refusal_reason
+    assert "--use-megatron-fsdp" in engine.protection.refusal_reason
 
 
 @pytest.mark.parametrize("can_flatten", [False, True])
