@@ -1,6 +1,7 @@
 """The policy, which configures how a run is protected and how it recovers from failures.
 
-``schema`` declares the settings, ``strict_yaml`` parses and validates them, and ``load`` reads a policy file.
+``schema`` declares the settings, ``yaml_nodes`` parses YAML, ``strict_yaml`` validates it, and ``load`` reads a policy
+file.
 """
 
 from importlib import import_module

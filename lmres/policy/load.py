@@ -11,10 +11,9 @@ from lmres.migrations.locations import reject_folder_named_none
 from lmres.policy import webhook_url, worker_config
 from lmres.policy.paths import escape_dollars, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
-from lmres.policy.strict_yaml import MAX_CHARS
 from lmres.system import storage_url
 
-MAX_BYTES = 4 * MAX_CHARS
+MAX_BYTES = 1 << 20
 DIRECTORY_FIELD = "checkpoint.durable.directory"
 
 

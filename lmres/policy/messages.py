@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from lmres.policy.values import JsonSchema, field_unit
 
 MAX_SHOWN_CHARS = 80
+MAX_REPORTED = 20
+"""The number of problems that one error lists."""
 
 
 def format_value(value: object) -> str:

@@ -523,11 +523,9 @@ def policy_to_dict(policy: Policy) -> dict[str, Any]:
 
 def policy_to_yaml(policy: Policy) -> str:
     """Serialize the policy to YAML that round-trips through ``parse_policy``, unless a webhook URL was redacted."""
-    import yaml
+    from lmres.policy.yaml_nodes import dump
 
-    from lmres.policy.strict_yaml import StrictDumper
-
-    return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20, allow_unicode=True)
+    return dump(policy_to_dict(policy))
 
 
 def policy_schema() -> dict[str, object]:

@@ -10,9 +10,8 @@ from typing import Any, Final, get_type_hints
 import msgspec
 
 from lmres.errors import ConfigError
-from lmres.policy.messages import describe_allowed, format_value, suggest_name
+from lmres.policy.messages import MAX_REPORTED, describe_allowed, format_value, suggest_name
 from lmres.policy.schema import Policy
-from lmres.policy.strict_yaml import MAX_REPORTED
 from lmres.system.formatting import pluralize
 
 MAX_CHARS: Final = 64 * 1024

@@ -37,13 +37,16 @@ NEEDED = {
     "pycparser": "pycparser",
     "msgspec": "msgspec",
     "psutil": "psutil",
-    "yaml": "PyYAML",
+    "ruamel": "ruamel.yaml",
     "tenacity": "tenacity",
     "xxhash": "xxhash",
     "pynvml": "nvidia-ml-py",
 }
 """Modules, and the packages that they come from."""
-FOR_CASES = {name: name for name in ("pytest", "iniconfig", "packaging", "pluggy")} | {"pygments": "Pygments"}
+FOR_CASES = {name: name for name in ("pytest", "iniconfig", "packaging", "pluggy")} | {
+    "pygments": "Pygments",
+    "yaml": "PyYAML",
+}
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 17, 12, 5)] + ["manylinux2014_x86_64"]
 PARTS = {
     "machine": 90, "health": 30, "assumptions": 300, "state": 170, "replay": 60, "graph": 180, "training": 300,
@@ -103,7 +106,7 @@ def make_site(folder: Path) -> Path:
     (about / "entry_points.txt").write_text("[{}]\n{} = {}\n".format(*entry.groups()))
     for module, package in (NEEDED | FOR_CASES).items():
         if importlib.util.find_spec(module) is None:
-            stem = package.replace("-", "_").lower()
+            stem = re.sub("[-.]", "_", package).lower()
             for wheel in WHEELS.glob("*.whl") if WHEELS.exists() else ():
                 if wheel.name.lower().startswith(f"{stem}-"):
                     zipfile.ZipFile(wheel).extractall(site)

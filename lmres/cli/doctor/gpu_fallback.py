@@ -1,31 +1,24 @@
 """Find a policy under which a failed trial of ``lmres doctor --gpu`` passes, by turning optional parts off."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
-
-import yaml
 
 from lmres.adapters.interpose.table import OPTIONAL
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.gpu_checks import BUG_REPORT_ADVICE
 
-OPTIONAL_PARTS: Mapping[str, Mapping[str, Any]] = {
-    "warm workers": {"workers.warm": False},
-    "replay": {"detection.corruption.replay": False},
-    "pinned code": {"workers.code": "disk"},
-    "the optional patches": {"workers.disable": sorted(OPTIONAL)},
-    "detection": {"detection.enabled": False},
+OPTIONAL_PARTS: Mapping[str, str] = {
+    "warm workers": "workers.warm: false",
+    "replay": "detection.corruption.replay: false",
+    "pinned code": "workers.code: disk",
+    "the optional patches": f"workers.disable: [{', '.join(sorted(OPTIONAL))}]",
+    "detection": "detection.enabled: false",
 }
 """The settings that turn off each part which a recovery does not need. The likeliest and cheapest come first."""
 
 
 def policy_without(parts: Iterable[str]) -> str:
     """Return the YAML of a policy that turns these parts off."""
-    settings = {key: value for part in parts for key, value in OPTIONAL_PARTS[part].items()}
-    return "schema_version: 1\n" + "".join(
-        yaml.safe_dump({key: value}, default_flow_style=None if isinstance(value, list) else False)
-        for key, value in settings.items()
-    )
+    return "schema_version: 1\n" + "".join(f"{OPTIONAL_PARTS[part]}\n" for part in parts)
 
 
 def find_passing_policy(passes_without: Callable[[list[str]], bool]) -> CheckResult:

@@ -176,7 +176,7 @@ def test_the_probe_leaves_nothing(directory: str) -> None:
 def test_a_folder_needs_no_fsspec(tmp_path: Path) -> None:
     code = (
         "import sys; import lmres.gemini.vault.main; from lmres.gemini.files import layout;"
-        "layout.scan(sys.argv[1], 'run'); assert not {'fsspec', 'asyncio', 'yaml'} & set(sys.modules)"
+        "layout.scan(sys.argv[1], 'run'); assert not {'fsspec', 'asyncio', 'ruamel.yaml'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code, tmp_path], check=True, timeout=120)
 

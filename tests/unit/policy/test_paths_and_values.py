@@ -224,11 +224,18 @@ def test_a_file_as_the_endpoint_stands_for_a_port_of_this_host(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-@pytest.mark.parametrize("space", [" ", "\u00a0"])
-def test_a_policy_as_windows_saves_it(encoding: str, space: str) -> None:
+def test_a_policy_as_windows_saves_it(encoding: str) -> None:
     text = "schema_version: 1 # größer\r\nheartbeat:\r\n  timeout_s: 9 \r\n"
-    Path("p.yaml").write_bytes(text.replace(" ", space).encode(encoding))
+    Path("p.yaml").write_bytes(text.encode(encoding))
     assert load_policy("p.yaml").heartbeat.timeout_s == 9
+
+
+@pytest.mark.parametrize(
+    "line", ["mode:~quorum", "~~mode: quorum", "mode~: quorum", "adapter: a:B~", "adapter: a:B~# c", "workers: {a: b~}"]
+)
+def test_a_no_break_space_is_named(line: str) -> None:
+    with pytest.raises(ConfigError, match=r"line 2.*no-break space"):
+        parse_policy(f"schema_version: 1 #~note:~\n{line}".replace("~", "\u00a0"), source="p")
 
 
 def test_curly_quotes_are_named_and_other_characters_of_a_path_stay() -> None:
@@ -238,7 +245,23 @@ def test_curly_quotes_are_named_and_other_characters_of_a_path_stay() -> None:
     assert policy.checkpoint.durable.directory == "/a\u00a0b"
 
 
-@pytest.mark.parametrize("value", ["${SLACK_URL}", "https://chat.example/x?key=1"])
-def test_a_value_that_needs_quotes_between_braces(value: str) -> None:
+def test_a_variable_needs_quotes_between_braces_but_a_query_does_not() -> None:
     with pytest.raises(ConfigError, match=r"line 2.*quotes"):
-        parse_policy(f"schema_version: 1\nobserve: {{webhook: {value}}}", source="p")
+        parse_policy("schema_version: 1\nobserve: {webhook: ${SLACK_URL}}", source="p")
+    url = "https://chat.example/x?key=1"
+    assert parse_policy(f"schema_version: 1\nobserve: {{webhook: {url}}}", source="p").observe.webhook == url
+
+
+@pytest.mark.parametrize("directive", ["", "%YAML 1.1\n---\n", "%YAML 1.2\n---\n"])
+def test_the_version_of_yaml_changes_no_value(directive: str) -> None:
+    def read(line: str) -> Policy:
+        return parse_policy(f"{directive}schema_version: 1\n{line}", source="p")
+
+    assert read("workers.warm: off") == read("workers.warm: no") == read("workers.warm: false") != Policy()
+    assert read("checkpoint.overhead_budget: 1e-3").checkpoint.overhead_budget == 0.001
+    assert read("checkpoint.interval_steps: 1_000").checkpoint.interval_steps == 1000
+    for text in ("010", "-010", "0o10", "0x10", "0b10", "1:30", "1_", "2027-01-05", "20270105_1200", "="):
+        assert read(f"checkpoint.durable.directory: {text}").checkpoint.durable.directory == text
+    for text in ("010", "0o10", "0x10", "0b10", "1:30", "1_", "010.5"):
+        with pytest.raises(ConfigError, match=f"found '{text}'"):
+            read(f"heartbeat.timeout_s: {text}")

@@ -187,6 +187,7 @@ def test_a_mistake_is_named_with_line_field_value_and_remedy(text: str, parts: l
         ("", "the document is empty"),
         ("# only a comment\n", "the document is empty"),
         ("---\n", "the document is empty"),
+        ("%YAML 1.3\n---\nschema_version: 1", "not YAML"),
         ("[1]", "found a list; allowed: a mapping"),
         ("restart", "found restart; allowed: a mapping"),
         ("mode: restart", "schema_version: missing; add 'schema_version: 1'"),
