@@ -70,11 +70,11 @@ GERMAN = TABLE.replace(",", ";").replace(".", ",")
     "data",
     [
         TABLE.encode("utf-8-sig"),
-        TABLE.replace("\n", "\r").encode("cp1252"),
-        TABLE.replace(",", "\t").replace("\n", "\r\n").encode("utf-16"),
-        TABLE.replace("1200.25", '"1,200.25"').replace("start_days", "Start (days)").encode(),
-        f"sep=;\n{GERMAN}".encode(),
-        f"Faults, 2026;;;;;\n\n{GERMAN.replace('1200', '1.200')};;;;;\nTotal;3,625;;;;\n".encode(),
+        TABLE.replace("\n", "\r").encode(),
+        TABLE.replace(",", "\t").replace("\n", "\r\n").encode(),
+        TABLE.replace(",", ", ").replace("start_days", "Start (days)").encode(),
+        "".join('"' + line.replace(",", '","') + '"\n' for line in TABLE.splitlines()).encode(),
+        f"{GERMAN};;;;;\n\n".encode(),
         "kind,end_days,start_days,node,\nGPU,1200.25,1.5,nä,\nNIC,,2.125,n2,\n".encode(),
     ],
 )
@@ -84,3 +84,23 @@ def test_a_trace_as_spreadsheets_save_it(tmp_path: Path, data: bytes) -> None:
         TracedFault(node="nä", start_days=1.5, end_days=1200.25, kind="GPU"),
         TracedFault(node="n2", start_days=2.125, end_days=math.inf, kind="NIC"),
     )
+
+
+@pytest.mark.parametrize(
+    ("data", "words"),
+    [
+        (TABLE.replace("1200.25", '"1,200.25"').encode(), "line 2: end_days.*thousands"),
+        (GERMAN.replace("1200,25", "1.200").encode(), "line 2: end_days.*thousands"),
+        (TABLE.replace(",", ";").encode(), "line 2: start_days.*semicolons has decimal commas"),
+        (GERMAN.replace(";", "\t").encode(), "line 2: start_days.*decimal points"),
+        (f"sep=;\n{GERMAN}".encode(), "line 1.*sep=.*first line"),
+        (f"Faults\n\n{GERMAN}".encode(), "line 1.*Faults.*lines above"),
+        (f"Faults, 2026;;;;;\n\n{GERMAN}".encode(), "line 1.*Faults.*first line"),
+        (f"{GERMAN}Total;3,625;;;;\n".encode(), "line 4.*totals"),
+        (f"{TABLE}{TABLE}".encode(), "line 4: start_days: found 'start_days'"),
+    ],
+)
+def test_a_trace_that_would_need_a_guess_is_refused_with_the_cause(tmp_path: Path, data: bytes, words: str) -> None:
+    (tmp_path / "t.csv").write_bytes(data)
+    with pytest.raises(ConfigError, match=words):
+        read_trace(tmp_path / "t.csv")
