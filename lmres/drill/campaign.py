@@ -23,7 +23,7 @@ from lmres.drill.faults import FAULT_KINDS
 from lmres.drill.outages import TracedFault, length_days
 from lmres.drill.score import MIN_VOTERS
 from lmres.errors import ConfigError
-from lmres.policy.load import expand_variables, read_text
+from lmres.policy.load import expand_variables, read_bytes
 from lmres.policy.messages import format_value, suggest_name
 from lmres.policy.paths import local_path
 from lmres.policy.schema import AUTO, Count, Line, Policy, Seconds, setting
@@ -189,8 +189,8 @@ def load_campaign(name: str) -> Campaign:
         raise ConfigError(
             f"no campaign {format_value(name)}; allowed: {', '.join(BUILTIN_CAMPAIGNS)}, or the path of a .yaml file"
         )
-    text = read_text(path, what="campaign")
-    campaign = read_section(text, Campaign, source=f"campaign {path}", version="schema_version")
+    data = read_bytes(path, what="campaign")
+    campaign = read_section(data, Campaign, source=f"campaign {path}", version="schema_version")
     return replace(campaign, policy=expand_variables(campaign.policy, source=f"campaign {path}"))
 
 

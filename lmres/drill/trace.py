@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lmres.drill.outages import TracedFault
 from lmres.errors import ConfigError
-from lmres.policy.load import read_text
+from lmres.policy.load import decode_utf8, read_bytes
 from lmres.policy.messages import format_value
 from lmres.system.formatting import join_truncated, pluralize
 
@@ -36,7 +36,8 @@ def read_trace(path: str | Path | None = None) -> tuple[TracedFault, ...]:
         ConfigError: If the file is unreadable or invalid.
     """
     source = BUILTIN_TRACE if path is None else path
-    return parse_trace(read_text(source, what="trace", max_bytes=MAX_BYTES), source=str(source))
+    data = read_bytes(source, what="trace", max_bytes=MAX_BYTES)
+    return parse_trace(decode_utf8(data, source=f"trace {source}"), source=str(source))
 
 
 def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:

@@ -1,6 +1,5 @@
 """Load a policy from a YAML or TOML file, and expand the environment variables in its settings."""
 
-import codecs
 import os
 from collections.abc import Callable
 from dataclasses import replace
@@ -44,14 +43,16 @@ def read_policy(path: str | Path | None, on_note: Callable[[str], None] | None =
     """
     if path is None:
         return Policy()
-    text = read_text(path, what="policy")
-    if not worker_config.is_worker_config(text, str(path)):
-        policy = parse_policy(text, source=str(path))
+    data = read_bytes(path, what="policy")
+    if not worker_config.is_worker_config(data, str(path)):
+        policy = parse_policy(data, source=str(path))
         if policy.checkpoint.durable.directory is None:
-            reject_folder_named_none(text, f"policy {path}: {DIRECTORY_FIELD}")
+            from lmres.policy.yaml_nodes import decode  # not at the top, because most commands parse no YAML
+
+            reject_folder_named_none(decode(data), f"policy {path}: {DIRECTORY_FIELD}")
         return policy
 
-    policy, notes = worker_config.translate(text, source=str(path))
+    policy, notes = worker_config.translate(decode_utf8(data, source=f"policy {path}"), source=str(path))
     if on_note is not None:
         for message in notes:
             on_note(message)
@@ -83,17 +84,16 @@ def expand_variables(policy: Policy, *, source: str) -> Policy:
     return replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
 
 
-def read_text(path: str | Path, *, what: str, max_bytes: int = MAX_BYTES, fallback_encoding: str | None = None) -> str:
-    """Read a user-supplied text file, detecting whether it is UTF-8, UTF-16 or UTF-32.
+def read_bytes(path: str | Path, *, what: str, max_bytes: int = MAX_BYTES) -> bytes:
+    """Read a user-supplied file.
 
     Args:
         path: The file to read. Variables are expanded as by ``local_path``.
         what: The kind of file for error messages, such as "policy".
         max_bytes: The maximum file size.
-        fallback_encoding: The encoding for 8-bit text that is not valid UTF-8. If None, such text is rejected.
 
     Raises:
-        ConfigError: If the file is unreadable, too large, an archive, or cannot be decoded.
+        ConfigError: If the file is unreadable or too large.
     """
     try:
         with Path(local_path(path, what=what, to_read=True)).open("rb") as file:
@@ -106,31 +106,16 @@ def read_text(path: str | Path, *, what: str, max_bytes: int = MAX_BYTES, fallba
         raise ConfigError(
             f"{what} {path}: found more than {max_bytes} bytes, too large for a {what} file; check the path"
         )
-    if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):  # ZIP, OLE, gzip
-        raise ConfigError(f"{what} {path}: found an archive or an office document; save it as plain text")
+    return data
 
-    encoding = _detect_encoding(data)
+
+def decode_utf8(data: bytes, *, source: str) -> str:
+    """Return the text of a file, without a byte order mark. Raises ConfigError, which names ``source``."""
     try:
-        text = data.decode(encoding)
+        return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        if fallback_encoding is None or encoding != "utf-8" or b"\0" in data or data.startswith(codecs.BOM_UTF16_LE):
-            line = data.count(b"\n", 0, error.start) + 1
-            raise ConfigError(f"{what} {path}: line {line} is not UTF-8; save the file as UTF-8") from error
-        text = data.removeprefix(codecs.BOM_UTF8).decode(fallback_encoding, "backslashreplace")
-    return text.lstrip("\ufeff").removesuffix("\x1a")  # strip the byte order mark and the Windows EOF marker
-
-
-def _detect_encoding(data: bytes) -> str:
-    """Detect the Unicode encoding from the byte order mark, or from the zero bytes of a leading ASCII character.
-
-    This follows section 5.2 of the YAML 1.2 specification.
-    """
-    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
-        char_bytes = len("a".encode(encoding))
-        first_char = data[:char_bytes].decode(encoding, "replace")
-        if len(data) > 2 and (first_char == "\ufeff" or "\0" < first_char < "\x7f"):
-            return encoding
-    return "utf-8"
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{source}: line {line} is not UTF-8; save the file as plain text in UTF-8") from error
 
 
 def unsupported_reason(policy: Policy) -> str | None:

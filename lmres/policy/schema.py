@@ -497,11 +497,11 @@ class Policy(Section):
                 )
 
 
-def parse_policy(text: str, *, source: str) -> Policy:
+def parse_policy(text: str | bytes, *, source: str) -> Policy:
     """Parse and validate a policy from YAML text.
 
     Args:
-        text: The contents of the policy file.
+        text: The contents of the policy file. Bytes are UTF-8, or UTF-16 with a byte order mark.
         source: The name of the file in error messages.
 
     Raises:

@@ -67,14 +67,14 @@ IGNORED_FIELDS: Final = {
 _TABLES: Final = ("checkpoint", "replay")
 
 
-def is_worker_config(text: str, name: str) -> bool:
+def is_worker_config(data: bytes, name: str) -> bool:
     """Return whether a file is an LM Resiliency TOML configuration rather than a YAML policy.
 
     The syntax of the ``schema_version`` entry decides. Without that entry, the extension of the file name decides.
     """
-    if re.search(r"""^[ \t]*["']?schema_version["']?[ \t]*=""", text, re.MULTILINE):
+    if re.search(rb"""^(\xef\xbb\xbf)?[ \t]*["']?schema_version["']?[ \t]*=""", data, re.MULTILINE):
         return True
-    return name.lower().endswith(".toml") and not re.search(r"""schema_version["']?\s*:""", text)
+    return name.lower().endswith(".toml") and not re.search(rb"""schema_version["']?\s*:""", data)
 
 
 def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:

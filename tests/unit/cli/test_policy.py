@@ -80,7 +80,7 @@ def test_files_that_can_not_be_read(tmp_path: Path, capsys: Captured) -> None:
     (tmp_path / "latin").write_bytes(b"schema_version: 1\n# \xe9\n")
     (tmp_path / "big").write_bytes(b"#" * (2 << 20))
     for name, part in (
-        ("latin", "line 2 is not UTF-8"),
+        ("latin", "line 2: not UTF-8"),
         ("big", "bytes"),
         ("none", "cannot be read"),
         ("", "cannot"),

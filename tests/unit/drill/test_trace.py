@@ -89,6 +89,8 @@ def test_a_trace_as_spreadsheets_save_it(tmp_path: Path, data: bytes) -> None:
 @pytest.mark.parametrize(
     ("data", "words"),
     [
+        (TABLE.encode("cp1252"), "line 2 is not UTF-8"),
+        (TABLE.replace(",", "\t").encode("utf-16"), "line 1 is not UTF-8"),
         (TABLE.replace("1200.25", '"1,200.25"').encode(), "line 2: end_days.*thousands"),
         (GERMAN.replace("1200,25", "1.200").encode(), "line 2: end_days.*thousands"),
         (TABLE.replace(",", ";").encode(), "line 2: start_days.*semicolons has decimal commas"),

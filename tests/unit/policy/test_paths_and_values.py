@@ -223,11 +223,26 @@ def test_a_file_as_the_endpoint_stands_for_a_port_of_this_host(tmp_path: Path) -
     assert "--rdzv-endpoint" in refusal(file, endpoint="")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_a_policy_as_windows_saves_it(encoding: str) -> None:
-    text = "schema_version: 1 # größer\r\nheartbeat:\r\n  timeout_s: 9 \r\n"
-    Path("p.yaml").write_bytes(text.encode(encoding))
-    assert load_policy("p.yaml").heartbeat.timeout_s == 9
+WINDOWS_POLICY = "schema_version: 1\r\ncheckpoint: # größer\r\n  durable.directory: /größe \r\n"
+WINDOWS_CAMPAIGN = "schema_version: 1\r\nminutes: 90s # größer\r\nfaults:\r\n- what: kill_worker\r\n"
+
+
+@pytest.mark.parametrize(
+    ("start", "encoding"), [("", "utf-8"), ("\ufeff", "utf-8"), ("\ufeff", "utf-16-le"), ("\ufeff", "utf-16-be")]
+)
+def test_a_policy_as_windows_saves_it(start: str, encoding: str) -> None:
+    Path("p.yaml").write_bytes(f"{start}{WINDOWS_POLICY}".encode(encoding))
+    assert load_policy("p.yaml").checkpoint.durable.directory == "/größe"
+    Path("c.yaml").write_bytes(f"{start}{WINDOWS_CAMPAIGN}".encode(encoding))
+    assert load_campaign("c.yaml").minutes == 1.5
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16-be", 2), ("utf-32", 1)])
+def test_another_encoding_is_named(encoding: str, line: int) -> None:
+    for text, load in ((WINDOWS_POLICY, load_policy), (WINDOWS_CAMPAIGN, load_campaign)):
+        Path("p.yaml").write_bytes(text.encode(encoding))
+        with pytest.raises(ConfigError, match=f"line {line}.*save the file.*UTF-8"):
+            load("p.yaml")
 
 
 @pytest.mark.parametrize(

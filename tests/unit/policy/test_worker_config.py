@@ -50,7 +50,7 @@ def options(conf: str) -> AgentOptions:
 
 @pytest.mark.parametrize(
     ("name", "encoding", "newline"),
-    [("worker.toml", "utf-8", "\n"), ("worker.toml.txt", "utf-8-sig", "\r\n"), ("WORKER.TOML", "utf-16", "\r\n")],
+    [("worker.toml", "utf-8", "\n"), ("worker.toml.txt", "utf-8-sig", "\r\n"), ("WORKER.TOML", "utf-8", "\r")],
 )
 def test_show_prints_the_policy_as_yaml_and_names_what_has_no_counterpart(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, encoding: str, newline: str
@@ -67,6 +67,12 @@ def test_show_prints_the_policy_as_yaml_and_names_what_has_no_counterpart(
 @pytest.mark.parametrize("table", ["", "disk_flush_interval = 50", "disk_flush_interval = 0\ndisk_folder = 'ck'"])
 def test_files_are_written_only_to_a_folder_that_is_named(tmp_path: Path, table: str) -> None:
     assert load_policy(saved(tmp_path, f"schema_version = 1\n[checkpoint]\n{table}")).checkpoint.durable == Durable()
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("utf-16", 1), ("cp1252", 6)])
+def test_toml_must_be_utf_8(tmp_path: Path, encoding: str, line: int) -> None:
+    with pytest.raises(ConfigError, match=f"line {line} is not UTF-8"):
+        load_policy(saved(tmp_path, TOML, encoding=encoding))
 
 
 def test_yaml_stays_yaml_under_any_name(tmp_path: Path) -> None:
