@@ -2,12 +2,12 @@
 
 The setting's type determines what a string means: ``2m`` is 120 for a number of seconds, and invalid for a step count.
 Ambiguous input (``1,000``, ``1.000`` steps, ``1:30``, ``2M``) is rejected: the parsers return None, and the caller
-reports the allowed values. The regular expressions are valid in both Python and JSON Schema, so the published schema
-accepts everything that the parsers accept.
+reports the allowed values. The parsers and the published schema use the same spellings (``_words``,
+``_number_forms``), whose regular expressions are valid in both Python and JSON Schema.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from fractions import Fraction
 from typing import Any, Final, TypeAlias
 
@@ -27,12 +27,13 @@ _SECONDS: Final = {
     for name in names.split()
 }
 _BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_NULL_TEXTS: Final = ("none", "")
+_NULL_TEXTS: Final = {"none": None, "": None}
+_WORDS_BY_TYPE: Final[Mapping[str, Mapping[str, object]]] = {"boolean": _BOOLEANS, "null": _NULL_TEXTS}
 
 _DIGITS = "[0-9]+(?:_[0-9]+)*"
 _AMOUNT = rf"(?:{_DIGITS}(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{{1,2}})?"
 _NUMBER = f"[-+]?{_AMOUNT}"
-_PERCENT = rf"({_AMOUNT})\s*%"
+_PERCENT = rf"{_AMOUNT}\s*%"
 _TERM = rf"({_AMOUNT})\s*({'|'.join(sorted(_SECONDS, key=len, reverse=True))})\s*"
 _DURATION = f"(?:{_TERM})+"
 
@@ -45,6 +46,31 @@ def _matches(pattern: str, text: str) -> bool:
     return len(text) <= MAX_CHARS and re.fullmatch(pattern, text.strip()) is not None
 
 
+def _parse_seconds(duration: str) -> Fraction:
+    terms = (_parse_fraction(amount) * _SECONDS[name] for amount, name in re.findall(_TERM, duration))
+    return sum(terms, Fraction())
+
+
+def _number_forms(unit: str | None) -> dict[str, Callable[[str], float | Fraction]]:
+    """Map the pattern of each way to write a number of ``unit`` to the function that reads it."""
+    forms: dict[str, Callable[[str], float | Fraction]] = {_NUMBER: float}
+    if unit == "%":
+        forms[_PERCENT] = lambda text: _parse_fraction(text.partition("%")[0]) / 100
+    elif unit in _SECONDS:
+        forms[_DURATION] = lambda text: _parse_seconds(text) / _SECONDS[unit]
+    return forms
+
+
+def _words(schema: JsonSchema) -> Mapping[str, object]:
+    """Map each word that a field accepts, in lower case, to its value. Only enums, booleans and null have words."""
+    if "enum" not in schema:
+        return _WORDS_BY_TYPE.get(schema.get("type", ""), {})
+    names = {str(value): value for value in schema["enum"]}
+    if "warning" in names:
+        names["warn"] = "warning"
+    return names
+
+
 def parse_number(text: str, unit: str | None = None) -> float | None:
     """Parse a number, a duration or a percentage. Return None if the text is invalid.
 
@@ -53,13 +79,9 @@ def parse_number(text: str, unit: str | None = None) -> float | None:
         unit: With a time unit such as "s" or "minutes", durations such as ``1h30m`` are accepted and converted to that
             unit. With "%", percentages are accepted and converted to a fraction.
     """
-    if _matches(_NUMBER, text):
-        return float(text)
-    if unit == "%" and _matches(_PERCENT, text):
-        return float(_parse_fraction(text.partition("%")[0]) / 100)
-    if unit in _SECONDS and _matches(_DURATION, text):
-        terms = [(_parse_fraction(amount), _SECONDS[name]) for amount, name in re.findall(_TERM, text)]
-        return float(sum(amount * seconds for amount, seconds in terms) / _SECONDS[unit])
+    for pattern, parse in _number_forms(unit).items():
+        if _matches(pattern, text):
+            return float(parse(text))
     return None
 
 
@@ -107,26 +129,16 @@ def parse_for_field(text: str, name: str, schema: JsonSchema) -> object:
             if value is not None:
                 return value
         return None
-    if "enum" in schema:
-        return _enum_spellings(schema).get(text.strip().lower())
+    if words := _words(schema):
+        return words.get(text.strip().lower())
     if re.match(r"\s*[-+]?0[0-9]", text):  # a leading zero is ambiguous: 010 is octal in YAML 1.1
         return None
     match schema["type"]:
-        case "boolean":
-            return parse_bool(text)
         case "integer":
             return parse_int(text)
         case "number":
             return parse_number(text, field_unit(name, schema))
     return None
-
-
-def _enum_spellings(schema: JsonSchema) -> dict[str, object]:
-    """Map each accepted spelling of an enum value to that value."""
-    names = {str(value): value for value in schema["enum"]}
-    if "warning" in names:
-        return {**names, "warn": "warning"}
-    return names
 
 
 def with_text_forms(name: str, schema: JsonSchema) -> JsonSchema:
@@ -146,20 +158,10 @@ def with_text_forms(name: str, schema: JsonSchema) -> JsonSchema:
 
 def _pattern(name: str, schema: JsonSchema) -> str:
     """Return a regular expression for the string forms of a field's values, or an empty string if there are none."""
-    if "enum" in schema:
-        return _any_case(_enum_spellings(schema))
-    if schema.get("type") == "boolean":
-        return _any_case(_BOOLEANS)
-    if schema.get("type") == "null":
-        return _any_case(_NULL_TEXTS)
-
-    unit = field_unit(name, schema)
-    if unit == "%":
-        return f"{_NUMBER}|{_PERCENT}"
-    if unit:
-        return f"{_NUMBER}|{_DURATION}"
+    if words := _words(schema):
+        return _any_case(words)
     if schema.get("type") in ("integer", "number"):
-        return _NUMBER
+        return "|".join(_number_forms(field_unit(name, schema)))
     return ""
 
 
