@@ -19,7 +19,7 @@ from typing import Any
 from lmres.cli.command import number_in_range
 from lmres.cli.output import CommandOutput, add_json_option
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import DIGEST_CHARS, bullet_section, format_bytes, format_table, output_width, sanitize
+from lmres.cli.text import DIGEST_CHARS, bullet_section, format_table, output_width, sanitize
 from lmres.errors import ConfigError, LmresError, StateError
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.steps import SavedStep, StepCatalog, choose_export_step, default_steps, select_steps, verify_step
@@ -29,7 +29,7 @@ from lmres.link.version_history import VersionSpan
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
 from lmres.system.collector import importing
-from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
+from lmres.system.formatting import format_bytes, format_step_ranges, join_truncated, pluralize
 
 EXIT_DAMAGED = 1
 """The exit code of ``verify`` if a step is damaged or no step is complete."""

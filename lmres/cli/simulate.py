@@ -13,7 +13,7 @@ import msgspec
 
 from lmres.cli.command import input_path, number_in_range, write_file
 from lmres.cli.output import CommandOutput
-from lmres.cli.text import format_duration, format_table, output_width, wrap
+from lmres.cli.text import format_table, output_width, wrap
 from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError
@@ -32,7 +32,7 @@ from lmres.fleet.sizing import (
 from lmres.observer.event_files import read_events
 from lmres.policy.load import read_policy
 from lmres.policy.messages import format_value, suggest_name
-from lmres.system.formatting import pluralize
+from lmres.system.formatting import format_duration, pluralize
 
 MAX_NODES = 100_000
 MIN_RUNS = 10

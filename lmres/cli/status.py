@@ -13,8 +13,6 @@ from lmres.cli.output import CommandOutput
 from lmres.cli.run_selection import add_history_option, add_run_options, resolve_run_id, select_run
 from lmres.cli.text import (
     bullet_section,
-    format_bytes,
-    format_duration,
     format_optional,
     format_table,
     format_timestamp,
@@ -35,7 +33,7 @@ from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.quorum_history import describe_steps
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.hangs.in_force import HangTimeouts
-from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
+from lmres.system.formatting import format_bytes, format_duration, format_step_ranges, join_truncated, pluralize
 
 MAX_LISTED = 10
 CHART_COLUMNS = 60

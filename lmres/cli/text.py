@@ -115,14 +115,6 @@ def format_seconds(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f}"
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration in days, hours, minutes or seconds, using the largest unit that gives at least 2."""
-    for unit, length_s in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
-        if seconds >= 2 * length_s:
-            return f"{seconds / length_s:.0f} {unit}"
-    return f"{seconds:.3g} s"
-
-
 def format_timestamp(unix_s: float, now_s: float | None = None) -> str:
     """Format a Unix time in the local time zone.
 
@@ -136,15 +128,3 @@ def format_timestamp(unix_s: float, now_s: float | None = None) -> str:
     if (local_time.tm_year, local_time.tm_yday) == (today.tm_year, today.tm_yday):
         return time.strftime("%H:%M:%S", local_time)
     return time.strftime("%b %d %H:%M", local_time)
-
-
-def format_bytes(num_bytes: int) -> str:
-    """Format a number of bytes in a binary unit, for example "1.5 GiB"."""
-    value = float(num_bytes)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            if unit == "B":
-                return f"{value:.0f} {unit}"
-            return f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"

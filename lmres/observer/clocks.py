@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import format_duration
 
 MIN_SKEW_S = 10.0
 """Smaller differences are not reported, because the measurement includes the delay of a heartbeat."""
@@ -88,9 +89,4 @@ def _significant(seconds: float) -> float:
 
 def _describe(ahead_s: float) -> str:
     direction = "ahead of" if ahead_s > 0 else "behind"
-    seconds = abs(ahead_s)
-    if seconds < 120:
-        return f"{seconds:.0f} s {direction}"
-    if seconds < 7200:
-        return f"{seconds / 60:.0f} min {direction}"
-    return f"{seconds / 3600:.1f} h {direction}"
+    return f"{format_duration(round(abs(ahead_s)))} {direction}"

@@ -18,7 +18,7 @@ from lmres.rendezvous.protocol.levels import steps_before_failure
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Evidence, LossPoint, ProgressPoint
 from lmres.rendezvous.protocol.view import StoreView
-from lmres.system.formatting import pluralize
+from lmres.system.formatting import format_duration, pluralize
 
 MAX_NUMBER = 10**11
 """Upper bound for timestamps and steps. Larger values indicate a corrupted record."""
@@ -220,14 +220,6 @@ def _plausible_points(points: list[ProgressPoint]) -> list[ProgressPoint]:
     return [point for point in points if all(map(_is_plausible, point))]
 
 
-def _format_duration(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.1f} s"
-    if seconds < 7200:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h"
-
-
 def _is_plausible(number: float | None) -> bool:
     return number is not None and 0 <= number < MAX_NUMBER
 
@@ -255,7 +247,7 @@ def _chart_incident(incident: Incident, time: float, next_time: float | None, no
         total_s = next_time - time
     total_s = round(min(max(0.0, total_s), MAX_NUMBER), 3)
 
-    cost = _format_duration(total_s)
+    cost = format_duration(total_s)
     if incident.replica is not None:
         cost = f"replica out for {cost}"
     if has_stopped:

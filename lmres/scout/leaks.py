@@ -9,6 +9,8 @@ from collections import deque
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 
+from lmres.system.formatting import format_bytes
+
 MIN_GROWTH_BYTES = 128 << 20
 MIN_GROWTH_FRACTION = 0.1
 """Minimum growth that counts as a leak, as a fraction of the process's initial memory usage."""
@@ -55,7 +57,7 @@ class MemoryHistory:
         if after - before < MIN_GROWTH_BYTES:
             return ""
         steps = max(samples[-1].step - samples[0].step for samples in growing)
-        return f"grew from {before / 1e9:.1f} to {after / 1e9:.1f} GB in {steps} steps"
+        return f"grew from {format_bytes(before)} to {format_bytes(after)} in {steps} steps"
 
 
 def _grows_steadily(samples: list[_Sample]) -> bool:

@@ -1,4 +1,4 @@
-"""Format counts, lists and step ranges for log lines and error messages."""
+"""Format counts, lists, sizes, durations and step ranges for log lines and error messages."""
 
 from collections.abc import Iterable, Sequence
 
@@ -42,6 +42,25 @@ def format_step_ranges(ranges: Iterable[Sequence[int]]) -> str:
     if len(texts) == 1 and texts[0].isdigit():
         return f"step {texts[0]}"
     return f"steps {join_truncated(texts)}"
+
+
+def format_bytes(num_bytes: int) -> str:
+    """Format a size in a binary unit, as in "1.5 GiB". A negative size, such as an exceeded headroom, is "0 B".
+
+    GiB is the largest unit, because messages compare amounts of memory that differ by less than a tenth of a TiB.
+    """
+    for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if num_bytes >= unit_bytes:
+            return f"{num_bytes / unit_bytes:.1f} {unit}"
+    return f"{max(num_bytes, 0)} B"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit of which it has at least two, as in "1.52 s", "10 min" or "2.5 h"."""
+    for unit, unit_s in (("days", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{round(seconds / unit_s, 1):g} {unit}"
+    return f"{seconds:.3g} s"
 
 
 def format_rate(bytes_per_s: float) -> str:

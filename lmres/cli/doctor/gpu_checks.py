@@ -8,11 +8,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.text import format_bytes, format_seconds
+from lmres.cli.text import format_seconds
 from lmres.drill.gpu.assumptions.table import ASSUMPTIONS
 from lmres.drill.gpu.reports import Checked, FinalState, Machine
 from lmres.drill.gpu.trial import PinningTimes, RunResult
-from lmres.system.formatting import join_truncated
+from lmres.system.formatting import format_bytes, join_truncated
 
 MIN_FREE_BYTES = 2 << 30
 """Free GPU memory that a trial needs for its model and for the NCCL and cuBLAS buffers."""

@@ -15,6 +15,7 @@ from lmres.rendezvous.options import parse_endpoint
 from lmres.scout.health.probes.run import CHECK_CLASSES, CheckedHost, run_checks_once
 from lmres.system import addresses as network
 from lmres.system import cgroups, networks
+from lmres.system.formatting import format_bytes
 
 NETWORK_TIMEOUT_S = 3.0
 MIN_OPEN_FILES = 4096
@@ -121,10 +122,6 @@ def check_copy_network(policy: Policy | None) -> CheckResult | dict[str, CheckRe
     return CheckResult("ok", f"snapshot copies use {address} ({name})")
 
 
-def format_gib(count: int) -> str:
-    return f"{max(count, 0) / 2**30:.1f} GiB"
-
-
 def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
     """Check the size of ``/dev/shm``, through which data loaders and NCCL pass data. Containers often have 64 MiB."""
     try:
@@ -132,7 +129,7 @@ def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
     except OSError as error:
         return CheckResult("warn", f"no {folder}: {error.strerror}", "mount a tmpfs there; data loaders need it")
     size = stats.f_frsize * stats.f_blocks
-    summary = f"{format_gib(size)} in {folder}"
+    summary = f"{format_bytes(size)} in {folder}"
     if size < MIN_SHARED_BYTES:
         advice = "docker run --shm-size=16g; in Kubernetes an emptyDir with medium: Memory at /dev/shm"
         return CheckResult("warn", f"only {summary}; a data loader that needs more dies with a bus error", advice)

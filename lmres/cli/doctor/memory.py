@@ -5,12 +5,12 @@ from itertools import pairwise
 import psutil
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.doctor.host import format_gib
 from lmres.gemini.protocol.budget import ANCHOR_MEMORY_ADVICE, memory_factor
 from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.system import cgroups
+from lmres.system.formatting import format_bytes
 
 MIN_FREE_BYTES = 2 << 30
 _MEMORY_USES = (
@@ -38,9 +38,9 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
         free = min(free, group.free)
     free = max(0, free)
 
-    summary = f"{format_gib(free)} free of {format_gib(memory.total)}"
+    summary = f"{format_bytes(free)} free of {format_bytes(memory.total)}"
     if group is not None and group.limit < memory.total:
-        summary = f"{summary}, limited to {format_gib(group.limit)} by the control group"
+        summary = f"{summary}, limited to {format_bytes(group.limit)} by the control group"
 
     if Checkpointing.from_policy(policy).enabled:
         budget = VaultHeadroom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
@@ -48,7 +48,7 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
         advice = ""
         if state_gib is not None:
             estimate, advice = _describe_usage(policy, budget, round(state_gib * 2**30 / shards), shards)
-        summary = f"{summary}\na vault may use {format_gib(budget.limit)}, less once the workers run\n{estimate}"
+        summary = f"{summary}\na vault may use {format_bytes(budget.limit)}, less once the workers run\n{estimate}"
         if advice:
             return CheckResult("warn", summary, advice)
     if free < MIN_FREE_BYTES:
@@ -88,11 +88,11 @@ def _describe_capacity(policy: Policy, limit: int) -> str:
     for layout, shards in (("each host has the whole model (DDP)", 1), ("sharded (FSDP)", policy.checkpoint.replicas)):
         _, min_factor, _, max_factor = _factors(policy, shards)
         if min_factor < max_factor:
-            fallback = f"; up to {format_gib(limit // min_factor)} it is still protected, with {min_factor} x"
+            fallback = f"; up to {format_bytes(limit // min_factor)} it is still protected, with {min_factor} x"
         else:
             fallback = ""
         lines.append(
-            f"{layout}: it takes {max_factor} x a host's state of up to {format_gib(limit // max_factor)}{fallback}"
+            f"{layout}: it takes {max_factor} x a host's state of up to {format_bytes(limit // max_factor)}{fallback}"
         )
     return "\n".join([*lines, "for your model, give --total-state-gib and --sharded-over"])
 
@@ -112,8 +112,8 @@ def _describe_usage(policy: Policy, budget: VaultHeadroom, state_bytes: int, sha
     factors = _factors(policy, shards)
     advice = ""
     lines = [
-        f"it takes up to {format_gib(factors[-1] * state_bytes)}: "
-        f"{factors[-1]} x the {format_gib(state_bytes)} of state on one host"
+        f"it takes up to {format_bytes(factors[-1] * state_bytes)}: "
+        f"{factors[-1]} x the {format_bytes(state_bytes)} of state on one host"
     ]
     for (previous_factor, factor), (purpose, alternative) in zip(pairwise([0, *factors]), _MEMORY_USES, strict=True):
         if factor <= previous_factor:

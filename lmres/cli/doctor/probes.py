@@ -13,6 +13,7 @@ from lmres.errors import VaultError
 from lmres.gemini.client.agent import Vault
 from lmres.gemini.files.storage import probe
 from lmres.gemini.protocol.messages import Assignment, VaultOptions
+from lmres.system.formatting import format_bytes
 from lmres.system.storage_url import is_url
 
 RESULT_PREFIX = "result: "
@@ -33,7 +34,7 @@ def try_vault(folder: str | Path) -> CheckResult:
             vault.shutdown()
     except VaultError as error:
         return CheckResult("fail", str(error), VAULT_ADVICE)
-    return CheckResult("ok", f"a vault started and got shared memory; by default it may use {limit / 2**30:.1f} GiB")
+    return CheckResult("ok", f"a vault started and got shared memory; by default it may use {format_bytes(limit)}")
 
 
 def try_directory(directory: str | Path) -> CheckResult:

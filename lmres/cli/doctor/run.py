@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from lmres.cli.doctor.finding import CheckResult, run_checks
-from lmres.cli.text import format_bytes, sanitize
+from lmres.cli.text import sanitize
 from lmres.errors import ConfigError, StoreDenied, StoreError, StoreSecretMismatch
 from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
 from lmres.gemini.protocol.link_summary import describe_links
@@ -28,7 +28,7 @@ from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
 from lmres.store.backends.store_type import StoreCheck, StoreType
 from lmres.store.backends.table import STORE_TYPES, type_of
-from lmres.system.formatting import join_truncated, pluralize
+from lmres.system.formatting import format_bytes, join_truncated, pluralize
 from lmres.system.listen import ANY_PORT
 
 LOCAL_HOST_LABEL = "this host"

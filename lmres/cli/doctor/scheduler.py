@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.doctor.host import format_gib
 from lmres.gemini.memory import Segment
 from lmres.policy.schema import Policy
+from lmres.system.formatting import format_bytes
 
 COMMAND_TIMEOUT_S = 10
 SAMPLE_BYTES = 128 << 20
@@ -50,12 +50,12 @@ def _with_vault_exit(result: CheckResult, config: str, vault_bytes: int | None) 
     bytes_per_s = _measure_freeing()
     found = (
         f"{result.found}\nSlurm drains a node if a killed process needs {limit_s} s to exit (UnkillableStepTimeout); "
-        f"a killed vault frees about {format_gib(round(limit_s * bytes_per_s))} in that time"
+        f"a killed vault frees about {format_bytes(round(limit_s * bytes_per_s))} in that time"
     )
     if vault_bytes is None or vault_bytes <= limit_s * bytes_per_s:
         return replace(result, found=found)
     advice = (
-        f"a vault of {format_gib(vault_bytes)} needs {vault_bytes / bytes_per_s:.0f} s if Slurm has to kill it: have "
+        f"a vault of {format_bytes(vault_bytes)} needs {vault_bytes / bytes_per_s:.0f} s if Slurm has to kill it: have "
         "UnkillableStepTimeout raised, or lower checkpoint.memory_limit_fraction"
     )
     return CheckResult("warn", found, "; ".join(filter(None, [result.advice, advice])))

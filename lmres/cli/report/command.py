@@ -28,7 +28,7 @@ from lmres.cli.report.archive import Archive
 from lmres.cli.report.nodes import NodeFiles, default_state_dirs, is_private, newest_run_id, read_node
 from lmres.cli.run_selection import add_history_option, add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
 from lmres.cli.status import render_status
-from lmres.cli.text import format_bytes, sanitize
+from lmres.cli.text import sanitize
 from lmres.errors import ConfigError, LmresError
 from lmres.observer.archive import read_history
 from lmres.observer.client import NoSuchRun, Observer, RunAddress
@@ -40,7 +40,7 @@ from lmres.policy.messages import format_value
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
 from lmres.system.credential_marks import CredentialMarks
-from lmres.system.formatting import join_truncated
+from lmres.system.formatting import format_bytes, join_truncated
 
 COMMAND_TIMEOUT_S = 120
 MAX_WORKER_LOGS = 64

@@ -22,7 +22,8 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK, BUFFERS_WITH_ANCHORS
-from lmres.gemini.protocol.limits import VaultHeadroom, format_size
+from lmres.gemini.protocol.limits import VaultHeadroom
+from lmres.system.formatting import format_bytes
 
 ShortageKind: TypeAlias = Literal["", "state", "copies", "replay"]
 MAX_DUPLICATE_BYTES: Final = 64 << 20
@@ -158,8 +159,8 @@ def describe_shortage(memory_budget: MemoryBudget, headroom: VaultHeadroom) -> s
     if not memory_budget.lacks:
         return ""
 
-    state_size = format_size(memory_budget.state_bytes)
-    copies_size = format_size(memory_budget.copies_bytes)
+    state_size = format_bytes(memory_budget.state_bytes)
+    copies_size = format_bytes(memory_budget.copies_bytes)
     state_and_copies = f"this host's state ({state_size}) and its copies of other hosts' snapshots ({copies_size})"
     if memory_budget.lacks == "state":
         buffers = f"two snapshot buffers for this host's state ({state_size}, counting replicated tensors once)"
@@ -172,7 +173,7 @@ def describe_shortage(memory_budget: MemoryBudget, headroom: VaultHeadroom) -> s
         alternative = ANCHOR_MEMORY_ADVICE
 
     advice = headroom.describe_limit(memory_budget.needed_bytes, alternative)
-    return f"{buffers} need {format_size(memory_budget.needed_bytes)} of host memory, but {advice}"
+    return f"{buffers} need {format_bytes(memory_budget.needed_bytes)} of host memory, but {advice}"
 
 
 def match_sizes(wanted: Iterable[int], existing: Iterable[int]) -> tuple[list[int], list[int]]:

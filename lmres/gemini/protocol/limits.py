@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
+from lmres.system.formatting import format_bytes
+
 _WRITE_BASE_TIMEOUT_S = 60.0
 _MIN_WRITE_BYTES_PER_S = 10 << 20
 _MIN_COPY_BYTES_PER_S = 1e9
@@ -87,8 +89,8 @@ class VaultHeadroom:
         """Build the error message for an allocation of ``extra_bytes`` that exceeds the limit."""
         advice = self.describe_limit(self.held + extra_bytes, "free memory")
         return (
-            f"{purpose} needs {format_size(extra_bytes)} of host memory "
-            f"on top of the {format_size(self.held)} in use, but {advice}"
+            f"{purpose} needs {format_bytes(extra_bytes)} of host memory "
+            f"on top of the {format_bytes(self.held)} in use, but {advice}"
         )
 
     def describe_limit(self, needed: int, alternative: str) -> str:
@@ -101,18 +103,10 @@ class VaultHeadroom:
             remedy = "give the job more memory"
 
         if self.peak_reserve:
-            peak_note = f" after reserving {format_size(self.peak_reserve)} for the workers' peak usage"
+            peak_note = f" after reserving {format_bytes(self.peak_reserve)} for the workers' peak usage"
         else:
             peak_note = ""
         return (
-            f"snapshot memory is limited to {format_size(self.limit)} (checkpoint.memory_limit_fraction "
-            f"{self.fraction:g} of the {format_size(usable_bytes)} available{peak_note}): {remedy}, or {alternative}"
+            f"snapshot memory is limited to {format_bytes(self.limit)} (checkpoint.memory_limit_fraction "
+            f"{self.fraction:g} of the {format_bytes(usable_bytes)} available{peak_note}): {remedy}, or {alternative}"
         )
-
-
-def format_size(num_bytes: int) -> str:
-    if num_bytes < 1 << 20:
-        return f"{num_bytes} bytes"
-    if num_bytes < 1 << 30:
-        return f"{num_bytes / (1 << 20):.1f} MiB"
-    return f"{num_bytes / (1 << 30):.2f} GiB"

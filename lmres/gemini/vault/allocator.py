@@ -19,11 +19,11 @@ from lmres.gemini.memory import BufferRequest, MemoryRefused, Segment
 from lmres.gemini.protocol.budget import MemoryBudget, MemoryNeeds, ShortageKind, compute_budget, describe_shortage
 from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.limits import format_size
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.services import VaultServices
+from lmres.system.formatting import format_bytes
 
 SHORTAGE_RETRY_S = 30.0
 _RECHECK_INTERVAL_S = 1.0
@@ -98,8 +98,7 @@ class Allocator:
         if headroom.is_tight:
             essential_bytes = BUFFERS_PER_RANK * (self.budget.state_bytes + self.budget.copies_bytes)
             reason = (
-                f"the workers' memory usage grew, and only {format_size(max(0, headroom.available))}"
-                " of host memory is left"
+                f"the workers' memory usage grew, and only {format_bytes(headroom.available)} of host memory is left"
             )
             self._lower_limit(reason, limit=essential_bytes)
             self.invalidate_budget()

@@ -3,7 +3,7 @@
 import logging
 import time
 
-from lmres.system.formatting import format_rate
+from lmres.system.formatting import format_bytes, format_rate
 
 log = logging.getLogger("lmres")
 
@@ -28,7 +28,7 @@ class TransferLog:
         self._due_s = self._start_s + FIRST_REPORT_S
         if subject:
             action = "sending" if is_sender else "receiving"
-            log.info("%s %s (%s); all replicas wait until it has arrived", action, subject, _format_size(total_bytes))
+            log.info("%s %s (%s); all replicas wait until it has arrived", action, subject, format_bytes(total_bytes))
 
     def update(self, done_bytes: int) -> None:
         """Record how many bytes have been transferred, and log the progress if that is due."""
@@ -42,7 +42,7 @@ class TransferLog:
             self._verb,
             100 * done_bytes // self._total_bytes,
             self._subject,
-            _format_size(self._total_bytes),
+            format_bytes(self._total_bytes),
             format_rate(bytes_per_s),
             max(1.0, (self._total_bytes - done_bytes) / bytes_per_s),
         )
@@ -55,16 +55,8 @@ class TransferLog:
                 "%s %s (%s) in %.2f s (%s)%s",
                 self._verb,
                 self._subject,
-                _format_size(self._total_bytes),
+                format_bytes(self._total_bytes),
                 elapsed_s,
                 format_rate(self._total_bytes / elapsed_s),
                 f" over {link}" if link else "",
             )
-
-
-def _format_size(num_bytes: int) -> str:
-    if num_bytes >= 1e9:
-        return f"{num_bytes / 1e9:.1f} GB"
-    if num_bytes >= 1e6:
-        return f"{num_bytes / 1e6:.0f} MB"
-    return f"{num_bytes / 1e3:.0f} kB"

@@ -39,6 +39,7 @@ from lmres.scout.evidence import (
 from lmres.scout.failures import FAILURE_CLASSES
 from lmres.scout.health.probes.oom import OomKillDetector
 from lmres.scout.leaks import MemoryHistory
+from lmres.system.formatting import format_bytes
 from lmres.system.process_memory import anonymous_bytes, segment_bytes
 
 log = logging.getLogger("lmres")
@@ -173,8 +174,8 @@ class NodeFaults:
                 sizes[name] = anonymous_bytes(pid)
         if (vault_pid := pids.get("vault")) is not None:
             sizes["vault"] += segment_bytes(vault_pid)
-        breakdown = ", ".join(f"{name} {size / 1e6:.0f} MB" for name, size in sizes.items())
-        return f"{sum(sizes.values()) / 1e6:.0f} MB: {breakdown}"
+        breakdown = ", ".join(f"{name} {format_bytes(size)}" for name, size in sizes.items())
+        return f"{format_bytes(sum(sizes.values()))}: {breakdown}"
 
     def record_cold_start(self) -> int:
         """Return the milliseconds from the first worker start to the first step or fault.

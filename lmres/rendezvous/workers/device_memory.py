@@ -20,7 +20,7 @@ from concurrent import futures
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.scout.health.probes.gpus import GpuMemory, NvmlReader
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.rules import format_bytes
+from lmres.system.formatting import format_bytes
 
 log = logging.getLogger("lmres")
 

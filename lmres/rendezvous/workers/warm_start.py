@@ -79,7 +79,7 @@ from lmres.rendezvous.workers.process import (
     start_with_pdeathsig,
 )
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.system.formatting import join_truncated, pluralize
+from lmres.system.formatting import format_bytes, join_truncated, pluralize
 from lmres.system.framing import FrameReader, frame
 from lmres.system.oom_score import FORK_SERVER_SCORE, reset_oom_score, set_oom_score
 from lmres.system.process_memory import anonymous_bytes
@@ -679,7 +679,7 @@ def _memory_shortage(server_bytes: int = 0) -> str | None:
     """Describe a lack of memory for a fork server that already holds ``server_bytes``, or return None."""
     available = measure_headroom(held_bytes=0, fraction=1.0).available + server_bytes
     if available < MIN_AVAILABLE_BYTES:
-        return f"only {available // 1024**2} MiB of memory are available"
+        return f"only {format_bytes(available)} of memory are available"
     return None
 
 

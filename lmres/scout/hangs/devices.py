@@ -23,9 +23,9 @@ from lmres.scout.hangs.wait_graph import (
     ObservedRank,
     WaitGraph,
     activity_text,
-    format_seconds,
     rank_ranges,
 )
+from lmres.system.formatting import format_duration
 
 MAX_OBSERVATION_AGE_MS = 2_000
 """Age at which a GPU observation becomes stale. If the GPU had already stalled for longer, that duration applies."""
@@ -209,7 +209,8 @@ class DeviceGraph:
         device = rank.observation.device
         activity = activity_text(rank)
         if device is not None and self.states[number] == "works":
-            activity = f"the GPU of {rank.label} has been in its own kernels for {format_seconds(device.quiet_ms)}"
+            duration = format_duration(device.quiet_ms / 1000)
+            activity = f"the GPU of {rank.label} has been in its own kernels for {duration}"
         elif device is not None and self.states[number] == "idle":
             activity += " (its GPU waits for no other rank)"
         group = self.group_waiting_for(number)

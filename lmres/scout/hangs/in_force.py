@@ -8,6 +8,7 @@ from typing import Literal
 
 from lmres.scout.hangs import timeout
 from lmres.scout.hangs.timeout import StallHistory
+from lmres.system.formatting import format_duration
 
 TimeoutReason = Literal["default", "policy", "start", "pause", "group", "last_attempt"]
 
@@ -46,8 +47,8 @@ class HangTimeouts:
             "last_attempt": "restarts have not removed the last pause",
         }[reason]
         if reason == "group" and self.group_s is not None and self.group_s > seconds:
-            explanation = f"the limit for the program's process group timeout of {_format_timeout(self.group_s)}"
-        return f"{_format_timeout(seconds)} ({explanation})"
+            explanation = f"the limit for the program's process group timeout of {format_duration(self.group_s)}"
+        return f"{format_duration(seconds)} ({explanation})"
 
 
 def single_timeout(timeout_ms: int, reason: TimeoutReason) -> HangTimeouts:
@@ -80,11 +81,3 @@ def automatic_timeouts(history: StallHistory, *, group_timeout_ms: int, is_await
         long_reason=long_reason,
         group_s=group_timeout_ms / 1000 if long_reason == "group" else None,
     )
-
-
-def _format_timeout(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two, as in "60 s", "10 min" or "2 h"."""
-    for unit, unit_s in (("days", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * unit_s:
-            return f"{round(seconds / unit_s, 1):g} {unit}"
-    return f"{round(seconds, 1):g} s"

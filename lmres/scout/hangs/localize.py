@@ -67,7 +67,6 @@ from lmres.scout.hangs.wait_graph import (
     ObservedRank,
     WaitGraph,
     activity_text,
-    format_seconds,
     missing_operation_text,
     no_progress_text,
     operation_text,
@@ -79,7 +78,7 @@ from lmres.scout.hangs.wait_graph import (
     state_text,
     waiting_ranks_text,
 )
-from lmres.system.formatting import pluralize
+from lmres.system.formatting import format_duration, pluralize
 
 MAX_WAIT_FACTOR = 4
 _MAY_WAIT_PHASES = frozenset({"start", "user", "collective", "end"})
@@ -195,7 +194,8 @@ def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int
     if diagnosis.verdict != "attributed" and stall_ms < LONG_STALL_MS and not is_still_stalled:
         return None
 
-    abort_text = f"{graph.ranks[rank].label} was aborted after its GPU made no progress for {format_seconds(stall_ms)}"
+    stall = format_duration(stall_ms / 1000)
+    abort_text = f"{graph.ranks[rank].label} was aborted after its GPU made no progress for {stall}"
     return replace(diagnosis, tolerated=False, detail=_truncate(f"{diagnosis.detail}; {abort_text}"))
 
 

@@ -14,6 +14,7 @@ from lmres.scout.hangs.report import (
     WorkerObservation,
     group_members,
 )
+from lmres.system.formatting import format_duration
 from lmres.system.stacks import LIBRARY_PATH_MARKERS, LMRES_PATH_PATTERN, program_frame
 
 MAX_LISTED_RANKS = 8
@@ -286,14 +287,15 @@ def activity_text(rank: ObservedRank) -> str:
         activity = "is inside a call to lmres"
     else:
         activity = PHASE_TEXTS[rank.phase].singular
-    return f"{rank.label} {activity}{location}{busy}, without progress for {format_seconds(observation.quiet_ms)}"
+    quiet_time = format_duration(observation.quiet_ms / 1000)
+    return f"{rank.label} {activity}{location}{busy}, without progress for {quiet_time}"
 
 
 def state_text(rank: ObservedRank) -> str:
     """Describe a stopped, kernel-blocked or exited process, and for how long it has made no progress."""
     return (
         f"{rank.label} {PROCESS_STATE_TEXTS[rank.observation.state]}, "
-        f"without progress for {format_seconds(rank.observation.quiet_ms)}"
+        f"without progress for {format_duration(rank.observation.quiet_ms / 1000)}"
     )
 
 
@@ -310,7 +312,7 @@ def silent_nodes_text(graph: WaitGraph) -> str:
 
 def no_progress_text(graph: WaitGraph) -> str:
     longest_ms = max((rank.observation.quiet_ms for rank in graph.ranks.values()), default=0)
-    return f"no progress for {format_seconds(longest_ms)}"
+    return f"no progress for {format_duration(longest_ms / 1000)}"
 
 
 def rank_names(graph: WaitGraph, ranks: Sequence[int]) -> str:
@@ -350,7 +352,3 @@ def rank_ranges(ranks: Iterable[int]) -> str:
         else:
             parts.append(f"{consecutive[0]}-{consecutive[-1]}")
     return ", ".join(parts)
-
-
-def format_seconds(ms: int) -> str:
-    return f"{ms / 1000:.1f} s"

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from lmres.system.formatting import pluralize
+from lmres.system.formatting import format_bytes, pluralize
 
 Status = Literal["fit", "unfit", "skipped"]
 
@@ -545,9 +545,3 @@ def one_line(text: str) -> str:
         if printable:
             return printable[:MAX_REASON_CHARS]
     return ""
-
-
-def format_bytes(count: int) -> str:
-    if count >= 1 << 30:
-        return f"{count / 2**30:.1f} GiB"
-    return f"{max(count, 0) / 2**20:.0f} MiB"

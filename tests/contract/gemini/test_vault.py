@@ -127,7 +127,7 @@ def test_a_refusal_for_lack_of_memory_has_the_numbers(stack: ExitStack, tmp_path
     worker = node.reserving(0, 1, 1 << 30)
     until(lambda: node.told(vault_events.NoMemoryForState), "the agent gets the event")
     reason = node.told(vault_events.NoMemoryForState)[0].reason
-    assert "2.00 GiB" in reason and "memory_limit_fraction 0.0001" in reason
+    assert "2.0 GiB" in reason and "memory_limit_fraction 0.0001" in reason
     assert worker.poll_grant() is None, "training continues without protection"
     worker.close()
     again = node.reserving(0, 1, 4096)

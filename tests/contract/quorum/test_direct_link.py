@@ -109,8 +109,8 @@ def test_a_slow_link_takes_as_long_as_it_needs_and_shows_its_progress(
             transport.send(group, 1, state, SECRET, log_label="the state", direct=direct)
 
     on_all(2, work)
-    assert lines("the state (4 MB); all replicas wait") == lines("the state (4 MB) in ") == 2
-    assert lines("% of the state (4 MB) at 0.0") == lines(" s remain") > 0
+    assert lines("the state (4.0 MiB); all replicas wait") == lines("the state (4.0 MiB) in ") == 2
+    assert lines("% of the state (4.0 MiB) at 0.0") == lines(" s remain") > 0
     assert lines("cannot use") == 0
 
 

@@ -149,7 +149,7 @@ def test_the_workers_exit_becomes_evidence(group: Path, tmp_path: Path) -> None:
     first, second = (fault.cause for fault in worker_group.faults.evidence)
     assert (first.pid, first.failure_class, first.exit_status) == (eater.pid, "out_of_memory", -9)
     assert "out of memory" in first.detail
-    assert re.search(r"lmres held [1-9]\d* MB: agent [1-9]", first.detail)
+    assert re.search(r"lmres held [1-9][\d.]* [MG]iB: agent [1-9]", first.detail)
     assert (second.pid, second.failure_class, second.detail) == (other.pid, "process_crash", "killed by SIGKILL")
     worker_group.stop()
     worker_group.join_stop(10)

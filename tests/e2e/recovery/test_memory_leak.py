@@ -20,5 +20,7 @@ def test_a_leak_is_named_and_costs_no_restart_and_no_strike(tmp_path: Path, wher
         restarts = [plan for plan in a.events("plan_committed") if plan["generation"] > 1]
     assert len(restarts) >= (2 if mode == "restart" else 1)  # replicas do not wait for the one that restarts
     for plan in restarts:
-        assert re.search(r"rank 1 .* its memory grew from [\d.]+ to [\d.]+ GB in \d+ steps", plan["reason"]), plan
+        assert re.search(
+            r"rank 1 .* its memory grew from [\d.]+ [MG]iB to [\d.]+ [MG]iB in \d+ steps", plan["reason"]
+        ), plan
         assert not plan["charged"] and "process faults" not in plan["reason"]

@@ -165,8 +165,8 @@ def test_status_shows_the_interval_with_its_reason_and_what_a_failure_costs(reas
         kept = replace(KEPT, safe_step=1, interval_choice=choice, overhead=overhead, replayed_share=0.5)
         run.renews(node, keeping=kept)
     text = " ".join(run.text().split())
-    assert mentions(text, "every 64 steps (10 minutes)", "400.0 ms", why, "5 minutes of work", "every 100 steps")
-    assert mentions(text, "whole model takes 45 minutes")
+    assert mentions(text, "every 64 steps (9.6 min)", "400.0 ms", why, "4.8 min of work", "every 100 steps")
+    assert mentions(text, "whole model takes 45 min")
     assert mentions(text, "costs 2.7%", "monitoring 0.1%, snapshots 2.0%, their copies 0.1%, replay 0.3%, the agent")
 
 

@@ -66,15 +66,15 @@ def test_small_replicas_keep_a_shared_part_each() -> None:
 @pytest.mark.parametrize(
     ("size", "texts"),
     [
-        (20, ("four snapshot buffers", "1192.15 GiB", "at least 0.65", "detection.corruption.replay")),
-        (42, ("312.93 GiB", "1251.73 GiB", "at least 0.68", "checkpoint.replicas")),
-        (200, ("2980.25 GiB", "more memory", "more hosts")),
+        (20, ("four snapshot buffers", "1192.2 GiB", "at least 0.65", "detection.corruption.replay")),
+        (42, ("312.9 GiB", "1251.7 GiB", "at least 0.68", "checkpoint.replicas")),
+        (200, ("2980.2 GiB", "more memory", "more hosts")),
     ],
 )
 def test_the_message_says_what_is_needed_what_is_there_and_what_to_change(size: int, texts: tuple[str, ...]) -> None:
     room = VaultHeadroom(available=2 * LIMIT, held=0, fraction=0.5)
     message = describe_shortage(compute_budget(host(size * GB, shards=8, copies=8), room.limit), room)
-    assert all(text in message for text in (*texts, "931.32 GiB", "checkpoint.memory_limit_fraction 0.5")), message
+    assert all(text in message for text in (*texts, "931.3 GiB", "checkpoint.memory_limit_fraction 0.5")), message
 
 
 @pytest.mark.parametrize("replay", [False, True])

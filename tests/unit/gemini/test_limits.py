@@ -19,7 +19,7 @@ def test_what_fits() -> None:
 
 def test_a_refusal_has_the_numbers() -> None:
     text = VaultHeadroom(available=10 * GIB, held=2 * GIB, fraction=0.25).describe_refusal(4 * GIB, "rank 0: two slots")
-    for part in ("rank 0", "4.00 GiB", "2.00 GiB", "3.00 GiB", "memory_limit_fraction 0.25"):
+    for part in ("rank 0", "4.0 GiB", "2.0 GiB", "3.0 GiB", "memory_limit_fraction 0.25"):
         assert part in text
 
 
@@ -28,7 +28,7 @@ def test_memory_that_the_workers_need_at_their_peak_is_not_available() -> None:
     assert between_steps.with_peak_reserve([4 * GIB, 4 * GIB]).limit == GIB
     assert between_steps.with_peak_reserve([6 * GIB, 6 * GIB]).limit == 2 * GIB, "these peaks cannot have come together"
     assert between_steps.with_peak_reserve([12 * GIB]).limit == 0
-    assert "reserving 8.00 GiB for the workers' peak" in between_steps.with_peak_reserve([8 * GIB]).describe_limit(
+    assert "reserving 8.0 GiB for the workers' peak" in between_steps.with_peak_reserve([8 * GIB]).describe_limit(
         2 * GIB, "use more hosts"
     )
 

@@ -24,7 +24,7 @@ CHART = """
      12:00:00                                            12:02:00
 
 INCIDENT  TIME      CLASS          COST
-2         12:01:00  process_crash  20.0 s, 100 steps lost
+2         12:01:00  process_crash  20 s, 100 steps lost
 """
 
 
@@ -73,11 +73,11 @@ def test_a_trail_of_any_age_keeps_its_ends_and_its_pauses():
 
 def test_a_failure_has_its_time_and_its_cost_in_each_view():
     run = Timed().restarts(64, 500, 400).beats(70, 0, (10, 1), (60, 500))
-    assert run.costs() == [(63, "7.0 s so far")]
+    assert run.costs() == [(63, "7 s so far")]
     run.reports(100, detect_s=1.0, decide_s=3.0, total_s=20.0).beats(
         120, 800, (10, 1), (60, 500), (79, 401), (119, 790)
     )
-    assert run.costs() == [(60, "20.0 s, 100 steps lost")]
+    assert run.costs() == [(60, "20 s, 100 steps lost")]
     corners = [(60, 500), (64, 500), (64, 400), (80, 400)]
     assert run.points() == [(0, 0), (10, 1), (60, 500), *corners, (119, 790), (120, 800)]
     text = run.text()
@@ -89,7 +89,7 @@ def test_a_failure_has_its_time_and_its_cost_in_each_view():
 
 def test_an_attempt_without_a_step_costs_the_time_until_the_next():
     run = Timed().restarts(61, 500, 400).restarts(71, 400, 400).beats(90, 450).reports(100, detect_s=1.0, total_s=5.0)
-    assert run.costs() == [(60, "10.0 s, until the next incident"), (70, "5.0 s, 100 steps lost")]
+    assert run.costs() == [(60, "10 s, until the next incident"), (70, "5 s, 100 steps lost")]
     assert {step for t, step in run.points() if 61 < t <= 75} == {400}
 
 
@@ -105,7 +105,7 @@ def test_the_line_does_not_drop_while_other_replicas_train():
     run.plan(replace(run.crashes(1).settle(), time=NOON + 50))
     history = run.trains(0, 1).beats("a", STEP, clock_s=NOON + 60).status().history
     assert history.points == ((NOON, 0), (NOON + 60, STEP))
-    assert [(each.name, each.cost) for each in history.interruptions] == [("1.2", "replica out for 1.0 s")]
+    assert [(each.name, each.cost) for each in history.interruptions] == [("1.2", "replica out for 1 s")]
 
 
 def test_agents_that_report_no_times_give_no_chart():

@@ -18,11 +18,11 @@ def test_a_leak_is_named_also_just_after_its_process_was_killed():
     def sizes(step):
         return {"worker": 5000 * MB} | ({"loader": 300 * MB + step * 4500_000} if step <= 400 else {})
 
-    assert growth(sizes, 401) == "grew from 0.3 to 2.1 GB in 400 steps"
+    assert growth(sizes, 401) == "grew from 286.1 MiB to 2.0 GiB in 400 steps"
 
 
 def test_a_slow_leak_of_an_old_worker_is_named():
-    assert growth(lambda step: {"worker": 1000 * MB + step * 50_000}, 20_000).endswith("2.0 GB in 20000 steps")
+    assert growth(lambda step: {"worker": 1000 * MB + step * 50_000}, 20_000).endswith("1.9 GiB in 20000 steps")
 
 
 @pytest.mark.parametrize(

@@ -32,11 +32,11 @@ from lmres.errors import DigestMismatch, NotTrusted, PartMissing, RecordError, T
 from lmres.gemini.memory import PartIndex, update_hash
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import StatePart
-from lmres.gemini.protocol.limits import format_size
 from lmres.gemini.vault.copy_rate import CopyRateLimiter
 from lmres.gemini.wire.channel import pack, read_message
 from lmres.system import link_choice
 from lmres.system.auth import Secret
+from lmres.system.formatting import format_bytes
 from lmres.system.handshake import PARTS, TIMEOUT_S, perform_handshake
 
 CHUNK_BYTES = 16 << 20
@@ -287,7 +287,7 @@ class Puller(AbstractContextManager["Puller"]):
         """Return the seconds until a chunk's deadline, or raise ``TransferError`` if it has passed."""
         remaining_s = deadline_s - time.monotonic()
         if remaining_s <= 0:
-            description = f"the next {format_size(min(CHUNK_BYTES, part.length))} of snapshot part {part.digest}"
+            description = f"the next {format_bytes(min(CHUNK_BYTES, part.length))} of snapshot part {part.digest}"
             raise TransferError(f"{description} did not arrive from {self} within {self.limits.total_s:g} s")
         return remaining_s
 

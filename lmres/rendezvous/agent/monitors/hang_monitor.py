@@ -38,8 +38,8 @@ from lmres.rendezvous.workers.proctree import read_process, send_signal
 from lmres.scout.hangs.in_force import HangTimeouts, automatic_timeouts
 from lmres.scout.hangs.report import MAX_RECENT_OPS, MAX_STACK_LINES, HangReport, RankTiming, WorkerObservation
 from lmres.scout.hangs.timeout import StallHistory, timeout_ms
-from lmres.scout.hangs.wait_graph import PROCESS_STATE_TEXTS, format_seconds
-from lmres.system.formatting import format_ranks
+from lmres.scout.hangs.wait_graph import PROCESS_STATE_TEXTS
+from lmres.system.formatting import format_duration, format_ranks
 from lmres.system.rank_ranges import to_rank_ranges
 from lmres.system.silence import SilenceTimer
 from lmres.system.stacks import truncate_stack
@@ -280,9 +280,8 @@ class HangMonitor:
         if self._is_in_epoch or not is_expired:
             return
 
-        detail = (
-            f"its process {PROCESS_STATE_TEXTS[process.state]}, without progress for {format_seconds(timer.silent_ms)}"
-        )
+        silence = format_duration(timer.silent_ms / 1000)
+        detail = f"its process {PROCESS_STATE_TEXTS[process.state]}, without progress for {silence}"
         cause = replace(
             self._context.make_cause("hang", detail),
             rank=identity.rank,

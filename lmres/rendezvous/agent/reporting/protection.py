@@ -10,7 +10,6 @@ import threading
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.interval import IntervalConfig
-from lmres.gemini.protocol.limits import format_size
 from lmres.link.messages import CannotSeek, FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
@@ -23,7 +22,7 @@ from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.protection_monitor import ProtectionChange, ProtectionMonitor
 from lmres.rendezvous.protocol.records import Epoch, ResumeWarning, Unprotected, VaultSummary
 from lmres.system.advice import option_names
-from lmres.system.formatting import format_ranks, pluralize
+from lmres.system.formatting import format_bytes, format_ranks, pluralize
 
 log = logging.getLogger("lmres")
 
@@ -288,7 +287,7 @@ class ProtectionSummaryLogger:
         nodes = "this node" if summary.copies < 2 else f"{summary.copies} nodes"
         parts = [
             f"the run is protected{caveat}: model, optimizer and loop state of step {step} are in memory on {nodes}"
-            f" ({format_size(summary.memory_bytes)} in use here)",
+            f" ({format_bytes(summary.memory_bytes)} in use here)",
             self._describe_checkpoints(),
             self._describe_failure_cost(summary, replicas),
         ]
