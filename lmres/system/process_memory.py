@@ -1,8 +1,13 @@
-"""Read memory usage from ``/proc``. All sizes are 0 for a process that has exited or is inaccessible."""
+"""Read memory usage with psutil, and from ``/proc`` where psutil lacks a figure.
+
+All sizes are 0 for a process that has exited or is inaccessible.
+"""
 
 import contextlib
 import mmap
 from pathlib import Path
+
+import psutil
 
 from lmres.system.linux import read_kernel_file
 
@@ -11,13 +16,6 @@ _BLOCK_BYTES = 512
 
 def host_available_bytes() -> int:
     """Return the memory that the host can provide without swapping."""
-    total, available = _read_sizes("/proc/meminfo", b"MemTotal", b"MemAvailable")
-    if 0 < available <= total:
-        return available
-
-    # Some kernels and containers report no usable value. psutil estimates one, but is slower to import and to call.
-    import psutil
-
     return int(psutil.virtual_memory().available)
 
 
@@ -49,14 +47,19 @@ def host_shared_bytes() -> int:
 
 def resident_bytes(pid: int) -> int:
     """Return a process's resident memory. It is 0 as soon as the kernel begins to release that of an exiting one."""
-    (resident,) = _read_sizes(f"/proc/{pid}/status", b"VmRSS")
-    return resident
+    try:
+        return psutil.Process(pid).memory_info().rss
+    except psutil.Error:
+        return 0
 
 
 def anonymous_bytes(pid: int) -> int:
     """Return a process's resident memory, excluding file-backed pages and shared memory."""
-    (anonymous,) = _read_sizes(f"/proc/{pid}/status", b"RssAnon")
-    return anonymous
+    try:
+        memory = psutil.Process(pid).memory_info()
+    except psutil.Error:
+        return 0
+    return memory.rss - memory.shared
 
 
 def segment_bytes(pid: int) -> int:

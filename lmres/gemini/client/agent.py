@@ -27,6 +27,7 @@ import xxhash
 
 from lmres.errors import RecordError, VaultError
 from lmres.gemini import vault_events
+from lmres.gemini.client.mapped import has_exited
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import SnapshotInfo
 from lmres.gemini.protocol.messages import Assignment, RestoreRequest, VaultOptions
@@ -234,10 +235,7 @@ class Vault:
     def _has_exited(self) -> bool:
         if self._process is not None:
             return self._process.poll() is not None
-        try:
-            return psutil.Process(self.pid).status() == psutil.STATUS_ZOMBIE
-        except psutil.Error:
-            return True
+        return has_exited(self.pid)
 
     def disconnect(self) -> None:
         """Close the connection but leave the vault running, so that an agent can adopt it within its linger time."""

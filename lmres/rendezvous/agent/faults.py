@@ -6,13 +6,11 @@
 from __future__ import annotations
 
 import logging
-import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import SnapshotKey
@@ -53,7 +51,6 @@ SUSPECT_STEPS = 10
 _MIN_SAMPLE_INTERVAL_S = 0.25
 _MAX_SAMPLE_INTERVAL_S = 5.0
 _SAMPLES_PER_AGE = 20
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class NodeFaults:
@@ -604,14 +601,6 @@ def _process_tree_sizes(table: dict[int, ProcessInfo], root_pid: int) -> dict[Ha
     """Return the private bytes of a process and each descendant, by pid and start time. Omits exiting processes."""
     sizes: dict[Hashable, int] = {}
     for pid in with_descendants({root_pid}, table):
-        if size := _private_bytes(pid):
+        if size := anonymous_bytes(pid):
             sizes[pid, table[pid].started] = size
     return sizes
-
-
-def _private_bytes(pid: int) -> int:
-    try:
-        _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_bytes().split()
-    except (OSError, ValueError):  # The process has exited.
-        return 0
-    return (int(resident) - int(shared)) * _PAGE_BYTES

@@ -19,6 +19,8 @@ import socket
 import stat
 from pathlib import Path
 
+import psutil
+
 from lmres.link.environment import BOOTSTRAP_DIR, LINK_VARIABLE, PTH_VARIABLE
 from lmres.link.files import EXIT_RECORD_BYTES, read_exit_record
 from lmres.link.messages import Crashed
@@ -170,8 +172,8 @@ def _isolation_option(arguments: list[str]) -> str:
 
 def _read_cmdline(pid: int) -> list[str]:
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")[:-1]
-    except OSError:
+        return [os.fsencode(word).decode(errors="replace") for word in psutil.Process(pid).cmdline()]
+    except psutil.Error:
         return []
 
 
