@@ -15,8 +15,6 @@ import copy
 import errno
 import fcntl
 import os
-import random
-import time
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -166,15 +164,8 @@ class Ledger:
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[list[LedgerEntry]]:
         """Lock the file and yield its entries. Changes to them are written back unless the block raises."""
-        deadline_s = time.monotonic() + LOCK_TIMEOUT_S
-        backoff_s = 0.01
-        while not self._try_lock(_MUTEX):
-            if time.monotonic() > deadline_s:
-                raise TimeoutError(
-                    f"timed out after {LOCK_TIMEOUT_S:.0f} s waiting for another process to unlock {self.path}"
-                )
-            time.sleep(random.uniform(0, backoff_s))
-            backoff_s = min(2 * backoff_s, 2.0)
+        if not self._try_lock(_MUTEX):
+            self._wait_for_mutex()
 
         try:
             old_data = os.pread(self._fd, os.fstat(self._fd).st_size, 0)
@@ -189,6 +180,21 @@ class Ledger:
                 os.fsync(self._fd)
         finally:
             fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _MUTEX)
+
+    def _wait_for_mutex(self) -> None:
+        import tenacity  # not at the top, because most launches find the mutex free
+
+        retrying = tenacity.Retrying(
+            retry=tenacity.retry_if_result(lambda is_locked: not is_locked),
+            wait=tenacity.wait_random_exponential(multiplier=0.01, max=2.0),
+            stop=tenacity.stop_after_delay(LOCK_TIMEOUT_S),
+        )
+        try:
+            retrying(self._try_lock, _MUTEX)
+        except tenacity.RetryError as error:
+            raise TimeoutError(
+                f"timed out after {LOCK_TIMEOUT_S:.0f} s waiting for another process to unlock {self.path}"
+            ) from error
 
     def _is_entry_locked(self, index: int) -> bool:
         """Return whether another live launcher holds the lock of the entry at ``index``."""

@@ -2,7 +2,6 @@
 
 import logging
 import math
-import random
 import subprocess
 import time
 from collections.abc import Callable, Mapping
@@ -157,26 +156,36 @@ def wait_for_store(
         ConfigError: If the endpoint speaks another protocol or denies access.
         StoreLost: If the timeout expires.
     """
+    import tenacity  # not at the top, because workers and commands import this module and do not wait
+
     deadline_s = time.monotonic() + timeout_s
     log_at_s = time.monotonic() + min(LOG_AFTER_S, timeout_s / 3)
-    backoff_s = FIRST_RETRY_S
-    while True:
-        try:
-            if prepare is not None:
-                prepare()
-            remaining_ms = round((deadline_s - time.monotonic()) * 1000)
-            store.connect_probe(timeout_ms=min(PROBE_TIMEOUT_MS, max(100, remaining_ms)))
-            return
-        except (StoreProtocolError, StoreDenied) as error:
-            raise ConfigError(f"{option_names().endpoint}={request.endpoint}: {error}") from error
-        except StoreUnavailable as error:
-            if time.monotonic() >= deadline_s:
-                store.close()
-                endpoint = f"{option_names().endpoint}={request.endpoint}"
-                message = f"no store answered at {endpoint} within {timeout_s:.0f} s: {error}"
-                raise StoreLost(message + hint()) from error
-            if time.monotonic() >= log_at_s:
-                log_at_s = math.inf
-                log.info("waiting for the store at %s, for up to %.0f s (%s)", request.endpoint, timeout_s, error)
-        time.sleep(random.uniform(0, backoff_s))
-        backoff_s = min(2 * backoff_s, MAX_RETRY_S)
+
+    def probe() -> None:
+        if prepare is not None:
+            prepare()
+        remaining_ms = round((deadline_s - time.monotonic()) * 1000)
+        store.connect_probe(timeout_ms=min(PROBE_TIMEOUT_MS, max(100, remaining_ms)))
+
+    def log_once(state: tenacity.RetryCallState) -> None:
+        nonlocal log_at_s
+        if state.outcome is not None and time.monotonic() >= log_at_s:
+            log_at_s = math.inf
+            error = state.outcome.exception()
+            log.info("waiting for the store at %s, for up to %.0f s (%s)", request.endpoint, timeout_s, error)
+
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(StoreUnavailable) & tenacity.retry_if_not_exception_type(StoreDenied),
+        wait=tenacity.wait_random_exponential(multiplier=FIRST_RETRY_S, max=MAX_RETRY_S),
+        stop=tenacity.stop_after_delay(timeout_s),
+        before_sleep=log_once,
+        reraise=True,
+    )
+    try:
+        retrying(probe)
+    except (StoreProtocolError, StoreDenied) as error:
+        raise ConfigError(f"{option_names().endpoint}={request.endpoint}: {error}") from error
+    except StoreUnavailable as error:
+        store.close()
+        endpoint = f"{option_names().endpoint}={request.endpoint}"
+        raise StoreLost(f"no store answered at {endpoint} within {timeout_s:.0f} s: {error}{hint()}") from error

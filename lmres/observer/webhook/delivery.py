@@ -15,12 +15,20 @@ from contextlib import suppress
 from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request, UnknownHandler
 
+import tenacity
+
 from lmres import __version__
 
 REQUEST_TIMEOUT_S = 10.0
 RETRY_DELAYS_S = (0.5, 2.0)
 """Minimum delays before the second and third attempts."""
 MAX_RETRY_AFTER_S = 30.0
+
+
+class _TransientFailure(Exception):
+    """An attempt that may be repeated, after at least ``retry_after_s`` if the server has asked for that."""
+
+    retry_after_s = 0.0
 
 
 def post(
@@ -50,27 +58,46 @@ def post(
     target = url_parts._replace(netloc=host_and_port).geturl()
     data = json.dumps(body, default=str).encode()
 
-    for delay_s in (*RETRY_DELAYS_S, None):
-        retry_after_s = 0.0
-        try:
-            with opener.open(Request(target, data, headers), timeout=timeout_s) as response:
-                if 200 <= response.status < 300:
-                    return ""
-                problem = f"the server answered with HTTP status {response.status}"
-                if response.status != 429 and response.status < 500:
-                    break
-                with suppress(ValueError):  # Ignore a Retry-After header that is missing or holds a date.
-                    requested_s = float(response.headers.get("Retry-After", ""))
-                    retry_after_s = min(MAX_RETRY_AFTER_S, max(0.0, requested_s))
-        except urllib.error.URLError as error:  # The request was not sent, so a retry is safe.
-            problem = f"the server cannot be reached ({_describe_error(error.reason)})"
-        except (OSError, ValueError, http.client.HTTPException) as error:
-            # The server may already have accepted the message, so a retry could duplicate it.
-            return f"no valid response from the server ({_describe_error(error)})"
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(_TransientFailure),
+        wait=_delay_s,
+        stop=tenacity.stop_after_attempt(len(RETRY_DELAYS_S) + 1),
+        sleep=sleep,  # type: ignore[arg-type]  # tenacity ignores the result
+        reraise=True,
+    )
+    try:
+        return retrying(lambda: _send(opener, Request(target, data, headers), timeout_s))
+    except _TransientFailure as failure:
+        return str(failure)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        # The server may already have accepted the message, so a retry could duplicate it.
+        return f"no valid response from the server ({_describe_error(error)})"
 
-        if delay_s is not None:
-            sleep(max(delay_s, retry_after_s))
-    return problem
+
+def _send(opener: OpenerDirector, request: Request, timeout_s: float) -> str:
+    """Make one attempt. Return an empty string, or why the server has refused the message for good."""
+    try:
+        response = opener.open(request, timeout=timeout_s)
+    except urllib.error.URLError as error:  # The request was not sent, so a retry is safe.
+        raise _TransientFailure(f"the server cannot be reached ({_describe_error(error.reason)})") from error
+
+    with response:
+        if 200 <= response.status < 300:
+            return ""
+        problem = f"the server answered with HTTP status {response.status}"
+        if response.status != 429 and response.status < 500:
+            return problem
+        failure = _TransientFailure(problem)
+        with suppress(ValueError):  # Ignore a Retry-After header that is missing or holds a date.
+            failure.retry_after_s = float(response.headers.get("Retry-After", ""))
+        raise failure
+
+
+def _delay_s(state: tenacity.RetryCallState) -> float:
+    failure = state.outcome and state.outcome.exception()
+    assert isinstance(failure, _TransientFailure)
+    min_delay_s = RETRY_DELAYS_S[min(state.attempt_number, len(RETRY_DELAYS_S)) - 1]
+    return min(MAX_RETRY_AFTER_S, max(min_delay_s, failure.retry_after_s))
 
 
 def _describe_error(error: object) -> str:
