@@ -19,6 +19,7 @@ from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.events import EventFields
 from lmres.observer.requests import hold_node
 from lmres.observer.run import Role, RunSnapshot, all_members, node_role
+from lmres.system.atomic_files import write_atomically
 
 START_TIMEOUT_S = 180.0
 INJECTION_TIMEOUT_S = 60.0
@@ -276,7 +277,7 @@ class DrillNodes:
         timestamp_file = self.cluster.folder / f"fault-{rank}.when"
         if FAULT_KINDS[kind].in_program:
             timestamp_file.unlink(missing_ok=True)
-            write_text_atomically(self.cluster.folder / f"fault-{rank}", kind)
+            write_atomically(self.cluster.folder / f"fault-{rank}", kind.encode())
             wait_until(
                 f"{kind} on rank {rank}",
                 lambda: timestamp_file.exists() and timestamp_file.read_text(),
@@ -295,7 +296,7 @@ class DrillNodes:
             case "unhealthy":
                 # An agent reports each reason only once, so the timestamp keeps repeated faults distinct.
                 reason = f"made unhealthy by lmres drill at {time.strftime('%H:%M:%S')}\n"
-                write_text_atomically(self.cluster.folder / f"unhealthy-{name}", reason)
+                write_atomically(self.cluster.folder / f"unhealthy-{name}", reason.encode())
             case "drain":
                 hold_node(self.observer, name, "drain", "lmres drill", force=True)
             case "stop_agent":
@@ -323,10 +324,3 @@ class DrillNodes:
                 belongs_to_node = agent_pid in argv or folder in command_line
                 if module in command_line and belongs_to_node:
                     process.kill()
-
-
-def write_text_atomically(path: Path, text: str) -> None:
-    """Write the file so that a reader sees all of it or nothing."""
-    temporary = path.with_name(f".{path.name}")
-    temporary.write_text(text)
-    temporary.replace(path)

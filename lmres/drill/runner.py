@@ -13,7 +13,7 @@ from pathlib import Path
 from lmres.drill.campaign import Campaign, ScheduledFaults
 from lmres.drill.cluster import C10D, Cluster, ClusterError, wait_until
 from lmres.drill.faults import FAULT_KINDS
-from lmres.drill.nodes import START_TIMEOUT_S, DrillNodes, RunFailed, write_text_atomically
+from lmres.drill.nodes import START_TIMEOUT_S, DrillNodes, RunFailed
 from lmres.drill.score import (
     MIN_VOTERS,
     BurstScore,
@@ -28,6 +28,7 @@ from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import EventFields
 from lmres.observer.requests import stop_run
 from lmres.policy.schema import AUTO, Policy, policy_to_yaml
+from lmres.system.atomic_files import write_atomically
 
 PROGRAM = Path(__file__).with_name("training.py")
 STEP_S = 0.03
@@ -248,7 +249,7 @@ class CampaignRunner:
         # An agent that joins too late would wait for a run that is over.
         self._poll_until("all agents to join", nodes.all_joined, START_TIMEOUT_S)
         if not self.campaign.program:
-            write_text_atomically(cluster.folder / "last-step", "1")
+            write_atomically(cluster.folder / "last-step", b"1")
 
         expected_code = 0
         try:
@@ -287,7 +288,7 @@ def _run_without_faults(cluster: Cluster, ranks: int, last_step: int) -> set[str
     folder = cluster.folder / "undisturbed"
     env = {**cluster.env, "DRILL_FOLDER": str(folder), "DRILL_STEP_S": "0"}
     with Cluster(folder, nnodes="1:1", nproc=ranks, program=cluster.program, env=env) as reference:
-        write_text_atomically(folder / "last-step", str(last_step))  # for the built-in program
+        write_atomically(folder / "last-step", str(last_step).encode())  # for the built-in program
         reference.start("alone", args=C10D).wait_exit(REFERENCE_RUN_TIMEOUT_S)
         return read_final_digests(reference)
 

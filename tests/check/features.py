@@ -69,7 +69,7 @@ FEATURES = {
         """stories/jobs */*checkpoint* */export/* */gemini/bucket_kinds */gemini/mounted_bucket */gemini/s3_failures
         */gemini/storage */gemini/reading */gemini/durable */gemini/set_aside */adapters/format* */adapters/upgrade
         */autoresume/enable* */adapters/stored_findings */rendezvous/rollback */system/storage_url
-        */system/file_times""",
+        */system/file_times */system/atomic_files""",
     ),
     "resume": Feature(
         "returning an unchanged program to its step: loops, variables, loaders, outputs and verification",

@@ -228,12 +228,13 @@ def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: in
     finally:
         if error_file and not is_early and not os.path.exists(error_file):  # noqa: PTH110 (a crashing process imports little)
             import json
+            from pathlib import Path
+
+            from lmres.system.atomic_files import write_atomically
 
             extra = {"py_callstack": traceback_text, "timestamp": str(int(time.time()))}
-            temp_path = f"{error_file}.{os.getpid()}"
-            with open(temp_path, "w") as file:
-                json.dump({"message": {"message": f"{error_type.__name__}: {error_text}", "extraInfo": extra}}, file)
-            os.replace(temp_path, error_file)  # noqa: PTH105
+            record = {"message": {"message": f"{error_type.__name__}: {error_text}", "extraInfo": extra}}
+            write_atomically(Path(error_file), json.dumps(record).encode(), mode=0o666)
 
 
 def _append_outage_cause(text: str, error: BaseException) -> str:

@@ -26,6 +26,7 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.link.files import BUNDLE_SUFFIX, LOCAL_BUNDLES_DIR, RECEIVED_BUNDLES_DIR
 from lmres.link.messages import CompileCacheUpdated
+from lmres.system.atomic_files import replacing
 from lmres.system.log_output import write_log_line
 
 MAX_BUNDLES = 16
@@ -103,13 +104,12 @@ class CompileCacheBundler:
                 manager._new_cache_artifacts[artifact.type()].append(artifact)
             serialized, _ = torch.compiler.save_cache_artifacts()
 
-        temporary_path = path.with_suffix(f".{os.getpid()}")
-        temporary_path.touch(0o600)
-        with zipfile.ZipFile(temporary_path, "w") as bundle:
-            bundle.writestr(_ARTIFACTS, serialized)
-            for library in libraries:
-                bundle.writestr(f"{machine}/{library}", (cache / library).read_bytes())
-        temporary_path.replace(path)
+        with replacing(path) as draft:
+            draft.touch(0o600)
+            with zipfile.ZipFile(draft, "w") as bundle:
+                bundle.writestr(_ARTIFACTS, serialized)
+                for library in libraries:
+                    bundle.writestr(f"{machine}/{library}", (cache / library).read_bytes())
         self._session.send(CompileCacheUpdated())
 
     def _unpack(self) -> None:

@@ -29,6 +29,7 @@ from pathlib import Path
 from lmres.link.outputs import open_files, search, split_logs
 from lmres.link.outputs.record import OutputRecord, parents_of
 from lmres.link.outputs.stash import DATABASE_LOGS, MAX_COPY_BYTES, Entry, Stash, has_database_signature
+from lmres.system.atomic_files import OWN_PREFIX
 
 MAX_FLAG_BYTES = 64
 RESCUE_DIR = "lmres-outputs"
@@ -360,7 +361,7 @@ class Restorer:
             self._keep_beside(entry)
             return
         else:
-            draft = os.path.join(os.path.dirname(entry.path), search.OWN_PREFIX + uuid.uuid4().hex)
+            draft = os.path.join(os.path.dirname(entry.path), OWN_PREFIX + uuid.uuid4().hex)
             try:
                 self._create_at(entry, draft)
                 for suffix in search.DATABASE_SIDECARS if entry.is_database else ():

@@ -15,12 +15,13 @@ import json
 import os
 import re
 import stat
-import tempfile
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 import msgspec
+
+from lmres.system.atomic_files import write_atomically
 
 MAX_PATHS = 128
 MAX_SETUP_FILES = 256
@@ -137,13 +138,7 @@ def read_file(path: Path) -> OutputRecord | None:
 
 def write_file(path: Path, record: OutputRecord) -> None:
     """Atomically replace a private file with the record."""
-    descriptor, draft = tempfile.mkstemp(prefix=".", dir=path.parent)
-    try:
-        with open(descriptor, "w") as file:
-            file.write(record.encode())
-        os.replace(draft, path)
-    finally:
-        Path(draft).unlink(missing_ok=True)
+    write_atomically(path, record.encode().encode())
 
 
 def find_paths(texts: Iterable[str], working_dir: str, began_s: float) -> tuple[str, ...]:

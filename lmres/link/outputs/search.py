@@ -16,11 +16,10 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from lmres.link.outputs.record import OutputRecord
+from lmres.system.atomic_files import OWN_PREFIX
 
 BUDGET_ENTRIES = 4096
 ENTRIES_PER_FOLDER = 512
-OWN_PREFIX = ".lmres-"
-"""The prefix of what lmres itself puts among a program's files."""
 _NFS_PREFIX = ".nfs"
 """NFS gives such a name to a file that was deleted while it was open."""
 DATABASE_SIDECARS = ("-wal", "-journal", "-shm")

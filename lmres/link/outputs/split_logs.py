@@ -9,11 +9,11 @@ import glob
 import os
 import shutil
 import socket
-import uuid
 from collections.abc import Iterable
 from pathlib import Path
 
-from lmres.link.outputs import open_files, search
+from lmres.link.outputs import open_files
+from lmres.system.atomic_files import replacing
 
 _INFIX = ".before-restart-on-"
 
@@ -43,13 +43,9 @@ def _waiting_file(path: str) -> str:
 
 
 def _concatenate(sources: list[str], path: str) -> None:
-    draft = Path(path).with_name(search.OWN_PREFIX + uuid.uuid4().hex)
-    try:
+    with replacing(Path(path)) as draft:
         with draft.open("wb") as new:
             for source in sources:
                 with open(source, "rb") as old:
                     shutil.copyfileobj(old, new)
         shutil.copymode(sources[-1], draft)
-        draft.replace(path)
-    finally:
-        draft.unlink(missing_ok=True)

@@ -37,8 +37,9 @@ import xxhash
 
 from lmres.link.outputs import open_files, search
 from lmres.link.outputs.record import OutputRecord, parents_of
+from lmres.system.atomic_files import OWN_PREFIX
 
-NAME_PREFIX = f"{search.OWN_PREFIX}stash-"
+NAME_PREFIX = f"{OWN_PREFIX}stash-"
 MAX_COPY_BYTES = 64 << 20
 MAX_SETUP_COPY_BYTES = 8 << 20
 """The limit for a file that the loop has not changed, which is often a cache."""
@@ -333,7 +334,7 @@ def _choose_place(path: str, record: OutputRecord) -> str:
 
 def _is_same_mount(folder: str, other: str) -> bool:
     """Return whether links between two folders are possible. Equal devices are not enough, because of bind mounts."""
-    name = search.OWN_PREFIX + uuid.uuid4().hex
+    name = OWN_PREFIX + uuid.uuid4().hex
     try:
         os.rename(f"{folder}/{name}", f"{other}/{name}")  # the kernel compares the mounts before it looks up the file
     except OSError as error:

@@ -19,7 +19,6 @@ import logging
 import os
 import random
 import shutil
-import uuid
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -28,6 +27,7 @@ import msgspec
 from lmres.errors import ConfigError
 from lmres.gemini.files import layout, mount
 from lmres.system.advice import option_names
+from lmres.system.atomic_files import replacing
 from lmres.system.storage_url import is_url
 
 log = logging.getLogger("lmres")
@@ -246,15 +246,10 @@ def _copy_file(source: Path, target: Path) -> None:
         if target.exists():
             return
         mount.make_folder(target.parent)
-        draft = target.with_name(f".copy-{uuid.uuid4().hex}")
-        try:
-            with io.BufferedWriter(mount.open_new_file(draft)) as writer:
-                shutil.copyfileobj(reader, writer)
-                writer.flush()
-                mount.sync(writer.fileno())
-            draft.replace(target)
-        finally:
-            draft.unlink(missing_ok=True)
+        with replacing(target) as draft, io.BufferedWriter(mount.open_new_file(draft)) as writer:
+            shutil.copyfileobj(reader, writer)
+            writer.flush()
+            mount.sync(writer.fileno())
 
 
 def _remove(directory: Path) -> None:

@@ -32,6 +32,7 @@ from typing import Final
 
 from lmres.errors import ConfigError
 from lmres.system.advice import option_names
+from lmres.system.atomic_files import write_atomically
 
 log = logging.getLogger("lmres")
 
@@ -167,13 +168,8 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
         OSError: If the write fails, for example on a full disk. The message names the path. The old file is unchanged.
     """
     data = json.dumps(obj, allow_nan=False, separators=(",", ":")).encode() + b"\n"
-    temp_path: str | None = None
     try:
-        # mkstemp uses mode 0600. Using the same directory keeps the rename within one file system.
-        descriptor, temp_path = tempfile.mkstemp(prefix=f".{path.name[:64]}.", suffix=".tmp", dir=path.parent)
-        with open(descriptor, "wb") as file:
-            file.write(data)
-        Path(temp_path).replace(path)
+        write_atomically(path, data)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
         raise ConfigError(
             f"cannot write {path}: {error.strerror}; use a file path in an existing directory that you own"
@@ -181,10 +177,6 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
     except OSError as error:
         remedy = "free some disk space or use another directory"
         raise OSError(error.errno, f"cannot write {path}: {error.strerror}; {remedy}") from error
-    finally:
-        if temp_path is not None:
-            with contextlib.suppress(OSError):  # After a successful rename, the file no longer exists.
-                Path(temp_path).unlink()
 
 
 def _wrong_owner_reason(uid: int) -> str:

@@ -53,6 +53,7 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import SaveResult, VaultSummary
 from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_assignment, build_prepare, build_set_aside
 from lmres.scout.failures import failure_traits
+from lmres.system.atomic_files import write_atomically
 from lmres.system.formatting import format_ranks
 
 log = logging.getLogger("lmres")
@@ -453,11 +454,8 @@ class VaultController:
         if stored_token == token:
             return
 
-        temp_path = token_path.with_suffix(".new")
         try:
-            temp_path.touch(0o600)
-            temp_path.write_text(token)
-            temp_path.replace(token_path)
+            write_atomically(token_path, token.encode())
         except OSError as error:
             log.warning(
                 "failed to write %s (%s); if this agent is restarted, it discards the snapshots on this node",

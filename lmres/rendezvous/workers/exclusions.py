@@ -14,6 +14,7 @@ import msgspec
 
 from lmres.link.modules import file_stamp
 from lmres.rendezvous.workers.fork_safety import WorkerLaunch
+from lmres.system.atomic_files import write_atomically
 
 log = logging.getLogger("lmres")
 
@@ -53,11 +54,9 @@ class Exclusions:
         """Store some of the excluded modules, with the stamps of the files on which that result depends."""
         self._remembered |= {name: self.reasons[name] for name in modules}
         path = _path_for(launch)
-        temporary_path = path.with_suffix(f".{os.urandom(8).hex()}")
         try:
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            temporary_path.write_bytes(msgspec.json.encode(_Remembered(dict(files), self._remembered)))
-            temporary_path.replace(path)
+            write_atomically(path, msgspec.json.encode(_Remembered(dict(files), self._remembered)))
         except OSError as error:
             log.debug("cannot remember the modules that warm workers skip: %s", error)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lmres.drill.nodes import write_text_atomically
+from lmres.system.atomic_files import write_atomically
 from tests.e2e.kit.cluster import Node, wait_until
 from tests.e2e.kit.hosts import IN_ORDER, Hosts, hosts
 from tests.e2e.kit.running import Run, running
@@ -129,7 +129,7 @@ def test_the_host_whose_rdma_port_leaves_active_is_replaced(tmp_path: Path) -> N
         start(run, net, "h3")
         run.wait_step(4)
         assert not first.events("fault_detected")
-        write_text_atomically(ports / "1" / "state", "1: DOWN\n")
+        write_atomically(ports / "1" / "state", b"1: DOWN\n")
         assert_replaced_without_loss(run, first, "h2", "mlx5_0:1", "DOWN")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmres.drill.nodes import write_text_atomically
+from lmres.system.atomic_files import write_atomically
 
 HEALTH_COMMAND = "test ! -e {folder}/$LMRES_NODE_ID || {{ cat {folder}/$LMRES_NODE_ID; exit 1; }}"
 
@@ -21,7 +21,7 @@ class HealthCommand:
         return f"detection: {{health: {{interval_s: 0.2, command: '{command}'}}}}\n{more}"
 
     def set_unhealthy(self, name: str, reason: str = "fan 3 stands still") -> None:
-        write_text_atomically(self.folder / name, f"{reason}\n")  # the command must not find an empty file
+        write_atomically(self.folder / name, f"{reason}\n".encode())  # the command must not find an empty file
 
     def set_healthy(self, name: str) -> None:
         (self.folder / name).unlink()

@@ -29,7 +29,6 @@ import shutil
 import stat
 import sys
 import threading
-import uuid
 import zipfile
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -46,6 +45,7 @@ from lmres.autoresume.variables.values import PATH_LABELS
 from lmres.link.outputs import open_files, search
 from lmres.link.outputs.open_files import is_text
 from lmres.link.outputs.stash import DATABASE_LOGS, has_database_signature
+from lmres.system.atomic_files import OWN_PREFIX, replacing
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
@@ -62,8 +62,6 @@ CHUNK_BYTES = 1 << 24
 POLL_S = 0.05
 START_MARGIN_S = 600
 """Another rank may have started, and created the output folder, this much earlier."""
-TEMPORARY_PREFIX = ".lmres-"
-"""The file name prefix of locks and incomplete copies."""
 _Copy = Callable[[Path, Path], None]
 
 
@@ -489,7 +487,7 @@ def _walk(old: Path) -> Iterator[Path]:
     is_folder = old.is_dir() and not old.is_symlink()
     if is_folder:
         for entry in sorted(old.iterdir()):
-            if not entry.name.startswith(TEMPORARY_PREFIX):
+            if not entry.name.startswith(OWN_PREFIX):
                 yield from _walk(entry)
     if is_folder or old.is_file() or old.is_symlink():
         yield old
@@ -503,7 +501,7 @@ def _copy_lock(old: Path, folder: Path) -> Iterator[bool]:
     elected rank dies. If that rank hangs, it stops reporting progress and its agent kills it.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{TEMPORARY_PREFIX}{zlib.crc32(bytes(old)):08x}"
+    path = folder / f"{OWN_PREFIX}{zlib.crc32(bytes(old)):08x}"
     with path.open("a+b") as lock:
         is_first = True
         while True:
@@ -534,8 +532,7 @@ def _copy_folder(old: Path, new: Path) -> None:
 def copy_file(old: Path, new: Path) -> None:
     """Atomically copy a file or a symbolic link, preserving its timestamps."""
     new.parent.mkdir(parents=True, exist_ok=True)
-    temporary_path = new.with_name(TEMPORARY_PREFIX + uuid.uuid4().hex)
-    try:
+    with replacing(new) as temporary_path:
         if old.is_symlink():
             temporary_path.symlink_to(old.readlink())
             status = old.lstat()
@@ -544,9 +541,6 @@ def copy_file(old: Path, new: Path) -> None:
             with temporary_path.open("wb") as target:
                 target.writelines(_read_chunks(old))
             shutil.copystat(old, temporary_path)
-        temporary_path.replace(new)
-    finally:
-        temporary_path.unlink(missing_ok=True)
 
 
 def _common_prefix_bytes(old: Path, new: Path) -> int:
