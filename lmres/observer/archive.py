@@ -27,8 +27,8 @@ from lmres.policy.messages import format_value
 from lmres.policy.paths import resolve_directory
 from lmres.rendezvous.protocol.records import RunConfig
 from lmres.system.credentials import redact
+from lmres.system.daemon_threads import run_in_daemon_thread
 from lmres.system.formatting import join_truncated
-from lmres.system.sockets import run_in_daemon_thread
 
 MAX_JOBS = 100
 """The number of jobs that a reader loads. The files of older ones stay."""

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from lmres.errors import StoreRefused, StoreUnavailable
+from lmres.system.daemon_threads import run_in_daemon_thread
 
 LISTEN_BACKLOG = 1024
 KEEPALIVE_IDLE_S = 15
@@ -30,7 +30,6 @@ KEEPALIVE_PROBES = 3
 _LOOKUP_POLL_S = 0.05
 _TCP_INFO_COUNTERS = struct.Struct("=120xQQ")
 """The start of ``struct tcp_info``, up to ``tcpi_bytes_acked`` and ``tcpi_bytes_received``."""
-_T = TypeVar("_T")
 
 
 class Deadline:
@@ -202,24 +201,6 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
         return future.result()
     except (OSError, UnicodeError) as error:
         raise StoreUnavailable(f"name {host!r} cannot be resolved ({error}): check the rendezvous endpoint") from error
-
-
-def run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
-    """Run a network call in a daemon thread, so that it cannot block the process's exit even if it never returns."""
-    future: Future[_T] = Future()
-    future.set_running_or_notify_cancel()  # a caller that stops waiting cannot cancel the call
-
-    def run() -> None:
-        try:
-            future.set_result(call())
-        except BaseException as error:
-            future.set_exception(error)
-
-    try:
-        threading.Thread(target=run, name="lmres-network", daemon=True).start()
-    except RuntimeError:  # the interpreter is shutting down
-        run()
-    return future
 
 
 def connect_any(

@@ -54,8 +54,8 @@ from lmres.gemini.protocol.inventory import (
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import CheckpointSource
 from lmres.gemini.wire.loop import lower_priority
+from lmres.system.daemon_threads import run_in_daemon_thread
 from lmres.system.formatting import pluralize
-from lmres.system.sockets import run_in_daemon_thread
 
 T = TypeVar("T")
 RUN_ID = "enable"

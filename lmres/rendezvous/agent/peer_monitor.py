@@ -31,10 +31,10 @@ from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult, indicates_peer_death, ring_neighbours
 from lmres.rendezvous.protocol.records import Member, PeerLoss
 from lmres.system.auth import Secret
+from lmres.system.daemon_threads import run_in_daemon_thread
 from lmres.system.framing import FrameReader, frame
 from lmres.system.handshake import PEERS, ForeignService, Handshake, perform_handshake
 from lmres.system.listen import ANY_PORT, PortRange, listen_on
-from lmres.system.sockets import run_in_daemon_thread
 
 log = logging.getLogger("lmres")
 

@@ -27,8 +27,8 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.api import Compare, Get, Put, Store, Txn
 from lmres.system.addresses import current_addresses, default_node_id, is_loopback_host
+from lmres.system.daemon_threads import run_in_daemon_thread
 from lmres.system.file_pulse import POLL_S, STALE_AFTER_S, Pulse, PulseWatch
-from lmres.system.sockets import run_in_daemon_thread
 
 log = logging.getLogger("lmres")
 

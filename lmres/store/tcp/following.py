@@ -23,7 +23,8 @@ from lmres.store.tcp.client import StoreChannel, TcpStore
 from lmres.store.tcp.joining import prove_or_ask, prove_secret
 from lmres.system.addresses import current_addresses
 from lmres.system.auth import Secret
-from lmres.system.sockets import Deadline, SocketAddress, lookup, run_in_daemon_thread
+from lmres.system.daemon_threads import run_in_daemon_thread
+from lmres.system.sockets import Deadline, SocketAddress, lookup
 from lmres.system.user_secret import is_run_secret_copy
 
 _ADVICE = "Start its agent as the same user, with the home or the checkpoint directory that the run's hosts share"

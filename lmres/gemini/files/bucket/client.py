@@ -19,8 +19,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from lmres.gemini.files.bucket.failures import TRANSIENT_KINDS, StoreRefusal, classify_error, translate_error
-from lmres.gemini.files.bucket.parallel import call_with_timeout
 from lmres.gemini.files.storage_path import Url
+from lmres.system.daemon_threads import call_with_timeout
 from lmres.system.storage_url import SERVICES, missing_backend_message
 
 if TYPE_CHECKING:

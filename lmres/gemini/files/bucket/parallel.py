@@ -3,10 +3,7 @@
 import contextlib
 import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import wait
 from typing import TypeVar
-
-from lmres.system.sockets import run_in_daemon_thread
 
 T = TypeVar("T")
 
@@ -47,15 +44,3 @@ def run_in_parallel(work: Callable[[T], object], items: Iterable[T], max_threads
         thread.join()
     if errors:
         raise errors[0]
-
-
-def call_with_timeout(timeout_s: float, call: Callable[[], T]) -> T:
-    """Run an uninterruptible call in a daemon thread, and return its result.
-
-    Raises:
-        TimeoutError: If the call does not finish in time. It then keeps running in the background.
-    """
-    future = run_in_daemon_thread(call)
-    if not wait([future], timeout_s).done:
-        raise TimeoutError
-    return future.result()

@@ -18,7 +18,7 @@ from lmres.rendezvous.agent.site.probe import MAX_ADDRESSES, Reach, SiteHost, Si
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Member, RunKeys
 from lmres.store.api import Get, Op, Put, Range, Store, StoreEntry, Txn, TxnResult
-from lmres.system.sockets import run_in_daemon_thread
+from lmres.system.daemon_threads import run_in_daemon_thread
 
 REQUEST_TIMEOUT_MS = 5_000
 POLL_S = 0.5

@@ -40,9 +40,9 @@ from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.plan import sanitize_text
 from lmres.system.addresses import current_addresses
 from lmres.system.auth import Secret
+from lmres.system.daemon_threads import run_in_daemon_thread
 from lmres.system.framing import frame
 from lmres.system.networks import is_own
-from lmres.system.sockets import run_in_daemon_thread
 
 T = TypeVar("T")
 
