@@ -10,7 +10,6 @@ import contextlib
 import functools
 import re
 from collections.abc import Sequence
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -27,7 +26,7 @@ from lmres.policy.messages import format_value
 from lmres.policy.paths import resolve_directory
 from lmres.rendezvous.protocol.records import RunConfig
 from lmres.system.credentials import redact
-from lmres.system.daemon_threads import run_in_daemon_thread
+from lmres.system.daemon_threads import call_with_timeout
 from lmres.system.formatting import join_truncated
 
 MAX_JOBS = 100
@@ -153,12 +152,10 @@ def history_of_live_run(config: RunConfig | None, run_id: str) -> RunHistory:
         root = to_storage_path(resolve_directory(directory, what="the checkpoint directory"))
         return _read_run(open_storage(root), root, run_id)
 
-    reading = run_in_daemon_thread(read)
     try:
-        return reading.result(LIVE_READ_TIMEOUT_S)
-    except (OSError, LmresError, FutureTimeoutError) as error:
-        problem = str(error) if reading.done() else f"no answer within {LIVE_READ_TIMEOUT_S:g} s"
-        return RunHistory(unreadable=(Unreadable(key=f"the earlier jobs in {directory}", problem=problem),))
+        return call_with_timeout(LIVE_READ_TIMEOUT_S, read)
+    except (OSError, LmresError) as error:
+        return RunHistory(unreadable=(Unreadable(key=f"the earlier jobs in {directory}", problem=str(error)),))
 
 
 def _read_run(storage: Storage[StoragePath], directory: StoragePath, run_id: str) -> RunHistory:

@@ -54,7 +54,7 @@ from lmres.gemini.protocol.inventory import (
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import CheckpointSource
 from lmres.gemini.wire.loop import lower_priority
-from lmres.system.daemon_threads import run_in_daemon_thread
+from lmres.system.daemon_threads import call_with_timeout
 from lmres.system.formatting import pluralize
 
 T = TypeVar("T")
@@ -119,12 +119,8 @@ def checkpoint_interval(*, write_s: float, step_s: float) -> int:
 
 def _run_with_timeout(directory: StoragePath, work: Callable[[], T]) -> T:
     """Run a storage operation that may hang in a daemon thread. Raises TimeoutError after ``STORAGE_TIMEOUT_S``."""
-    future = run_in_daemon_thread(work)
-    if not wait([future], min(_WARN_AFTER_S, STORAGE_TIMEOUT_S)).done:
-        log_once(f"waiting up to {STORAGE_TIMEOUT_S:g} s for {directory} to respond")
-    if not wait([future], max(STORAGE_TIMEOUT_S - _WARN_AFTER_S, 0)).done:
-        raise TimeoutError(errno.ETIMEDOUT, f"no response within {STORAGE_TIMEOUT_S:g} s")
-    return future.result()
+    message = f"waiting up to {STORAGE_TIMEOUT_S:g} s for {directory} to respond"
+    return call_with_timeout(STORAGE_TIMEOUT_S, work, on_slow=lambda: log_once(message), slow_s=_WARN_AFTER_S)
 
 
 def _run_with_retries(directory: Url, work: Callable[[], T]) -> T:

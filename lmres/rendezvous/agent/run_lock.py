@@ -27,7 +27,7 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.api import Compare, Get, Put, Store, Txn
 from lmres.system.addresses import current_addresses, default_node_id, is_loopback_host
-from lmres.system.daemon_threads import run_in_daemon_thread
+from lmres.system.daemon_threads import call_with_timeout, run_in_daemon_thread
 from lmres.system.file_pulse import POLL_S, STALE_AFTER_S, Pulse, PulseWatch
 
 log = logging.getLogger("lmres")
@@ -79,13 +79,10 @@ class RunLock:
 
     def acquire(self) -> None:
         """Lock the run for this job. Raises ConfigError if another job is training it."""
-        attempt = run_in_daemon_thread(self._acquire)
-        wait([attempt], HANDOVER_S + 2 * STALE_AFTER_S)
-        error = attempt.exception() if attempt.done() else TimeoutError("it does not respond")
-        if isinstance(error, OSError):  # the vault reports a directory that cannot hold checkpoints
+        try:
+            call_with_timeout(HANDOVER_S + 2 * STALE_AFTER_S, self._acquire)
+        except OSError as error:  # the vault reports a directory that cannot hold checkpoints
             log.debug("cannot lock %s, so a second job of this run would not be noticed: %s", self._path, error)
-        elif error is not None:
-            raise error
 
     def release(self) -> None:
         """Give up this agent's share. The job's last agent deletes or restores the file."""
