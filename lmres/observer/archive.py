@@ -25,7 +25,7 @@ from lmres.observer.run import Unreadable, run_policy
 from lmres.policy.messages import format_value
 from lmres.policy.paths import resolve_directory
 from lmres.rendezvous.protocol.records import RunConfig
-from lmres.system.credentials import redact
+from lmres.system.credentials import redact, redact_json
 from lmres.system.daemon_threads import call_with_timeout
 from lmres.system.formatting import join_truncated
 
@@ -79,25 +79,16 @@ class JobFile:
         if isinstance(self._folder, Path):
             mount.make_folder(self._folder)
         fields = msgspec.to_builtins(record, str_keys=True)
-        fields |= {name: _redacted(fields[name]) for name in ("status", "incidents")}
+        fields |= {name: redact_json(fields[name], _redact_text, with_keys=False) for name in ("status", "incidents")}
         storage.put(path, msgspec.json.encode(fields))
         self._written = path.name, record
         for older in versions:
             storage.remove(older)
 
 
-_redact_text = functools.lru_cache(maxsize=1 << 16)(redact)  # nearly all texts recur in the next version
-
-
-def _redacted(value: object) -> object:
-    match value:
-        case str():
-            return _redact_text(value).encode(errors="backslashreplace").decode()  # a file name may not be UTF-8
-        case dict():
-            return {key: _redacted(item) for key, item in value.items()}
-        case list() | tuple():
-            return [_redacted(item) for item in value]
-    return value
+@functools.lru_cache(maxsize=1 << 16)  # nearly all texts recur in the next version
+def _redact_text(text: str) -> str:
+    return redact(text).encode(errors="backslashreplace").decode()  # a file name may not be UTF-8
 
 
 def read_history(directory: str, run_id: str | None) -> RunHistory:

@@ -17,7 +17,7 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 MIN_CHARS = 8
 """A shorter value is not searched for, because it would also occur by chance."""
@@ -127,6 +127,25 @@ def redact(text: str) -> str:
             if value_match is not None and _is_credential(name[1], value_match[0], paths, is_assigned=is_assigned):
                 text = text[: name.end()] + REDACTED + text[value_match.end() :]
     return text
+
+
+def redact_json(value: object, redact_text: Callable[[str], str], *, with_keys: bool) -> object:
+    """Filter each string of a JSON value, because the encoded form may escape a part of a credential.
+
+    Args:
+        value: Strings, other scalars, and dicts, lists and tuples of them.
+        redact_text: ``redact``, or a function that builds on it.
+        with_keys: Whether to filter the keys too. A record that is decoded again needs them unchanged.
+    """
+    if isinstance(value, str):
+        return redact_text(value)
+    if isinstance(value, dict):
+        keys = [redact_text(str(key)) for key in value] if with_keys else list(value)
+        items = [redact_json(item, redact_text, with_keys=with_keys) for item in value.values()]
+        return dict(zip(keys, items, strict=True))
+    if isinstance(value, (list, tuple)):
+        return [redact_json(item, redact_text, with_keys=with_keys) for item in value]
+    return value
 
 
 def _is_credential(name: str, value: str, paths: PathRecognizer, *, is_assigned: bool) -> bool:

@@ -90,14 +90,7 @@ class Archive:
         self._add(name, description, text)
 
     def redact_value(self, value: object) -> object:
-        """Filter each string of a JSON value, because the encoded form may escape a part of a credential."""
-        if isinstance(value, str):
-            return self._redact_cached(value)
-        if isinstance(value, dict):
-            return {self._redact_cached(str(key)): self.redact_value(item) for key, item in value.items()}
-        if isinstance(value, (list, tuple)):
-            return [self.redact_value(item) for item in value]
-        return value
+        return credentials.redact_json(value, self._redact_cached, with_keys=True)
 
     def _add(self, name: str, description: str, redacted_text: str) -> None:
         name = self.redact(name)
