@@ -12,6 +12,7 @@ import msgspec
 from lmres.errors import ConfigError
 from lmres.policy.messages import MAX_REPORTED, describe_allowed, format_value, suggest_name
 from lmres.policy.schema import Policy
+from lmres.policy.unicode_spaces import find_unicode_space
 from lmres.system.formatting import pluralize
 
 MAX_CHARS: Final = 64 * 1024
@@ -92,10 +93,13 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     """
     text = re.sub(r"\r\n?", "\n", text)
     _check_size(text, source)
+    if space := find_unicode_space(text):
+        line, problem = space
+        raise ConfigError(f"policy {source}: line {line}: {problem}")
     try:
         document = msgspec.toml.decode(text)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
-        raise ConfigError(f"policy {source}: not TOML: {error}; fix the syntax error") from error
+        raise ConfigError(f"policy {source}: not TOML: {error}; fix {_quote_line(text, error)}") from error
 
     settings: dict[str, Any] = {}
     for name, value in document.items():
@@ -108,6 +112,12 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     notes = _describe_ignored_fields(settings)
     notes += _normalize_durable_settings(settings)
     return _build_policy(settings), notes
+
+
+def _quote_line(text: str, error: Exception) -> str:
+    """Return the line of a syntax error, because the parser's message does not show what it has found there."""
+    position = re.search(r"at line (\d+)", str(error))
+    return format_value(text.split("\n")[int(position[1]) - 1]) if position else "the syntax error"
 
 
 def _check_size(text: str, source: str) -> None:

@@ -9,7 +9,6 @@ The reader refuses what makes a policy hard to read, expensive to parse, or diff
 
 import io
 import re
-import unicodedata
 from typing import Any
 
 from ruamel.yaml import YAML
@@ -22,6 +21,7 @@ from ruamel.yaml.representer import SafeRepresenter
 from ruamel.yaml.resolver import VersionedResolver
 
 from lmres.policy.messages import format_value
+from lmres.policy.unicode_spaces import UNICODE_SPACE, find_unicode_space
 
 MAX_CHARS = 256 * 1024
 MAX_NODES = 20_000
@@ -32,9 +32,6 @@ MAX_KEYS = 500
 _TAG = "tag:yaml.org,2002:"
 _VERSION_DEPENDENT_NUMBER = re.compile(r"^[-+]?0[0-9box]|[_:]")
 _CURLY_QUOTES = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
-_UNICODE_SPACE = "([\u00a0\u2002-\u200b\u202f\u3000\ufeff])"
-_UNICODE_SPACE_IN_LAYOUT = re.compile(rf"(?:^[ -]*|[:,\[{{] *){_UNICODE_SPACE}|{_UNICODE_SPACE} *(?:[:,\]}}]|$)")
-"""Matches a non-ASCII space in a position where it cannot be part of a value, such as the indentation."""
 
 
 class InvalidYaml(Exception):
@@ -50,11 +47,8 @@ def compose(document: str | bytes) -> Node | None:
     text = decode(document)
     if len(text) > MAX_CHARS:
         raise InvalidYaml(1, f"found {len(text)} characters; allowed: at most {MAX_CHARS}")
-    for number, line in enumerate(text.splitlines(), 1):
-        if match := _UNICODE_SPACE_IN_LAYOUT.search(line.partition("#")[0]):
-            space = match[1] or match[2]
-            name = f"{unicodedata.name(space).lower()} (U+{ord(space):04X})"
-            raise InvalidYaml(number, f"found the character {name}; remove it, or write an ordinary space")
+    if space := find_unicode_space(text):
+        raise InvalidYaml(*space)
 
     yaml = YAML(typ="safe", pure=True)
     yaml.Composer = _PlainComposer
@@ -112,7 +106,7 @@ def dump(data: object) -> str:
     yaml.representer.sort_base_mapping_type_on_output = False
     text = io.StringIO()
     yaml.dump(data, text)
-    return text.getvalue()
+    return UNICODE_SPACE.sub(lambda space: f"\\u{ord(space[0]):04x}", text.getvalue())
 
 
 def _syntax_advice(problem: str) -> str:
@@ -174,6 +168,8 @@ class _PortableRepresenter(SafeRepresenter):
     """Avoids the forms of YAML 1.2 that YAML 1.1 reads differently, such as a plain ``no`` or ``1e-05``."""
 
     def represent_str(self, data: str) -> Any:
+        if UNICODE_SPACE.search(data):  # ``dump`` escapes it, which needs double quotes
+            return self.represent_scalar(f"{_TAG}str", data, style='"')
         old_tag = VersionedResolver(version=(1, 1)).resolve(ScalarNode, data, (True, False))
         return self.represent_scalar(f"{_TAG}str", data, style=None if old_tag == f"{_TAG}str" else "'")
 

@@ -246,7 +246,16 @@ def test_another_encoding_is_named(encoding: str, line: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["mode:~quorum", "~~mode: quorum", "mode~: quorum", "adapter: a:B~", "adapter: a:B~# c", "workers: {a: b~}"]
+    "line",
+    [
+        "mode:~quorum",
+        "~~mode: quorum",
+        "mode~: quorum",
+        "adapter: a:B~",
+        "adapter: a:B~# c",
+        "workers: {a: b~}",
+        "detection.health.command: check~--fast",
+    ],
 )
 def test_a_no_break_space_is_named(line: str) -> None:
     with pytest.raises(ConfigError, match=r"line 2.*no-break space"):
@@ -256,8 +265,9 @@ def test_a_no_break_space_is_named(line: str) -> None:
 def test_curly_quotes_are_named_and_other_characters_of_a_path_stay() -> None:
     with pytest.raises(ConfigError, match=r"line 2.*curly"):
         parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: \u201c/d\u201d}}", source="p")
-    policy = parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: /a\u00a0b}}", source="p")
-    assert policy.checkpoint.durable.directory == "/a\u00a0b"
+    policy = parse_policy('schema_version: 1\ncheckpoint: {durable: {directory: "/a\\u00a0b\\u3000"}}', source="p")
+    assert policy.checkpoint.durable.directory == "/a\u00a0b\u3000"
+    assert parse_policy(policy_to_yaml(policy), source="p") == policy
 
 
 def test_a_variable_needs_quotes_between_braces_but_a_query_does_not() -> None:

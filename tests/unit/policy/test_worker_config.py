@@ -86,6 +86,8 @@ def test_yaml_stays_yaml_under_any_name(tmp_path: Path) -> None:
         ("schema_version = 2", ["schema_version", "2"]),
         ("schema_version = true", ["schema_version", "true"]),
         ("schema_version = 1\ninterval = ", ["TOML"]),
+        ("schema_version = 1\ninterval =\u00a03", ["line 2", "no-break space"]),
+        ("schema_version = 1\ncheckpoint.disk_folder = \u201c/d\u201d", ["line 2", "\u201c/d\u201d"]),
         ("schema_version = 1\nintervall = 3\nenable_detection = 1", ["intervall", "'interval'", "enable_detection"]),
         ("schema_version = 1\ninterval = 0\nreplay = 3", ["interval", "from 1", "[replay]"]),
         ("schema_version = 1\n[checkpoint]\ndisk_flush_interval = -1", ["checkpoint.disk_flush_interval", "-1"]),
