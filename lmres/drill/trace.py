@@ -3,9 +3,9 @@
 ``data/README.md`` says where the shipped trace comes from. A custom trace has the same columns, in any order.
 ``end_days`` may be empty if the fault outlasted the trace.
 
-The first line names the columns, and determines the separator. As in the exports of spreadsheets, numbers have a
-decimal comma if the separator is a semicolon, and otherwise a decimal point. The other mark is an error, because it may
-separate thousands.
+The first line names the columns, and determines the separator. Numbers have a decimal point. With semicolons, they have
+a decimal comma as in the exports of spreadsheets, unless one such as ``3.25`` shows otherwise. The other mark is an
+error, because it may separate thousands.
 """
 
 import csv
@@ -26,7 +26,8 @@ MAX_BYTES = 16 * 1024 * 1024
 _REQUIRED_COLUMNS = ("node", "start_days", "end_days", "kind")
 _SEPARATORS = ",;\t|"
 _MAX_HEADER_CHARS = 1024
-_MAX_NUMBER_CHARS = 100
+_HAS_DECIMAL_POINT = re.compile(r"\d*\.(\d{1,2}|\d{4,})")
+"""Matches a number whose point cannot separate thousands."""
 
 
 def read_trace(path: str | Path | None = None) -> tuple[TracedFault, ...]:
@@ -62,12 +63,16 @@ def _parse_table(text: str, source: str) -> list[TracedFault]:
         raise ConfigError(f"trace {source}, line 1: found {format_value(header)}; expected: {expected}") from error
 
     reader = csv.reader(io.StringIO(text, newline=None), delimiter=separator, skipinitialspace=True, strict=True)
-    rows = ([cell.strip() for cell in row] for row in reader)
+    stripped_rows = ([cell.strip() for cell in row] for row in reader)
     try:
-        names = _column_names(next(rows))
-        return [_parse_fault(names, row, separator) for row in rows if any(row)]
+        names = _column_names(next(stripped_rows))
+        rows = [(reader.line_num, _name_cells(names, row)) for row in stripped_rows if any(row)]
     except (csv.Error, ValueError) as error:
         raise ConfigError(f"trace {source}, line {reader.line_num}: {error}") from error
+
+    numbers = (cells[column] for _, cells in rows for column in ("start_days", "end_days"))
+    decimal_mark = "." if separator != ";" or any(map(_HAS_DECIMAL_POINT.fullmatch, numbers)) else ","
+    return [_parse_fault(cells, decimal_mark, f"trace {source}, line {line}") for line, cells in rows]
 
 
 def _column_names(header: list[str]) -> list[str]:
@@ -84,28 +89,30 @@ def _column_names(header: list[str]) -> list[str]:
     return names
 
 
-def _parse_fault(names: list[str], row: list[str], separator: str) -> TracedFault:
-    """Convert one row. Raises ValueError if it does not describe a fault."""
+def _name_cells(names: list[str], row: list[str]) -> dict[str, str]:
+    """Return the cells by column name. Raises ValueError if the row does not describe a fault."""
     if len(row) < len(names) or any(row[len(names) :]):
-        raise ValueError(f"found {pluralize(len(row), 'value')}; expected {len(names)}: {separator.join(names)}")
+        raise ValueError(f"found {pluralize(len(row), 'value')}; expected {len(names)}: {', '.join(names)}")
     cells = dict(zip(names, row, strict=False))
     for column in ("node", "kind"):
         if not cells[column]:
             raise ValueError(f"{column}: found nothing; expected: a value in each row. Remove any totals and notes")
+    return cells
 
-    start_days = _parse_days(cells, "start_days", separator)
-    end_days = _parse_days(cells, "end_days", separator) if cells["end_days"] else math.inf
+
+def _parse_fault(cells: dict[str, str], decimal_mark: str, place: str) -> TracedFault:
+    def parse_days(column: str) -> float:
+        text = cells[column]
+        if not re.fullmatch(rf"\+?(?=[{decimal_mark}]?\d)\d{{0,20}}([{decimal_mark}]\d*)?([eE][-+]?\d\d?)?", text):
+            raise ConfigError(
+                f"{place}: {column}: found {format_value(text)}; expected: days since the beginning, such as"
+                f" 1234{decimal_mark}5, without a mark for thousands. Decimal commas need semicolons between the values"
+            )
+        return float(text.replace(decimal_mark, "."))
+
+    start_days = parse_days("start_days")
+    end_days = parse_days("end_days") if cells["end_days"] else math.inf
     if end_days < start_days:
-        raise ValueError(f"end_days: found {cells['end_days']}; expected: at least start_days, {cells['start_days']}")
+        expected = f"at least start_days, {cells['start_days']}"
+        raise ConfigError(f"{place}: end_days: found {cells['end_days']}; expected: {expected}")
     return TracedFault(node=cells["node"], start_days=start_days, end_days=end_days, kind=cells["kind"])
-
-
-def _parse_days(cells: dict[str, str], column: str, separator: str) -> float:
-    mark = "," if separator == ";" else "."
-    text = cells[column]
-    if len(text) > _MAX_NUMBER_CHARS or not re.fullmatch(rf"\+?(\d+[{mark}]?|\d*[{mark}]\d+)([eE][-+]?\d\d?)?", text):
-        raise ValueError(
-            f"{column}: found {format_value(text)}; expected: days since the beginning, such as 1234{mark}5, without a"
-            " mark for thousands. A file with semicolons has decimal commas, and any other has decimal points"
-        )
-    return float(text.replace(mark, "."))
