@@ -16,7 +16,7 @@ import torch
 
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode, encode
-from lmres.migrations.snapshots import upgrade_packed_rng
+from lmres.migrations.legacy.conversion import upgrade_packed_rng
 
 RngState = tuple[torch.Tensor, tuple[Any, ...], Any]
 """The global RNG states of torch (CPU), Python and NumPy. The last is None if NumPy is not imported."""

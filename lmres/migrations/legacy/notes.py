@@ -1,4 +1,4 @@
-"""The metadata that only legacy snapshots (formats 1 to 4) have, after ``snapshots`` has converted it to format 4."""
+"""The metadata that only legacy snapshots (formats 1 to 4) have, as ``conversion`` leaves it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.migrations import snapshots
+from lmres.migrations.legacy import conversion
 
 
 class LegacyMetadata(NamedTuple):
@@ -66,7 +66,7 @@ class LegacyIteratorState(NamedTuple):
 
 def iterator_states(captured: SnapshotReader) -> list[LegacyIteratorState]:
     """Return the saved states of a legacy snapshot's DataLoader iterators, ordered by iterator number."""
-    rng_notes = msgspec.msgpack.decode(captured.read_blob(snapshots.GENERATORS))
+    rng_notes = msgspec.msgpack.decode(captured.read_blob(conversion.GENERATORS))
     by_iterator = rng_notes[1]
     numbers = [number for number in sorted(by_iterator) if number]  # entry 0 holds bookmarks, not an iterator
     field_count = len(LegacyIteratorState._fields)

@@ -53,9 +53,8 @@ from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import TooShort
 from lmres.errors import StateMismatch
-from lmres.migrations import snapshots
+from lmres.migrations.legacy import conversion, paths
 from lmres.migrations.legacy import loops as old_loops
-from lmres.migrations.legacy import paths
 from lmres.migrations.legacy.frameworks import Counters, after_move, move_to
 from lmres.migrations.legacy.loops import (
     SEQUENCE_ITERATORS,
@@ -104,7 +103,7 @@ class LegacyWriter(VariableWriter):
         if captured.step > 1 and last_steps.count(captured.step - 1) > 1:
             self._early_steps = engine.attempts + 1 + last_steps.count(captured.step)
 
-        initial = json.loads(captured.read_blob(snapshots.BASELINE_VALUES))
+        initial = json.loads(captured.read_blob(conversion.BASELINE_VALUES))
         changed = self._notes.changed
         self._values = {path: initial[path] for path in initial.keys() - self._notes.gone} | changed
         self._phases = PhaseSkipper(attempt, self._notes, initial, self._values)
@@ -523,7 +522,7 @@ class LegacyWriter(VariableWriter):
         return live
 
     def _restore_array(self, path: str, saved: Any, live: Any) -> object:
-        setup_digests = json.loads(self._captured.read_blob(snapshots.BASELINE_SAMPLES))
+        setup_digests = json.loads(self._captured.read_blob(conversion.BASELINE_SAMPLES))
         if xxhash.xxh3_64_hexdigest(saved.tobytes()) == setup_digests.get(path):  # unchanged, so it is a setting
             return live
         if live.base is None and live.shape == saved.shape and live.flags.writeable:

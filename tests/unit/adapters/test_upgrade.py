@@ -20,6 +20,7 @@ from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from lmres.migrations import snapshots
+from lmres.migrations.legacy import conversion
 from lmres.migrations.legacy.loops import for_loops, has_values
 from lmres.migrations.legacy.notes import LegacyMetadata
 from lmres.migrations.legacy.paths import restore_plain, write_paths
@@ -36,7 +37,7 @@ def captured(name, folder):
 
 
 def loaders(state):
-    return msgspec.msgpack.decode(state.read_blob(snapshots.GENERATORS))[1].values()
+    return msgspec.msgpack.decode(state.read_blob(conversion.GENERATORS))[1].values()
 
 
 def write(variables, values):
@@ -60,7 +61,7 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
     assert old.loaded.meta["format"] == FORMAT and choose_writer(old) is LegacyWriter
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
-    assert json.loads(old.read_blob(snapshots.BASELINE_VALUES)) == json.loads(new.read_blob(snapshots.BASELINE_VALUES))
+    assert json.loads(old.read_blob(conversion.BASELINE_VALUES)) == json.loads(new.read_blob(conversion.BASELINE_VALUES))
     for key in ("changed", "python_generators", "tensors"):
         assert getattr(LegacyMetadata.from_snapshot(old), key) == getattr(LegacyMetadata.from_snapshot(new), key), key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]
@@ -137,7 +138,7 @@ def test_a_part_of_a_root_has_no_number():
     def root(*items):
         return {"parameters": [[item, item] for item in items], "buffers": []}
 
-    assert [number for number, _ in snapshots._infer_root_usage([root("a", "b"), root("b"), root("c")])] == [1, 0, 2]
+    assert [number for number, _ in conversion._infer_root_usage([root("a", "b"), root("b"), root("c")])] == [1, 0, 2]
 
 
 def test_a_later_format_is_refused(tmp_path):
