@@ -23,7 +23,7 @@ class _Metadata(msgspec.Struct):
 def read_code_history(source: StepSource) -> list[VersionSpan]:
     """Return the history in the snapshot header of rank 0 (see ``adapters.capture.layout``). No digest is checked.
 
-    The history is empty before format 12, and in the states of ``lmres.enable`` and of a ``Manager``.
+    The history is empty if it is unknown, as in the states of ``lmres.enable`` and of a ``Manager``.
 
     Raises:
         VaultError: If the header cannot be read or is invalid.

@@ -28,10 +28,6 @@ from lmres.system.formatting import join_truncated
 T = TypeVar("T")
 ALL_MODELS = "all"
 _FSDP1_NAMES = ("_fsdp_wrapped_module", "_flat_param")
-_OLD_FORMAT_NOTE = (
-    "a release before 0.5.0 wrote this step. It did not record which buffers are persistent (all are exported), the"
-    " second name of a module that is registered twice, or the config.json of a model of Transformers"
-)
 _ParamGroup: TypeAlias = dict[str, Any]
 """An entry of an optimizer's ``param_groups``, which may contain arbitrary user settings."""
 _MODEL_ONLY_HINT = "use --format safetensors to export only the model"
@@ -177,7 +173,7 @@ def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) 
     root = stage.meta["roots"][index]
     naming = msgspec.convert(stage.meta["state_dicts"][index], StateDictInfo)
     wrapped = set(naming.wrapped)
-    transient = set(naming.transient or ())
+    transient = set(naming.transient)
 
     tensors: dict[str, LazyTensor] = {}
     parameters: dict[StageItem, str] = {}
@@ -213,16 +209,13 @@ def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) 
             alias + name.removeprefix(original): tensor for name, tensor in tensors.items() if name.startswith(original)
         }
 
-    notes = list(naming.remarks)
-    if naming.transient is None:
-        notes.append(_OLD_FORMAT_NOTE)
     return ExportableModel(
         name=number,
         kind=naming.kind,
         tensors=tensors,
         parameters=parameters,
         files={_strip_wrappers(prefix, wrapped): files for prefix, files in naming.files.items()},
-        notes=tuple(notes),
+        notes=tuple(naming.remarks),
         unsupported_reason=unsupported_reason,
         is_flattened=bool(naming.slices),
     )
@@ -254,7 +247,7 @@ def _unsupported_reason(root: RootMeta, naming: StateDictInfo, parameters: Seque
 
 def _added_state_models(stages: PipelineStages, stage: Stage) -> Iterator[ExportableModel]:
     """Yield a model for each dictionary with floating-point tensors in the states that the program has added."""
-    for name, encoded in stage.meta.get("states", ()):
+    for name, encoded in stage.meta["states"]:
         state_dicts = list(_find_state_dicts(name, stages.decode(stage, encoded, name)))
         optimizers = tuple(state_dict for _, state_dict in state_dicts if _is_optimizer(state_dict))
         for path, tensors in state_dicts:

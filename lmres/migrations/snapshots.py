@@ -1,66 +1,154 @@
 """Upgrade a snapshot from an older format to the current one while it is read. Its files are not modified.
 
-The *notes* of a snapshot are the data that it stores for a resume, in ``extra`` and in named extra tensors.
-
-====== =========== ===================================================================================================
-format release     differences from the next row
-====== =========== ===================================================================================================
-1      ``f634b89`` another encoding of RNG states and plain values; fewer notes, and fewer of the program's tensors
-1      ``c543680`` no notes about the setup
-2      0.2.0       a different log
-3      0.4.0       no description of the models' ``state_dict`` (``StateDictInfo``)
-4                  values and tensors stored by path, captured at a forward pass; no object graph and no call path
-5                  no extra state of modules, and no tensor subclasses (``subclasses``)
-6                  stores the components of Grain's iterators instead of their states
-7                  no state at the exit of a loop (``program.loop_end``)
-8                  no learning rates with the state of a ``Manager``; fewer process identifiers in ``life``
-9                  with ``lmres.enable``, each rank's files hold all parts, and gradients are in the rank-local part
-10                 no structure changes, no source counts, and no completed futures
-11     0.7.0       no training identity or code versions; no setup loops, late objects and hooks, or DDP hook states
-12     0.8.0       stores the strings of the setup instead of their digests (``variables.withheld``)
-13     0.9.0       no snapshots without variables (``adapters.declared``)
-14     0.10.0      no next batch, orders of lists, record of outputs or globals of packages; no large containers;
-                   snapshots without variables are from the next forward pass (``declared.metadata``); no history of
-                   the variables in quorum mode (``replica.variable_history``)
-15                 an untyped dict ``learned`` instead of ``Notes``; findings as sentences
-16     0.11.0
-====== =========== ===================================================================================================
-
-Two releases wrote format 1, so the snapshot's contents distinguish them. This module spells out the names of the notes,
-because they must match the stored files.
-
-An object graph and a call path cannot be derived from formats 1 to 4, so ``legacy`` restores these formats. Their
-log is not read, and their pickled notes are dropped without being unpickled.
+README.md has the table of the formats. Each step converts a format to the next one, and states explicitly what is
+unknown. The steps spell out the names that they read and write, because those must not change with the current format.
 """
 
-from typing import Any
+import json
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
 
 from lmres.adapters.capture.program import Tensors
 from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.capture.tensors import as_bytes
 from lmres.errors import CaptureError
+from lmres.migrations.blobs import bytes_to_tensor, set_blob
 from lmres.migrations.notes import upgrade_notes
+
+_EARLY_RNG = "generators before the batch"
+_EARLY_SUFFIX = " (before the batch)"
 
 
 def upgrade_header(meta: dict[str, Any]) -> None:
-    """Add the model metadata that an older header lacks, in place. Raises CaptureError for an unsupported format."""
-    if meta["format"] not in range(1, FORMAT + 1):
+    """Add what an older header lacks about the models, in place. Raises CaptureError for an unsupported format.
+
+    An export and a resize read only this much of the other ranks' snapshots.
+    """
+    stored_format = meta["format"]
+    if stored_format not in range(1, FORMAT + 1):
         raise CaptureError(
-            f"the saved state has format {meta['format']!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the"
+            f"the saved state has format {stored_format!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the"
             " lmres that wrote it, or a newer one"
         )
 
-    meta.setdefault("extra_states", [])
-    if meta["format"] < 4:
+    meta["omits_constant_tensors"] = stored_format < 5
+    if stored_format < 4:
         from lmres.migrations.legacy import conversion
 
         conversion.add_state_dicts(meta)
+    if stored_format < 6:
+        meta["extra_states"] = []
+    if stored_format < 13:
+        for description in meta["state_dicts"]:
+            description.setdefault("slices", None)
 
 
 def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
-    """Upgrade the ``meta`` and ``tensors`` dicts in place to the current format. The snapshot's memory is only read."""
-    if meta["format"] < 5:
+    """Upgrade the ``meta`` and ``tensors`` dicts in place, after ``upgrade_header``. The snapshot is only read."""
+    stored_format = meta["format"]
+    if stored_format < 5:
         from lmres.migrations.legacy import conversion
 
         conversion.upgrade_to_format_5(meta, tensors)
+
+    steps = [step for from_format, step in _STEPS.items() if from_format >= stored_format]
+    if steps and isinstance(meta["extra"], str):  # ``lmres.enable`` and a ``Manager`` store no metadata
+        snapshot = _Snapshot(meta, tensors, json.loads(meta["extra"]))
+        for step in steps:
+            step(snapshot)
+        meta["extra"] = json.dumps(snapshot.metadata)
     upgrade_notes(meta)
     meta["format"] = FORMAT
+
+
+class _Snapshot(NamedTuple):
+    """The parts of a snapshot that a step changes in place.
+
+    Attributes:
+        meta: The header, which describes the tensors.
+        tensors: The tensors by item name.
+        metadata: The decoded JSON of ``meta["extra"]``.
+    """
+
+    meta: dict[str, Any]
+    tensors: Tensors
+    metadata: dict[str, Any]
+
+
+def _from_format_7(snapshot: _Snapshot) -> None:
+    """No snapshot was taken at the exit of a loop."""
+    running, ended, *_ = snapshot.metadata["route"]
+    snapshot.metadata["route"] = [running, ended, None]
+
+
+def _from_format_10(snapshot: _Snapshot) -> None:
+    """The structure changes, the counts of data sources, the source code and the machine are unknown."""
+    _add_missing(snapshot.metadata, changes=None, taken=None, updated=[])
+    _add_missing(snapshot.metadata["set_up"], source=None, machine=None)
+
+
+def _from_format_11(snapshot: _Snapshot) -> None:
+    """The hashes of the single source files are unknown."""
+    _add_missing(snapshot.metadata["set_up"], sources=None)
+
+
+def _from_format_12(snapshot: _Snapshot) -> None:
+    """The setup's inputs are unknown. No CUDA graph and no load of a user checkpoint was recorded."""
+    _add_missing(snapshot.metadata, graphs=[], static=[])
+    _add_missing(snapshot.metadata["set_up"], inputs=None, has_loaded=False)
+
+
+def _from_format_13(snapshot: _Snapshot) -> None:
+    """No dataset's passes were counted."""
+    _add_missing(snapshot.metadata, pass_counts=[])
+
+
+def _from_format_14(snapshot: _Snapshot) -> None:
+    """The next batch and the orders of the setup's lists are unknown. A declared state is from after a fetch."""
+    meta, tensors, metadata = snapshot
+    set_blob(meta, tensors, "hash of the next batch", bytes(8))
+    if metadata.get("is_declared"):
+        _undo_fetch(meta, tensors)
+    else:
+        set_blob(meta, tensors, "orders of the lists of the setup", msgspec.msgpack.encode(None))
+
+
+_STEPS: dict[int, Callable[[_Snapshot], None]] = {
+    7: _from_format_7,
+    10: _from_format_10,
+    11: _from_format_11,
+    12: _from_format_12,
+    13: _from_format_13,
+    14: _from_format_14,
+}
+"""The steps in their order, by the format that they read. ``notes`` has the step from format 15."""
+
+
+def _add_missing(record: dict[str, Any], **values: object) -> None:
+    for name, value in values.items():
+        record.setdefault(name, value)
+
+
+def _undo_fetch(meta: dict[str, Any], tensors: Tensors) -> None:
+    """Move a declared state of format 14 from the next forward pass back to the end of its step.
+
+    Such a snapshot has a copy of each added state and of the global generators from before the fetch of the batch.
+    """
+    states = dict(meta["states"])
+    meta["states"] = [
+        [name, states.get(name + _EARLY_SUFFIX, value)]
+        for name, value in states.items()
+        if not name.endswith(_EARLY_SUFFIX)
+    ]
+
+    early_rng_item = dict(meta["extra_tensors"]).get(_EARLY_RNG)
+    if early_rng_item is None:
+        return
+    on_host, on_device = msgspec.msgpack.decode(as_bytes(tensors[early_rng_item]))
+    tensors[meta["rng"]["cpu"]] = bytes_to_tensor(on_host)
+    if on_device is not None and meta["rng"]["cuda"]:
+        # The copy is of the current device, whose index was not stored. Of several devices, that is usually the first.
+        _, item = meta["rng"]["cuda"][0]
+        tensors[item] = bytes_to_tensor(on_device)

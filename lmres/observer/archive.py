@@ -127,8 +127,8 @@ def read_history(directory: str, run_id: str | None) -> RunHistory:
     if problems:
         raise ConfigError(f"--checkpoints: cannot read {problems[0].key}: {problems[0].problem}")
     raise ConfigError(
-        f"--checkpoints {root}: has no history of a run. A job records its history from its first step on, and only"
-        " since lmres 0.11; for other jobs, use lmres incidents --events"
+        f"--checkpoints {root}: has no history of a run. A job records its history from its first step on, if its"
+        " release of lmres can; for other jobs, use lmres incidents --events"
     )
 
 

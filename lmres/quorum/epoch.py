@@ -28,7 +28,7 @@ MAX_GROUPS = 64
 ANY_SLOT = -1
 """A replica that joins with this slot gets the lowest free one."""
 NO_TIMELINE = 0
-"""The timeline id of a state that is not from a snapshot, or whose snapshot is older than format 14."""
+"""The timeline id of a state that is not from a snapshot, or whose timeline is unknown."""
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 

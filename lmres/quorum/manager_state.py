@@ -70,7 +70,7 @@ class ManagerState(ReplicatedProgram):
         return self.counters(), parts, *learning_rates
 
     def load(self, state: Any) -> None:
-        """Load a state that ``save`` returned. Stored formats 8 and older have no learning rates.
+        """Load a state that ``save`` returned. A parameter group without a saved learning rate keeps its own.
 
         Raises:
             ConfigError: If the replicas' transports or registered keys do not match, or no load function is registered.

@@ -252,7 +252,7 @@ class HeaderEntry(NamedTuple):
 def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, HeaderEntry]]:
     """Parse the JSON of a snapshot header into the metadata and the entries by item name.
 
-    Only ``upgrade_header`` is applied, so the notes for resuming remain in the format in which they were written.
+    Only ``upgrade_header`` is applied, so the metadata for resuming remains in the format in which it was written.
 
     Raises:
         CaptureError: The format is newer than this version supports.

@@ -103,8 +103,7 @@ def describe_state_dict(root: Module) -> Json:
     Every snapshot header includes it, so that an export does not need the program's code. ``state_dict`` itself is
     never called, because its hooks may run collectives or modify the model.
     """
-    transient: list[str] = []
-    info = StateDictInfo(class_name(root), transient=transient)
+    info = StateDictInfo(class_name(root))
     prefixes: dict[int, str] = {}
     custom_classes: dict[str, None] = {}
     try:
@@ -114,7 +113,7 @@ def describe_state_dict(root: Module) -> Json:
                 info.wrapped.append(f"{prefix}module.")
             elif _customizes_state_dict(module):
                 custom_classes[class_name(module)] = None
-            transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
+            info.transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
             for name, tensor in (*module._parameters.items(), *module._buffers.items()):
                 if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
                     info.shapes[prefix + name] = list(tensor.shape)

@@ -44,8 +44,6 @@ from lmres.system.formatting import pluralize
 
 _GRADIENT_PREFIX = "grad."
 _MODEL_AND_OPTIMIZER_PREFIXES = ("r", "o")
-_FIRST_FORMAT_WITH_GRAPH = 5
-"""The first snapshot format in which the donor's object graph determines which variables are restored."""
 
 
 class Resharding:
@@ -240,8 +238,8 @@ class Resharding:
     def _add_missing_items(self, donor: LoadedSnapshot) -> LoadedSnapshot:
         """Return the donor's snapshot with placeholders for the sharded items that only other ranks may have stored.
 
-        A rank omits gradients that are zero. In old formats, it also omitted variables that never changed, such as
-        empty shards.
+        A rank omits gradients that are zero. With ``omits_constant_tensors``, it also omits variables that never
+        changed, such as empty shards.
         """
         meta = dict(donor.meta)
         tensors = dict(donor.tensors)
@@ -253,7 +251,7 @@ class Resharding:
                 added_metadata[_GRADIENT_PREFIX + name] = self._item_metadata[name]
 
         is_sharded = any("shard" in metadata for metadata in self._item_metadata.values())
-        if is_sharded and self._layout_reader.header(0).meta["format"] < _FIRST_FORMAT_WITH_GRAPH:
+        if is_sharded and self._layout_reader.header(0).meta["omits_constant_tensors"]:
             for header in map(self._layout_reader.header, range(self.old_world_size)):
                 for name, item in header.meta["extra_tensors"]:
                     entry = header.entries[item]

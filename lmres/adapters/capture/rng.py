@@ -16,7 +16,6 @@ import torch
 
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode, encode
-from lmres.migrations.legacy.conversion import upgrade_packed_rng
 
 RngState = tuple[torch.Tensor, tuple[Any, ...], Any]
 """The global RNG states of torch (CPU), Python and NumPy. The last is None if NumPy is not imported."""
@@ -71,8 +70,7 @@ def pack(state: RngState) -> bytes:
 
 
 def unpack(data: bytes) -> RngState:
-    """Deserialize RNG states that ``pack`` wrote in any release. Raises MsgspecError if the data is damaged."""
-    data = upgrade_packed_rng(data)
+    """Deserialize RNG states that ``pack`` wrote. Raises MsgspecError if the data is damaged."""
     torch_bytes, version, words, gauss, packed = msgspec.msgpack.decode(
         data, type=tuple[bytes, int, bytes, float | None, Any]
     )

@@ -124,7 +124,7 @@ class StateDictInfo(msgspec.Struct):
         wrapped: The prefixes whose final ``module.`` comes from a wrapper such as DDP. The name alone is ambiguous,
             because a model may also have a child called ``module``.
         aliases: ``[alias prefix, original prefix]`` for each repeated registration of a module.
-        transient: The names of non-persistent buffers, or None if the snapshot's format did not record them.
+        transient: The names of non-persistent buffers.
         shapes: The full shapes of expanded tensors, which are stored without repetitions (``tensors.unexpand``).
         files: The contents of the text files that a framework needs next to the weights, by prefix and file name.
         remarks: Warnings about what an export may lack.
@@ -134,7 +134,7 @@ class StateDictInfo(msgspec.Struct):
     kind: str = msgspec.field(name="class")
     wrapped: list[str] = []
     aliases: list[list[str]] = []
-    transient: list[str] | None = None
+    transient: list[str] = []
     shapes: dict[str, list[int]] = {}
     files: Mapping[str, Mapping[str, str]] = {}
     remarks: list[str] = []

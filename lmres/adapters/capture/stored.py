@@ -32,9 +32,11 @@ OptimizerMeta = TypedDict("OptimizerMeta", {"class": str, "groups": list[list[st
 
 
 class StoredMeta(TypedDict):
-    """The header metadata that is available for every snapshot format. ``collect`` writes it.
+    """The header metadata that is kept of each rank's snapshot. ``collect`` writes it.
 
     Attributes:
+        omits_constant_tensors: Whether a rank has stored only those tensors of its variables that have changed. This is
+            not written, but derived when the header is parsed.
         state_dicts: Per model, the encoded ``StateDictInfo``.
         settings: Per optimizer, the hyperparameters of each parameter group.
         changing: Per optimizer, the parameter states that ``optimizers`` omits, such as those with Python numbers.
@@ -44,7 +46,7 @@ class StoredMeta(TypedDict):
         extra_states: ``(root index, prefix, value, error)`` for each module with extra state.
     """
 
-    format: int
+    omits_constant_tensors: bool
     roots: list[RootMeta]
     state_dicts: list[Json]
     optimizers: list[OptimizerMeta]
@@ -286,7 +288,7 @@ class StoredStep:
             if entry.nbytes != stored_bytes:
                 raise ValueError(f"'{name}' has {stored_bytes} bytes, which does not fit its shape")
 
-        interned_meta: Any = {key: self._intern(meta[key]) for key in StoredMeta.__annotations__ if key in meta}
+        interned_meta: Any = {key: self._intern(meta[key]) for key in StoredMeta.__annotations__}
         return StoredHeader(meta=interned_meta, entries=entries)
 
     def _intern(self, value: Any) -> Any:

@@ -22,7 +22,7 @@ from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.interpose import patches, table
 
 _NOTES = "lmres"
-"""The key for what a loader's own state lacks. Torchdata ignores it, and format 14 does not have it."""
+"""The key for what a loader's own state lacks. Torchdata ignores it. Without it, these values are unknown."""
 _BATCH_COUNTS = ("_sampler_iter_yielded", "_num_yielded", "_snapshot_step")
 _SAMPLE_COUNTS = ("samples_yielded", "yielded")
 _DATASET_STATES = ("dataset_state", "fetcher_state", "_worker_snapshots")

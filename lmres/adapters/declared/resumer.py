@@ -136,7 +136,6 @@ class DeclaredResumer(ResumeListener):
         rng_restorers = self._rank_local_restorers()
         device_waits.wait_for_all_streams()
         targets = self._load_state(tracked_names)
-        captured.restore_rng_before_batch()
         if self._settings.is_update:
             not_restored = self._findings.differences[earlier_findings:]
             refuse_state_loss(not_restored, self._settings)
@@ -178,7 +177,6 @@ class DeclaredResumer(ResumeListener):
         captured = self._captured
         contents = self._attachment.contents
         objects = self._engine.objects
-        captured.select_states_before_batch()
         stored = dict(captured.loaded.meta["states"])
         for name in tracked_names:
             stored.pop(name, None)

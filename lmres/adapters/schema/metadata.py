@@ -1,7 +1,7 @@
 """The metadata of a snapshot, and the names of the blobs that are stored beside it.
 
 The metadata is stored as one JSON object whose keys are the names of the dataclass fields, including those of a
-subclass. Changing the fields therefore requires a new format version. Defaults fill in fields that older formats lack.
+subclass. Changing the fields therefore requires a new format version.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ class SetupMetadata:
     source: int | None = None
     """A combined hash of the program's source files."""
     sources: Mapping[str, int] | None = None
-    """The hash of each of the program's source files, by module name. None before format 12."""
+    """The hash of each of the program's source files, by module name. None if unknown."""
     inputs: str | None = None
-    """A digest of the arguments, configuration files and environment variables. None if unknown or before format 13."""
+    """A digest of the arguments, configuration files and environment variables. None if unknown."""
     machine: str | None = None
     """The processor type and the library versions."""
     has_loaded: bool = False
-    """Whether the setup has loaded a user checkpoint. False before format 13."""
+    """Whether the setup is known to have loaded a user checkpoint."""
 
     def __bool__(self) -> bool:
         return bool(self.life)
@@ -165,9 +165,9 @@ class SnapshotMetadata(StateMetadata):
     """The call path from the program's entry point to the innermost training loop."""
     is_in_loop: bool = False
     changes: Sequence[StructureChange] | None = None
-    """The structural changes that the training loop has made since setup. None before format 11."""
+    """The structural changes that the training loop has made since setup. None if unknown."""
     taken: Sequence[SourceCount] | None = None
-    """The number of items consumed from each counted data source. None before format 11."""
+    """The number of items consumed from each counted data source. None if unknown."""
     updated: Sequence[tuple[int, int]] = ()
     """The key and node index of each tensor selected by ``ProgramContents.track_inplace_tensors``."""
     lifetime: Sequence[float] = ()
@@ -177,8 +177,8 @@ class SnapshotMetadata(StateMetadata):
     unsought: str = ""
     """Why the position in the training loop cannot be restored, or an empty string."""
     graphs: Sequence[Sequence[int]] = ()
-    """The node index of each CUDA graph, with the number of steps before its recording. Empty before format 13."""
+    """The node index of each CUDA graph, with the number of steps before its recording."""
     static: Sequence[int] = ()
     """The node indices of the tensors at whose addresses these graphs may work (see ``graph_memory``)."""
     pass_counts: Sequence[Sequence[int]] = ()
-    """The node index of each dataset that counts its passes, with that count. Empty before format 14."""
+    """The node index of each dataset that counts its passes, with that count."""

@@ -16,16 +16,14 @@ from typing import ClassVar
 import torch
 
 from lmres.adapters.capture.layout import HeaderEntry, LoadedSnapshot, parse_header, view_as_item
+from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.schema.metadata import INITIAL_RNG
 from lmres.adapters.snapshots.metadata import StateReader
 from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError, StateError, VaultError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.protocol.messages import PartRange
-from lmres.migrations.snapshots import upgrade
 
-_FIRST_PREVIEWED_FORMAT = 5
-"""The upgrade of an older format reads tensors."""
 _PARSE_ERRORS = (CaptureError, AttributeError, KeyError, TypeError, ValueError)
 
 
@@ -88,9 +86,8 @@ class ArrivingState(StateReader):
             (header,) = self._read_preview([PartRange("own", 8, self._header_bytes - 8)])
             meta, self._entries = parse_header(header)
             self.loaded = LoadedSnapshot(meta=meta, tensors=_AwaitedTensors(self))
-            if meta["format"] < _FIRST_PREVIEWED_FORMAT:
+            if meta["format"] != FORMAT:  # an upgrade needs the tensors
                 return False
-            upgrade(meta, {})
             self._preview_items([self.item_names[name] for name in self.early_blobs])
         except (_NoPreview, *_PARSE_ERRORS):  # only the digest check can tell whether the snapshot is damaged
             return False

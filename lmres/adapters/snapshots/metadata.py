@@ -59,9 +59,7 @@ class StateReader:
 
     @property
     def next_batch_hash(self) -> int:
-        """The hash of the batch that followed the snapshot. 0 if none is known, as before format 15."""
-        if NEXT_BATCH_HASH not in self.item_names:
-            return 0
+        """The hash of the batch that followed the snapshot. 0 if none is known."""
         return int.from_bytes(self.read_blob(NEXT_BATCH_HASH), "little")
 
     def small_tensors(self, items: Sequence[str]) -> list[torch.Tensor]:

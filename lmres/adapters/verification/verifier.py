@@ -225,7 +225,7 @@ class ResumeVerifier:
         self.is_local_only = False
         """Whether this rank decides alone, because the other ranks have not restarted, as in quorum mode."""
         self.accept: Acceptance = "any" if settings.may_lose_state else settings.accept
-        """Which differences this resume may have. An update and a snapshot of an old format accept more."""
+        """Which differences this resume may have. An update and a snapshot without an object graph accept more."""
         self._engine = engine
         self._hashes = hashes
         self._settings = settings

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator, Mapping
+from typing import cast
 
 import torch
 
@@ -57,8 +58,8 @@ class SnapshotReader(StateReader):
 
     @functools.cached_property
     def list_orders(self) -> ListOrders | None:
-        """None if the snapshot's format has no such record."""
-        return nodes.decode(self.read_blob(LIST_ORDERS), ListOrders) if LIST_ORDERS in self.item_names else None
+        """None if the orders are unknown."""
+        return nodes.decode(self.read_blob(LIST_ORDERS), cast(type[ListOrders], ListOrders | None))
 
     def reveal_strings(self, live: Graph) -> None:
         """Put the strings that the snapshot withholds back into both graphs, as far as they can be found."""

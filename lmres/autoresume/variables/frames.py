@@ -301,6 +301,18 @@ def _header_bytes() -> int | None:
     return None
 
 
+def set_enumerate_count(counter: enumerate[object], next_count: int) -> None:
+    """Set the next index that an ``enumerate`` yields. Does nothing if a probe cannot confirm the object's layout."""
+
+    def count_field(enumerator: object) -> ctypes.c_ssize_t:
+        return ctypes.c_ssize_t.from_address(id(enumerator) + object.__basicsize__)
+
+    probe_start = _WORD_BYTES << 20
+    probe = enumerate([0], probe_start)
+    if sys.implementation.name == "cpython" and count_field(probe).value == probe_start:
+        count_field(counter).value = next_count
+
+
 def next_line_offset(file: io.TextIOWrapper) -> int | None:
     """Return the byte offset of the next line in a text file, or None if it cannot be determined.
 

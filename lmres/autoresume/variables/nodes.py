@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Container, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -51,7 +51,7 @@ class Kind(enum.IntEnum):
     GENERATOR = 7  # like a scope; ``data`` is the number of the ``yield`` at which it is suspended, 0 if not started
     ITERATOR = 8  # a built-in iterator; the items and the only attribute are the results of ``__reduce__``
     PASS = 9  # the iterator of a data loader
-    FILE = 10  # ``data`` is the path, mode, encoding, position and, since format 12, the size
+    FILE = 10  # ``data`` has the fields of ``FileNodeData``
     LONG = 11  # a long container that is not walked; ``data`` is the hash of a sample
     INERT = 12  # holds no training state, such as a logger, a lock or a process group
     UNKNOWN = 13  # opaque; ``data`` is a hash of the state, if available
@@ -118,6 +118,16 @@ class GraphNode(msgspec.Struct, array_like=True):
 
 
 Graph: TypeAlias = list[GraphNode]
+
+
+class FileNodeData(NamedTuple):
+    """The ``data`` field of an open file's node. ``size`` is None if it is unknown."""
+
+    path: str
+    mode: str
+    encoding: str | None
+    position: int
+    size: int | None = None
 
 
 def is_node(part: object) -> TypeIs[list[int]]:

@@ -66,7 +66,7 @@ class TensorNodeData(NamedTuple):
     subclass: str = ""
     """The label of the tensor's subclass, if the subclass only adds ``__torch_function__`` and attributes."""
     layout: tuple[list[int], int] | None = None
-    """The strides of a stored slice, and its offset from an aligned address. Absent before snapshot format 14."""
+    """The strides of a stored slice, and its offset from an aligned address."""
 
 
 # Positions in a node's ``data``, for code that must change it in place or is too hot to construct the named tuple.

@@ -792,7 +792,7 @@ class GraphWriter:
             baseline: The object's nodes in both baselines.
         """
         view = _matching_node(template, node)
-        # Formats 5 and 6 stored Grain iterators as attributes, and those up to 12 the namespaces of modules as dicts.
+        # The live object decides: its attributes are not its state, even if the snapshot has them.
         if view is not None and view.kind in (Kind.STATE, Kind.INERT):
             return
         self._fill_attributes(node, target, view, baseline, is_new=target is not template)

@@ -16,7 +16,7 @@ from lmres.adapters.capture.tensors import DTYPES, as_bytes, is_freed, shard_spe
 from lmres.adapters.capture.transfer import copy_all
 from lmres.autoresume.variables import names
 from lmres.autoresume.variables.baseline import version_of
-from lmres.autoresume.variables.nodes import GraphNode, Kind
+from lmres.autoresume.variables.nodes import FileNodeData, GraphNode, Kind
 from lmres.autoresume.variables.tensors import HAS_GRAD_FN, TensorNodeData, ValueSource
 
 MAX_SPAN_FACTOR = 4
@@ -279,7 +279,7 @@ def restore_file(node: GraphNode, path: str, live: Any) -> object:
 
     A write-only file that is not in append mode is truncated at that position, which removes the output of lost steps.
     """
-    saved_path, mode, encoding, position, *size = node.data
+    saved_path, mode, encoding, position, size = FileNodeData(*node.data)
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)
     if "r" in mode and "+" not in mode:
         with contextlib.suppress(OSError):  # the comparison after the restore reports this file
@@ -293,7 +293,7 @@ def restore_file(node: GraphNode, path: str, live: Any) -> object:
         return live
 
     live.flush()
-    has_position = "a" not in mode and "a" not in live.mode and (position > 0 or size == [0] or "+" in mode)
+    has_position = "a" not in mode and "a" not in live.mode and (position > 0 or size == 0 or "+" in mode)
     status = os.fstat(live.fileno())
     is_same_file = path == saved_path and (status.st_dev, status.st_ino) not in restarted_files
     if has_position and is_same_file and position <= status.st_size:

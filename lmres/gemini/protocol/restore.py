@@ -682,7 +682,7 @@ def format_numbered(noun: str, numbers: Sequence[int]) -> str:
 
 
 def _format_ranges(numbers: Sequence[int]) -> str:
-    """Format 1, 2, 3, 7 as "1-3, 7"."""
+    """Format the numbers 1, 2, 3, 7 as "1-3, 7"."""
     runs: list[list[int]] = []
     previous = None
     for number in numbers:

@@ -29,6 +29,21 @@ _V1_RNG_HEADER = struct.Struct("<III?d?iBd")
 _IN_USE = 1 << 62
 _NOT_IN_USE = -2
 """``_IN_USE`` and ``_NOT_IN_USE`` replace the step of an object's last use where a snapshot did not record it."""
+_NOT_RECORDED: dict[str, Any] = {
+    "route": ((), ()),
+    "time": None,
+    "stepped": (),
+    "evaluation_counts": False,
+    "internals": (),
+    "process": 0,
+    "lifetime": (),
+    "settings": {},
+}
+"""The values for the fields of format 5 that an older snapshot may lack."""
+_EXPORT_REMARK = (
+    "a release before 0.5.0 wrote this step. It did not record which buffers are persistent (all are exported), the"
+    " second name of a module that is registered twice, or the config.json of a model of Transformers"
+)
 _WRAPPER_PREFIXES = dict.fromkeys(("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"), "module.")
 """The parameter name prefix of each wrapper class.
 
@@ -47,7 +62,7 @@ def add_state_dicts(meta: dict[str, Any]) -> None:
             wrapped = [prefix]
         else:
             wrapped = []
-        meta["state_dicts"].append(msgspec.to_builtins(StateDictInfo(root["class"], wrapped)))
+        meta["state_dicts"].append(msgspec.to_builtins(StateDictInfo(root["class"], wrapped, remarks=[_EXPORT_REMARK])))
 
 
 def upgrade_to_format_5(meta: dict[str, Any], tensors: Tensors) -> None:
@@ -62,8 +77,8 @@ def upgrade_to_format_5(meta: dict[str, Any], tensors: Tensors) -> None:
         _upgrade_v4_notes(meta, tensors)
 
 
-def upgrade_packed_rng(data: bytes) -> bytes:
-    """Convert serialized RNG states of any release to the current encoding of ``rng.pack``."""
+def _upgrade_packed_rng(data: bytes) -> bytes:
+    """Convert the first release's serialized RNG states to the current encoding of ``rng.pack``."""
     if data.startswith(_MSGPACK_PREFIX) or len(data) < _V1_RNG_HEADER.size:
         return data
 
@@ -136,10 +151,10 @@ def _split_rng_states(data: bytes, initial_bytes: int, iterators: list[list[int]
     for number, delivered, *sizes in iterators:
         states = []
         for size in sizes:
-            states.append(upgrade_packed_rng(data[offset : offset + size]))
+            states.append(_upgrade_packed_rng(data[offset : offset + size]))
             offset += size
         notes[number] = delivered, states, 0, 0, 0
-    return upgrade_packed_rng(data[:initial_bytes]), notes
+    return _upgrade_packed_rng(data[:initial_bytes]), notes
 
 
 def _infer_root_usage(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
@@ -220,12 +235,10 @@ def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
         else:
             last_used_steps[kind] = [0 if step == _IN_USE else step for step in steps]
 
+    notes = _NOT_RECORDED | notes
     notes |= {
         "set_up": setup | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
         "used": last_used_steps,
-        "route": [[], []],
-        "lifetime": [],
-        "settings": {},
         "is_in_loop": True,
         "unsought": (
             f"an older lmres wrote the state (format {meta['format']}), which does not record the position in the"

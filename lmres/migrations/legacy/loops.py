@@ -8,7 +8,6 @@ up.
 import ast
 import contextlib
 import copy
-import ctypes
 import functools
 import gc
 import itertools
@@ -155,7 +154,7 @@ class ForLoop:
                 arguments: Any = iterator.__reduce__()[1]
                 _, next_count = arguments
                 current = next_count - 1
-                _set_enumerate_count(iterator, saved_by_current.get(current, current + batches) + 1)
+                frames.set_enumerate_count(iterator, saved_by_current.get(current, current + batches) + 1)
             elif type(iterator) in (*SEQUENCE_ITERATORS, itertools.count):
                 if type(iterator) is RANGE_ITERATOR:
                     next_text = str(next(copy.copy(iterator), ""))
@@ -621,15 +620,3 @@ def _restore_sampler_order(
         return False
     start_epoch(matching_epoch)
     return True
-
-
-def _set_enumerate_count(counter: enumerate[object], next_count: int) -> None:
-    """Set the next index that an ``enumerate`` yields. Does nothing if a probe cannot confirm the object's layout."""
-
-    def count_field(enumerator: object) -> ctypes.c_ssize_t:
-        return ctypes.c_ssize_t.from_address(id(enumerator) + object.__basicsize__)
-
-    probe_start = 1 << 23
-    probe = enumerate([0], probe_start)
-    if sys.implementation.name == "cpython" and count_field(probe).value == probe_start:
-        count_field(counter).value = next_count

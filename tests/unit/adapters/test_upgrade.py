@@ -3,6 +3,7 @@
 import functools
 import json
 import re
+import subprocess
 import sys
 import tarfile
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ from lmres.migrations.legacy.paths import restore_plain, write_paths
 from lmres.migrations.legacy.writer import LegacyWriter
 from tests.stored import kit
 from tests.stored.make import HERE, STEP
+from tests.support.repository import ROOT
 
 OLD = kit.WITHOUT_LOOPS
 
@@ -61,7 +63,9 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
     assert old.loaded.meta["format"] == FORMAT and choose_writer(old) is LegacyWriter
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
-    assert json.loads(old.read_blob(conversion.BASELINE_VALUES)) == json.loads(new.read_blob(conversion.BASELINE_VALUES))
+    assert json.loads(old.read_blob(conversion.BASELINE_VALUES)) == json.loads(
+        new.read_blob(conversion.BASELINE_VALUES)
+    )
     for key in ("changed", "python_generators", "tensors"):
         assert getattr(LegacyMetadata.from_snapshot(old), key) == getattr(LegacyMetadata.from_snapshot(new), key), key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]
@@ -70,6 +74,44 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     assert rng.unpack(old.initial_rng)
     (then,), (now,) = loaders(old), loaders(new)
     assert then[:2] == now[:2]
+
+
+@pytest.mark.parametrize("name", kit.NAMES)
+def test_an_upgraded_snapshot_has_every_field(name, tmp_path):
+    old, present = captured(name, tmp_path / "old"), captured(kit.PRESENT, tmp_path / "present")
+    assert present.loaded.meta.keys() == old.loaded.meta.keys()
+    assert present.loaded.meta["state_dicts"][0].keys() == old.loaded.meta["state_dicts"][0].keys()
+    assert present.raw_metadata.keys() <= old.raw_metadata.keys()
+    assert present.raw_metadata["set_up"].keys() <= old.raw_metadata["set_up"].keys()
+    assert len(present.raw_metadata["route"]) == len(old.raw_metadata["route"])
+    assert (
+        (old.list_orders is None)
+        == (old.next_batch_hash == 0)
+        == (name in kit.WITHOUT_LOOPS or int(name.removeprefix("format-")) < 15)
+    )
+
+
+CHOOSE_WRITERS = """
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import lmres.adapters.bootstrap.assemble, lmres.autoresume.attachment, lmres.autoresume.replica.engine
+from lmres.autoresume.resume.writers import choose_writer
+from lmres.autoresume.snapshots.captured import SnapshotReader
+from tests.stored import kit
+
+for name in sys.argv[2:]:
+    own, shared = kit.parts(kit.newest(kit.unpack(name, Path(sys.argv[1], name)) / "durable"))
+    choose_writer(SnapshotReader(SimpleNamespace(own=own, shared=shared, step=0)))
+    print(any(module.startswith("lmres.migrations.legacy") for module in sys.modules))
+"""
+
+
+def test_the_reader_of_formats_1_to_4_is_loaded_only_for_them(tmp_path):
+    command = [sys.executable, "-c", CHOOSE_WRITERS, tmp_path, kit.PRESENT, "format-5", "format-4"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.split() == ["False", "False", "True"], done.stderr
 
 
 def test_pickled_notes_are_dropped(tmp_path):

@@ -1,60 +1,25 @@
-"""The JSON output has the keys on which scripts rely. Each table has the keys by their place."""
+"""The JSON output has the keys that the manual names. Each table has the keys by their place."""
 
 import json
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import pytest
 
 from lmres.cli import incidents, status
 from lmres.cli.main import main
-from lmres.observer.incidents import WorkerActivity
-from lmres.rendezvous.protocol.plan import ExceptionInfo, Quarantined
+from lmres.rendezvous.protocol.plan import ExceptionInfo
 from lmres.rendezvous.protocol.records import Refused
 from tests.unit.observer.kit import CRASH, KEPT, KEYS, Run, event, told_by, write_events
 
 STATUS = {
-    "": "run_id endpoint store_type state reason generation plan world_size min_nodes max_nodes "
-    "local_world_size step standbys stop_requested nodes findings not_covered unreadable advice "
-    "overhead_budget refused",
-    "plan": "plan_id action failure_class reason exit_code generation from_generation active standby "
-    "quarantined recovery_step recovery_origin recovery_source trust verdict cause charged "
-    "dismissed strikes streak run_ms origin doubts fallback writers sharing",
-    "plan.active": "slot node_id incarnation",
-    "plan.cause": "failure_class node_id incarnation host detail rank local_rank pid exit_status exception "
-    "step detect_ms suspects on_way_back output",
-    "plan.streak": "signature count after_restore",
-    "plan.fallback": "reason begins_again steps_made hands_off failures",
-    "plan.strikes": "node_id at_run_ms",
-    "nodes": "node_id role slot reason ranks host address pid heartbeat_age_s heartbeat_moved step state "
-    "failure_domain strikes restarts_left state_dir taken_out kernel lmres torch python "
-    "pulse_port clock_ahead_s warm_workers",
-    "nodes.state": "memory_bytes memory_limit_bytes safe_step copies copies_wanted durable_step verified_step "
-    "interval_steps overhead bytes_per_s problem state_bytes copies_bytes buffers lacks shortage "
-    "safe_after_s lag_s lag_steps",
-    "way_back": "level generation total_s steps_lost reason",
-    "findings": "failure_class node_id rank detail reaction",
-    "refused": "node_id host reason",
-    "unreadable": "key problem",
+    "": "state health stalled_s code losses lag replayed_share verified_age_s way_back cost_share cost_parts "
+    "waiting_share startup_cost_s not_covered single_point_of_failure clock_note clocks steps_by_replicas "
+    "untrained_share untrained_batches",
+    "plan": "skipped",
+    "nodes": "node_id slot pid worker_pids differences hang_timeouts is_exiting facts",
+    "nodes.state": "interval_choice",
 }
-INCIDENTS = {
-    "": "run_id source incidents unreadable",
-    "incidents": "id action failure_class cause reason evidence workers verdict plan_id plan_at_s total_s "
-    "moves standby quarantined charged dismissed exit_code phases run_s time replica "
-    "rank0_output",
-    "incidents.evidence": "failure_class headline reporter weight node_id rank host pid exit_status step exception "
-    "output first at_s",
-    "incidents.evidence.exception": "type message last_lines",
-    "incidents.moves": "slot before after",
-    "incidents.phases": "node_id phases at_s",
-}
-RECORDS = {
-    WorkerActivity: "rank node_id step phase phase_s state last stack",
-    Quarantined: "node_id generation reason",
-}
-CHECKS = (
-    "torch plugin torchrun max_restarts policy endpoint host_name memory shared_memory open_files process_control "
-    "scheduler run health_memory health_disk"
-)
+INCIDENTS = {"incidents": "job", "incidents.phases": "at_s"}
 
 
 @pytest.fixture
@@ -92,8 +57,6 @@ def test_incidents_from_the_store(run, capsys):
     value = printed(capsys, "incidents", "2", "--rdzv-endpoint=127.0.0.1:1")
     assert_has(value, INCIDENTS)
     assert value["incidents"][0]["phases"][0]["at_s"] is None
-    for kind, keys in RECORDS.items():
-        assert set(keys.split()) <= {field.name for field in fields(kind)}
 
 
 def test_incidents_from_events_say_when_each_node_has_recovered(run, tmp_path, capsys):
@@ -107,7 +70,6 @@ def test_incidents_from_events_say_when_each_node_has_recovered(run, tmp_path, c
 
 
 def test_doctor_and_version(capsys):
-    value = printed(capsys, "doctor", "--trial-limit=0")
-    assert_has(value, {"": "ok checks", "checks": "check status found advice"})
-    assert set(CHECKS.split()) <= {check["check"] for check in value["checks"]}
-    assert_has(printed(capsys, "version"), {"": "lmres torch python policy_schema_version"})
+    """The manual names none of their keys, but promises one JSON value."""
+    assert printed(capsys, "doctor", "--trial-limit=0")
+    assert printed(capsys, "version")

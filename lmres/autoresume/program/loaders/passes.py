@@ -77,13 +77,13 @@ class LoaderPosition(NamedTuple):
     notes: dict[int, Any]
     is_in_thread: bool
     start_time_s: float = 0.0
-    """The Unix time at which the pass started. 0 before snapshot format 12."""
+    """The Unix time at which the pass started, or 0 if it is unknown."""
     draws: dict[int, bytes] | None = None
-    """The RNG states for the sampler's recent draws; see ``SamplerDraws``. None before snapshot format 12."""
+    """The RNG states for the sampler's recent draws; see ``SamplerDraws``. None if unknown."""
     changes: dict[int, Numbers] | None = None
-    """The program's recent changes to the sampler; see ``SamplerChanges``. None before snapshot format 14."""
+    """The program's recent changes to the sampler; see ``SamplerChanges``. None if unknown."""
     trail: Sequence[Any] | None = None
-    """The fields of a ``Trail``, if a resume would rely on a dataset's state. None before snapshot format 15."""
+    """The fields of a ``Trail``, if a resume would rely on a dataset's state."""
 
 
 @dataclass(slots=True)
