@@ -1,13 +1,12 @@
 """Read memory usage with psutil, and from ``/proc`` where psutil lacks a figure.
 
-All sizes are 0 for a process that has exited or is inaccessible.
+All sizes are 0 for a process that has exited or is inaccessible. psutil is imported on demand, because it would delay
+the start of a worker under ``lmres.enable``, which only needs the available memory.
 """
 
 import contextlib
 import mmap
 from pathlib import Path
-
-import psutil
 
 from lmres.system.linux import read_kernel_file
 
@@ -16,6 +15,12 @@ _BLOCK_BYTES = 512
 
 def host_available_bytes() -> int:
     """Return the memory that the host can provide without swapping."""
+    total, available = _read_sizes("/proc/meminfo", b"MemTotal", b"MemAvailable")
+    if 0 < available <= total:
+        return available
+
+    import psutil  # it estimates a value for the kernels and containers that report none
+
     return int(psutil.virtual_memory().available)
 
 
@@ -47,6 +52,8 @@ def host_shared_bytes() -> int:
 
 def resident_bytes(pid: int) -> int:
     """Return a process's resident memory. It is 0 as soon as the kernel begins to release that of an exiting one."""
+    import psutil
+
     try:
         return psutil.Process(pid).memory_info().rss
     except psutil.Error:
@@ -55,6 +62,8 @@ def resident_bytes(pid: int) -> int:
 
 def anonymous_bytes(pid: int) -> int:
     """Return a process's resident memory, excluding file-backed pages and shared memory."""
+    import psutil
+
     try:
         memory = psutil.Process(pid).memory_info()
     except psutil.Error:
