@@ -1,12 +1,14 @@
 """Support for PyTorch Lightning and Fabric. A resume seeks through their loops like through the program's own.
 
-Lightning picks unused names: a new log directory for each process, and a new checkpoint name if the file exists. The
-adapter gives a resumed program the same names as before, so that it continues writing the same files.
+Each patch is independent of the others:
 
-Before each batch, rank 0 broadcasts whether it received SIGTERM. Any rank can supply that value, so the broadcast is
-marked with ``any_source``.
-
-``lightning_loggers.py`` continues the logs.
+- ``_patch_forward_redirection`` lets a resume reach the program's ``training_step`` inside DDP's forward.
+- ``_patch_throughput`` hides a resume's warm-up iteration from the throughput monitor.
+- ``_patch_file_exists`` keeps the names of checkpoints. Lightning picks a new name if the file exists, even if the file
+  is from a lost step.
+- ``_patch_sigterm_broadcast`` lets training go on without rank 0. Before each batch, rank 0 broadcasts whether it
+  received SIGTERM, and any rank can supply that value.
+- ``lightning_loggers.py`` continues the log directories and files.
 """
 
 import functools

@@ -40,7 +40,9 @@ def patch_module(
         if cls.__module__ == module.__name__ and "_get_next_version" in vars(cls):
             _patch_logger_version(engine, cls, logger_ids)
     if hasattr(module, "_ExperimentWriter"):
-        _patch_csv_writer(engine, compatibility, module._ExperimentWriter)
+        files = _CsvFiles(engine)
+        _patch_writer_creation(files, compatibility, module._ExperimentWriter)
+        _patch_writer_save(files, compatibility, module._ExperimentWriter)
 
 
 def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterator[int]) -> None:
@@ -56,87 +58,109 @@ def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterato
         return versions[key]
 
 
-def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, writer_class: Any) -> None:
-    """Patch the ``CSVLogger`` writer class to continue its file after a restart, without duplicate rows."""
+class _CsvFiles:
+    """Decides what the writers of ``CSVLogger`` do with their files, and counts the rows that they have written."""
+
+    def __init__(self, engine: Memory) -> None:
+        self._engine = engine
+        self._owners = weakref.WeakSet[object]()
+        """The writers that have begun their file, or have adopted that of an earlier process."""
+
+    @property
+    def is_resuming(self) -> bool:
+        return self._engine.resume_step > 0 and self._engine.phase != "live"
+
+    @property
+    def keeps_existing_file(self) -> bool:
+        """Whether a new writer leaves the file of an earlier process in place."""
+        return self.is_resuming or self._engine.notes.repeats_no_steps
+
+    def begin_file(self, writer: Any) -> None:
+        """Note that a writer starts with an empty file."""
+        self._owners.add(writer)
+        self._engine.notes.lightning_rows[str(writer.metrics_file_path)] = 0
+
+    def adopt_file(self, writer: Any) -> None:
+        """Take over the file of an earlier process, before the writer's first rows go into it."""
+        if not writer.metrics or writer in self._owners:
+            return
+        self._owners.add(writer)
+        with contextlib.suppress(OSError, ValueError, csv.Error):  # the file may be on another host
+            self._remove_repeated_rows(writer)
+
+    def count_rows(self, path: str, new_rows: int) -> None:
+        row_counts = self._engine.notes.lightning_rows
+        row_counts[path] = row_counts.get(path, 0) + new_rows
+
+    def _remove_repeated_rows(self, writer: Any) -> None:
+        """Load the existing file's columns into the writer, and remove the rows that will be written again."""
+        filesystem = writer._fs
+        path = writer.metrics_file_path
+        with filesystem.open(path, "r", newline="") as file:
+            columns, *rows = csv.reader(file)
+        writer.metrics_keys = columns  # may include columns that were added in lost steps
+
+        notes = self._engine.notes
+        captured_rows = notes.lightning_rows.get(str(path), len(rows))
+        rows_to_keep = len(rows)
+        # A joining replica repeats no steps, and neither does a program that loaded a newer user checkpoint.
+        if not (self._engine.is_followed or notes.repeats_no_steps):
+            lost_rows = range(captured_rows, len(rows))
+            repeated = (index for index in lost_rows if _matches_row(writer.metrics[0], columns, rows[index]))
+            rows_to_keep = next(repeated, len(rows))
+
+        if rows_to_keep < len(rows):
+            with filesystem.open(f"{path}.new", "w", newline="") as file:  # a crash here must not corrupt the original
+                csv.writer(file).writerows([columns, *rows[:rows_to_keep]])
+            filesystem.mv(f"{path}.new", path)
+        notes.lightning_rows[str(path)] = max(captured_rows, rows_to_keep)
+
+
+def _patch_writer_creation(files: _CsvFiles, compatibility: AdapterCompatibility, writer_class: Any) -> None:
+    """Keep a new writer from deleting a file that it must continue, and count from 0 if it begins a file."""
     original_init = writer_class.__init__
-    original_save = writer_class.save
     original_check = getattr(writer_class, "_check_log_dir_exists", None)
-    synced_writers = weakref.WeakSet[object]()  # any other writer must first adopt an earlier process's file
-
-    def is_resuming() -> bool:
-        return engine.resume_step > 0 and engine.phase != "live"
-
-    def keeps_existing_file() -> bool:
-        return is_resuming() or engine.notes.repeats_no_steps
 
     @patches.replacing(table.LIGHTNING_LOGGERS, writer_class, "__init__")
     def patched_init(self: object, *args: object, **kwargs: object) -> None:
         original_init(self, *args, **kwargs)
-        if not keeps_existing_file():
-            synced_writers.add(self)
+        if not files.keeps_existing_file:
             with compatibility.tried("logs"):
-                engine.notes.lightning_rows[_row_count_key(self)] = 0
+                files.begin_file(self)
+
+    if original_check is None:
+        return
+
+    @functools.wraps(original_check)
+    def patched_check(*args: object, **kwargs: object) -> object:
+        if files.keeps_existing_file:
+            return None
+        return original_check(*args, **kwargs)
+
+    patches.set_attribute(table.LIGHTNING_LOGGERS, writer_class, "_check_log_dir_exists", patched_check)
+
+
+def _patch_writer_save(files: _CsvFiles, compatibility: AdapterCompatibility, writer_class: Any) -> None:
+    """Drop the rows of a resume, and append all others to the continued file."""
+    original_save = writer_class.save
 
     @patches.replacing(table.LIGHTNING_LOGGERS, writer_class, "save")
     def patched_save(self: Any, *args: object, **kwargs: object) -> object:
-        key = ""
+        path = ""
         new_rows = 0
         with compatibility.tried("logs"):
-            if is_resuming():
+            if files.is_resuming:
                 self._record_new_keys()
                 self.metrics = []
                 return None
-            key = _row_count_key(self)
+            path = str(self.metrics_file_path)
             new_rows = len(self.metrics)
-            if new_rows and self not in synced_writers:
-                synced_writers.add(self)
-                with contextlib.suppress(OSError, ValueError, csv.Error):  # the file may be on another host
-                    _resume_csv_file(engine, self)
+            files.adopt_file(self)
 
         result = original_save(self, *args, **kwargs)
-        if key:
-            engine.notes.lightning_rows[key] = engine.notes.lightning_rows.get(key, 0) + new_rows
+        if path:
+            files.count_rows(path, new_rows)
         return result
-
-    if original_check is not None:
-
-        @functools.wraps(original_check)
-        def patched_check(*args: object, **kwargs: object) -> object:
-            if keeps_existing_file():
-                return None
-            return original_check(*args, **kwargs)
-
-        patches.set_attribute(table.LIGHTNING_LOGGERS, writer_class, "_check_log_dir_exists", patched_check)
-
-
-def _row_count_key(writer: Any) -> str:
-    return str(writer.metrics_file_path)
-
-
-def _resume_csv_file(engine: Memory, writer: Any) -> None:
-    """Load the existing CSV file's columns into the writer, and remove the rows that will be written again."""
-    filesystem = writer._fs
-    path = writer.metrics_file_path
-    key = _row_count_key(writer)
-    with filesystem.open(path, "r", newline="") as file:
-        columns, *rows = csv.reader(file)
-    writer.metrics_keys = columns  # may include columns that were added in lost steps
-
-    captured_rows = engine.notes.lightning_rows.get(key, len(rows))
-    rows_to_keep = len(rows)
-    # A joining replica repeats no steps, and neither does a program that loaded a newer user checkpoint.
-    if not (engine.is_followed or engine.notes.repeats_no_steps):
-        first_metrics = writer.metrics[0]
-        for index in range(captured_rows, len(rows)):
-            if _matches_row(first_metrics, columns, rows[index]):
-                rows_to_keep = index
-                break
-
-    if rows_to_keep < len(rows):
-        with filesystem.open(f"{path}.new", "w", newline="") as file:  # a crash here must not corrupt the original
-            csv.writer(file).writerows([columns, *rows[:rows_to_keep]])
-        filesystem.mv(f"{path}.new", path)
-    engine.notes.lightning_rows[key] = max(captured_rows, rows_to_keep)
 
 
 def _matches_row(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:
