@@ -10,7 +10,9 @@ Python's ``sys.stderr`` does not use that stream.
 tee log``. A process started by a wrapper therefore records the code itself, and a missing record means that a signal
 killed it. Python code never sees the code of the final ``SystemExit``, but libc passes it to ``on_exit`` handlers as
 ``function(code, argument)``. The interpreter has shut down by then, so the handler must be a C function that stores its
-first argument at the address in its second. ``srand48_r`` does that, in the layout of ``EXIT_RECORD``.
+first argument at the address in its second. ``srand48_r`` does that, in the layout of ``EXIT_RECORD``. A
+``ctypes`` callback would crash the process, and a patch of ``sys.exit`` would miss ``raise SystemExit``
+and ``exit`` in C.
 """
 
 import ctypes

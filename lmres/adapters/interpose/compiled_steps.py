@@ -4,6 +4,9 @@ The built-in optimizers break the graph in ``step``, so the lmres wrappers run a
 optimizers completely, including the wrappers, which then never run. However, Dynamo replays the side effects of traced
 code after each execution of the graph. A traced wrapper therefore assigns a global of this module. Dynamo replays the
 assignment by setting a module attribute, and that attribute is a property which calls the listeners.
+
+The property must belong to the module, whose class is therefore replaced. On any other object, Dynamo traces into a
+property's setter or ``__setattr__``, and so into the listeners, instead of replaying the assignment.
 """
 
 import sys
