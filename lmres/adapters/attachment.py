@@ -19,8 +19,10 @@ from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import agent_link, cuda_graphs
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.checked_vault import CheckedVault
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.adapters.snapshots.collection import StateCollection
+from lmres.adapters.snapshots.driver import SnapshotDriver
 from lmres.adapters.snapshots.hashing import StepHashing
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.pause import SNAPSHOTS_PER_PAUSE
@@ -29,10 +31,9 @@ from lmres.adapters.snapshots.source import SnapshotSource
 from lmres.adapters.snapshots.start_step import StartStep
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
-from lmres.adapters.snapshots.writer import SnapshotWriter
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.graphed_steps import GraphedSteps
-from lmres.adapters.steps.guard import Guard
+from lmres.adapters.steps.guard import EngineGuard
 from lmres.adapters.steps.limits import InternalTimeLimit
 from lmres.adapters.steps.listeners import StepListener
 from lmres.adapters.steps.patches import ForwardPatch, patch_steps
@@ -128,7 +129,7 @@ class Attachment(abc.ABC):
         self.context = context
         self.engine = engine
         self.contents = contents
-        self.guard = Guard(engine, reporter)
+        self.guard = EngineGuard(engine, reporter)
         self.user_checkpoints = UserCheckpointHooks(engine, reporter, settings.job_began_s)
         contents.has_loaded_checkpoint = lambda: self.user_checkpoints.variables_before_load is not None
         self.hashes = StepHashes(context.vault.step_hashes)
@@ -158,24 +159,17 @@ class Attachment(abc.ABC):
         schedule = SnapshotSchedule(settings, self.context.vault, replay_load=self.replays.load)
         self.replays.on_begin = schedule.on_replay_begin
         self.replays.on_cost = schedule.on_replay_end
-        writer = SnapshotWriter(
-            engine,
-            self.context.vault,
-            reporter,
-            schedule,
-            self.hashes,
-            self.numerics.monitor,
-            self.divergence,
-            topology=settings.topology,
-            on_sealed=guard.retry.record_success,
-            assumptions_at=source.assumptions_at,
-            parts=source.parts,
+        destination = CheckedVault(
+            engine, schedule, guard, reporter, source, self.hashes, self.numerics.monitor, self.divergence
         )
+        driver = SnapshotDriver(guard, destination, self._collector.clear_cache)
         collection = StateCollection(
-            engine, guard, reporter, source, self.contents, self._collector, writer, settings.code_version
+            engine, guard, reporter, source, self.contents, self._collector, driver, destination, settings.code_version
         )
-        self.checkpointer = Checkpointer(engine, guard, reporter, schedule, source, collection, writer, self.verifier)
-        hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier, writer)
+        self.checkpointer = Checkpointer(
+            engine, guard, reporter, source, collection, driver, destination, self.verifier
+        )
+        hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier, destination)
 
         if settings.steps_made and not engine.declared.is_active:
             engine.listeners.add(self.start_step)

@@ -62,7 +62,7 @@ FEATURES = {
         properties/codec_* device/capture */adapters/capture_* */adapters/checksum */adapters/schedule
         */adapters/snapshot_interval */adapters/boundaries */autoresume/no_optimizer_step */autoresume/root_modules
         */adapters/subclasses */adapters/session_facade */rendezvous/vault_controller */rendezvous/protection_monitor
-        */system/cgroups""",
+        */adapters/snapshot_driver */system/cgroups""",
     ),
     "checkpoints": Feature(
         "checkpoint files, buckets, stored formats, export, rollback and lmres.enable",

@@ -9,11 +9,13 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.checked_vault import CheckedVault
 from lmres.adapters.snapshots.code_history import record_code_version
+from lmres.adapters.snapshots.driver import SnapshotDriver
 from lmres.adapters.snapshots.gradients import GradientDropTracker
 from lmres.adapters.snapshots.source import SnapshotSource
 from lmres.adapters.snapshots.state import StateContents
-from lmres.adapters.snapshots.writer import SnapshotWriter, WriterState, verify_assumptions
+from lmres.adapters.snapshots.writer import verify_assumptions
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
 from lmres.adapters.steps.listeners import NEVER, CapturePoint, ForwardArguments, StepListener
@@ -30,7 +32,8 @@ class StateCollection(StepListener):
         source: Assembles the state.
         contents: Makes the frameworks expose their state.
         collector: Finds the tensors in the state, and caches what does not change.
-        writer: Is told if a snapshot has rested on a wrong assumption.
+        driver: Has the pending capture, which may rest on an assumption.
+        destination: Is told if a snapshot has rested on a wrong assumption.
         code_version: The number of the code version that this worker runs.
     """
 
@@ -42,7 +45,8 @@ class StateCollection(StepListener):
         source: SnapshotSource,
         contents: StateContents,
         collector: Collector,
-        writer: SnapshotWriter,
+        driver: SnapshotDriver,
+        destination: CheckedVault,
         code_version: int,
     ) -> None:
         self.gradients = GradientDropTracker(engine)
@@ -52,7 +56,8 @@ class StateCollection(StepListener):
         self._source = source
         self._contents = contents
         self._collector = collector
-        self._writer = writer
+        self._driver = driver
+        self._destination = destination
         self._code_version = code_version
         self._is_probe_due = True
         """Whether the next step boundary needs a dry run of a capture: the first one, and any after a recording."""
@@ -83,13 +88,10 @@ class StateCollection(StepListener):
 
     def on_drop(self) -> None:
         self._contents.drop_references()
-        self.clear_cache()
+        self._collector.clear_cache()
 
     def on_new_model(self) -> None:
         self.on_drop()
-
-    def clear_cache(self) -> None:
-        self._collector.clear_cache()
 
     def is_size_uncertain(self) -> bool:
         """Return whether the size of a snapshot depends on an assumption that is still to be checked."""
@@ -109,7 +111,7 @@ class StateCollection(StepListener):
         with self._contents.expose_framework_state():
             # The first state is collected only to size the buffers. On a GPU, sizing waits until the next forward has
             # shown whether gradients are needed, because pinning memory twice would cost more.
-            is_unsized = self._writer.state is WriterState.UNSIZED
+            is_unsized = not self._destination.is_sized
             is_sizing_only = is_unsized and assumptions is not None and not torch.cuda.is_initialized()
             omit_gradients = forward_arguments is None and self.gradients.should_omit(if_unknown=is_sizing_only)
             state = self._source.training_state(capture_point, assumptions)
@@ -145,7 +147,7 @@ class StateCollection(StepListener):
         if self._is_probe_due:
             self._is_probe_due = False
             if torch.cuda.is_initialized():
-                self._writer.copier.prepare_for(self.collect(capture_point, self._probed_assumptions))
+                self._destination.copier.prepare_for(self.collect(capture_point, self._probed_assumptions))
         if all(assumption.is_ready for assumption in self._probed_assumptions):
             verify_assumptions(self._probed_assumptions)
             self._probed_assumptions = []
@@ -154,10 +156,10 @@ class StateCollection(StepListener):
         """Withdraw the last snapshot and enlarge the buffers if it omitted gradients that the program has kept."""
         result = self.gradients.confirm_omission()
         if isinstance(result, DeviceAssumption):  # a forced snapshot is already sealed, so the result is needed now
-            is_pending = self._writer.add_assumption(self._engine.steps, result)
-            result = is_pending or self._writer.saved_step != self._engine.steps or result.verify()
+            is_pending = self._driver.add_assumption(self._engine.steps, result)
+            result = is_pending or self._destination.saved_step != self._engine.steps or result.verify()
         if not result:
-            self._writer.withdraw([self._engine.steps])
-            if self._writer.state is not WriterState.UNSIZED:
+            self._destination.withdraw([self._engine.steps])
+            if self._destination.is_sized:
                 state = self.collect(capture_point, [])
-                self._writer.ensure_capacity(state, plan_layout(state))
+                self._destination.ensure_capacity(state, plan_layout(state))

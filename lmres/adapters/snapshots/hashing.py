@@ -9,8 +9,8 @@ import torch
 
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.snapshots.checked_vault import CheckedVault
 from lmres.adapters.snapshots.state import StateContents
-from lmres.adapters.snapshots.writer import SnapshotWriter, WriterState
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
@@ -27,7 +27,7 @@ class StepHashing(StepListener):
         contents: Samples the weights.
         hashes: The log of step hashes, which knows up to which step they are needed.
         verifier: Stores the hashes, or compares them.
-        writer: Stores the hash of the batch that follows a snapshot in that snapshot.
+        destination: Stores the hash of the batch that follows a snapshot in that snapshot.
     """
 
     def __init__(
@@ -37,14 +37,14 @@ class StepHashing(StepListener):
         contents: StateContents,
         hashes: StepHashes,
         verifier: ResumeVerifier,
-        writer: SnapshotWriter,
+        destination: CheckedVault,
     ) -> None:
         self._engine = engine
         self._guard = guard
         self._contents = contents
         self._hashes = hashes
         self._verifier = verifier
-        self._writer = writer
+        self._destination = destination
 
     def next_due_step(self, step: int) -> float:
         is_idle = step >= self._hashes.hash_until_step and not self._hashes.has_pending and self._verifier.is_done
@@ -62,7 +62,7 @@ class StepHashing(StepListener):
         def record() -> None:
             batch_hash = hash_batch(arguments)
             self._verifier.record_batch(step, batch_hash)
-            self._writer.add_next_batch(step - 1, 0 if has_activations(arguments) else batch_hash)
+            self._destination.add_next_batch(step - 1, 0 if has_activations(arguments) else batch_hash)
 
         self._guard.run(record, Activity.STEP_HASHES)
 
@@ -72,8 +72,8 @@ class StepHashing(StepListener):
 
     def _record_loss(self, tensors: Sequence[torch.Tensor]) -> None:
         self._verifier.record_loss(tensors)
-        if self._writer.state is WriterState.COPYING and any(map(_is_bad_cpu_loss, tensors)):
-            self._writer.forget_next_batch()
+        if self._destination.is_capturing and any(map(_is_bad_cpu_loss, tensors)):
+            self._destination.forget_next_batch()
 
     def on_step(self, step: int) -> None:
         engine = self._engine

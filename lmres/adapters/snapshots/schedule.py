@@ -1,4 +1,4 @@
-"""Decide at which steps this rank takes a snapshot.
+"""Decide at which steps this rank takes a snapshot for its vault.
 
 ``SnapshotSchedule.urgency`` and ``SnapshotSchedule.is_forced`` list the triggers. A snapshot is useful only if all
 ranks take it, so every trigger must select the same step on all ranks.
@@ -7,12 +7,12 @@ ranks take it, so every trigger must select the same step on all ranks.
 import os
 import time
 from collections.abc import Callable
-from enum import Enum, auto
 
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.device_clock import DeviceClock
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.step_hooks import cost
+from lmres.adapters.snapshots.destination import Urgency
 from lmres.adapters.snapshots.device_meter import DeviceMeter
 from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.steps.engine import StepEngine
@@ -30,17 +30,7 @@ from lmres.link.settings import ResumeSettings
 OVERHEAD_REPORT_INTERVAL_S = 10.0
 
 
-class Urgency(Enum):
-    """Whether a step needs a snapshot, and whether training blocks for it."""
-
-    NONE = auto()
-    BEST_EFFORT = auto()
-    """The snapshot is taken if a buffer is free, and skipped otherwise."""
-    FORCED = auto()
-    """Training blocks until the vault holds the snapshot or the pause timeout expires."""
-
-
-def create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
+def _create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
     """Create the tuner that chooses the snapshot interval, configured from the worker's settings."""
     config = IntervalConfig(
         interval_steps=settings.interval_steps,
@@ -70,19 +60,17 @@ class SnapshotSchedule:
     def __init__(
         self, settings: ResumeSettings, vault: WorkerVault, *, replay_load: Callable[[], ReplayLoad] = ReplayLoad
     ) -> None:
-        self.tuner = create_interval_tuner(settings)
+        self.tuner = _create_interval_tuner(settings)
         self.meter = OverheadMeter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self._device_meter: DeviceMeter | None = None  # on a GPU, it replaces the times of ``meter`` for the tuner
         self.user_saves = ranks.SaveAnnouncer()
         self._follows_saves = not settings.is_of_replica and ranks.env_rank() != 0
-        self._settings = settings
-        self._vault = vault
+        self.settings = settings
+        self.vault = vault
         self._replay_load = replay_load
         self.agreed: GroupSchedule | None = None
         """The group's schedule, as of the last call of ``urgency``."""
-        self._is_requested = False
         self._requested_step = 0
-        self._may_force = True  # false from a failed forced snapshot until the next sealed snapshot
         self._steps_since_capture = 0  # counted from the start of the last capture
         self._is_measuring = False  # the time before the first capture is not representative of a step
         self._last_step = 0  # the last step whose capture started or was skipped deliberately
@@ -96,17 +84,15 @@ class SnapshotSchedule:
 
     def urgency(self, step: int) -> Urgency:
         """Return the urgency of a snapshot at the boundary after ``step``."""
-        agreed = self._vault.agreed_steps
+        agreed = self.vault.agreed_steps
         if agreed is not self.agreed:
             self.agreed = agreed
             self.tuner.set_group_interval(agreed.interval)
             self.tuner.set_group_link(spares_fast_link=agreed.spares_fast_link)
 
         if self.is_forced(step):
-            if self._may_force:
-                return Urgency.FORCED
-            return Urgency.BEST_EFFORT
-        if self.tuner.is_due(step) or self._is_requested:
+            return Urgency.FORCED
+        if self.tuner.is_due(step):
             return Urgency.BEST_EFFORT
         if step == self.user_saves.step:  # rank 0 saved a user checkpoint
             return Urgency.BEST_EFFORT
@@ -120,32 +106,28 @@ class SnapshotSchedule:
         """Return the first step from ``step`` on that needs a snapshot, unless the group's schedule changes."""
         if self.urgency(step) is not Urgency.NONE:
             return step
-        settings = self._settings
-        extra_step = self._vault.agreed_steps.extra_step
+        settings = self.settings
+        extra_step = self.vault.agreed_steps.extra_step
         planned_steps = (settings.differed_at_step or 0, settings.trial_until_step, self._step_after_withheld())
         single_steps = (self.user_saves.step, extra_step, *planned_steps)
         return min([self.tuner.next_due_step(step), *(single for single in single_steps if single > step)])
 
     def is_forced(self, step: int) -> bool:
         """Return whether ``step`` requires a forced snapshot: to compare replicas, accept an update, or be kept."""
-        if step == self._settings.differed_at_step or 0 < step == self._settings.trial_until_step:
+        if step == self.settings.differed_at_step or 0 < step == self.settings.trial_until_step:
             return True
         return self.tuner.is_permanent(step)  # a multiple of ``keep_every``
 
     def is_withheld(self, step: int) -> bool:
         """Return whether an older snapshot must remain the newest: during the trial of an update, or near a failure."""
-        return step < self._settings.trial_until_step or self._settings.withholds(step)
+        return step < self.settings.trial_until_step or self.settings.withholds(step)
 
     def _step_after_withheld(self) -> int:
         """Return the step that makes up for withheld snapshots, or 0 if no snapshot is due among those steps."""
-        if not self._settings.withheld_steps:
+        if not self.settings.withheld_steps:
             return 0
-        first, last = self._settings.withheld_steps
+        first, last = self.settings.withheld_steps
         return last + 1 if self.tuner.previous_due_step(last + 1) >= first else 0
-
-    def request(self) -> None:
-        """Request a best-effort snapshot at the next step boundary at which a capture is possible."""
-        self._is_requested = True
 
     # -- step and capture events
 
@@ -157,7 +139,7 @@ class SnapshotSchedule:
             self.meter.end_span(steps=1)  # exclude the time spent on setup and resume from the measurement
         if self._device_meter is None and device_waits.devices:
             device = min(device_waits.devices, key=str)
-            self._device_meter = DeviceMeter(DeviceClock(device), self.tuner, self._vault)
+            self._device_meter = DeviceMeter(DeviceClock(device), self.tuner, self.vault)
         if self._device_meter is not None:
             if self._device_meter.end_step():
                 self._announce_choice(self._captured_step)
@@ -165,16 +147,12 @@ class SnapshotSchedule:
             self.report_interval()
         if self._follows_saves and not device_waits.devices:
             self.user_saves.on_step()
-        return self.user_saves.step >= step or self._vault.agreed_steps is not self.agreed
-
-    def clear_request(self) -> None:
-        """Clear a pending ``request``, because a capture is being attempted."""
-        self._is_requested = False
+        return self.user_saves.step >= step or self.vault.agreed_steps is not self.agreed
 
     def record_skipped(self, step: int) -> None:
         """Record that all ranks skip the snapshot of ``step``, so that it does not count as missed."""
         self._last_step = step
-        self._holder_pid = self._vault.pid
+        self._holder_pid = self.vault.pid
 
     def record_withdrawn(self, step: int) -> None:
         """Record that the sealed snapshot of ``step`` was withdrawn. If it was the latest, it counts as missed."""
@@ -183,11 +161,7 @@ class SnapshotSchedule:
 
     def is_in_vault(self, step: int) -> bool:
         """Return whether ``step`` is the last captured step, and was neither withdrawn nor lost with its vault."""
-        return step == self._last_step and self._holder_pid == self._vault.pid
-
-    def record_force_failure(self) -> None:
-        """Record that a forced snapshot failed. Forced snapshots become best-effort until a snapshot is sealed."""
-        self._may_force = False
+        return step == self._last_step and self._holder_pid == self.vault.pid
 
     def on_capture_start(self, step: int) -> None:
         """Record the start of a capture, and pass the overhead since the previous capture to the interval tuner."""
@@ -220,8 +194,7 @@ class SnapshotSchedule:
             blocking_s: How long the capture blocked the program.
             background_s: The CPU time of the copy thread.
         """
-        self._may_force = True
-        self._holder_pid = self._vault.pid
+        self._holder_pid = self.vault.pid
         self.meter.capture_s += blocking_s
         self.meter.copy_s += background_s
         if self._device_meter is not None:
@@ -251,7 +224,7 @@ class SnapshotSchedule:
     def request_from_group(self, step: int) -> None:
         """Have all ranks take a snapshot shortly after this step, unless one is due by then anyway."""
         extra_step = self.tuner.extra_step(step, self._step_time_s())
-        if extra_step is not None and max(self._vault.agreed_steps.extra_step, self._requested_step) <= step:
+        if extra_step is not None and max(self.vault.agreed_steps.extra_step, self._requested_step) <= step:
             self._request_step(extra_step)
 
     def _request_step(self, step: int) -> None:
@@ -261,7 +234,7 @@ class SnapshotSchedule:
         """
         if step > self._requested_step:
             self._requested_step = step
-            self._vault.report(CaptureMissed(0, extra_step=step))
+            self.vault.report(CaptureMissed(0, extra_step=step))
 
     def _step_time_s(self) -> float:
         return self.tuner.choice.step_s or self.meter.elapsed_s / max(1, self._steps_since_capture)
@@ -289,7 +262,7 @@ class SnapshotSchedule:
         meter = self.meter
         self._last_report_s = self.meter.elapsed_s
         overhead = self.tuner.overhead(self._last_report_s, meter.capture_s, meter.replay_s - meter.calibration_s)
-        self._vault.report_intervals(
+        self.vault.report_intervals(
             choice=self.tuner.choice, overhead=overhead, startup_cost_s=self.tuner.startup_cost_s
         )
 
@@ -303,16 +276,16 @@ class SnapshotSchedule:
             step: The current step. Only earlier steps are considered.
             start_step: The step at which this process started training.
         """
-        extra_step = self._vault.agreed_steps.extra_step
+        extra_step = self.vault.agreed_steps.extra_step
         past_extra_step = extra_step if extra_step < step else 0
         due_step = max(self.tuner.previous_due_step(step), past_extra_step)
-        if due_step < self._settings.trial_until_step < step:
-            due_step = self._settings.trial_until_step
+        if due_step < self.settings.trial_until_step < step:
+            due_step = self.settings.trial_until_step
         if due_step < self._step_after_withheld() < step:
             due_step = self._step_after_withheld()
-        if due_step > max(self._last_step, start_step) and not self._settings.withholds(due_step):
+        if due_step > max(self._last_step, start_step) and not self.settings.withholds(due_step):
             return due_step
-        if self._holder_pid != self._vault.pid:
+        if self._holder_pid != self.vault.pid:
             return self._last_step
         return 0
 
@@ -327,7 +300,7 @@ class SnapshotSchedule:
             is_suspended: Whether this rank is in a backoff and could not capture a replacement yet.
         """
         tuner = self.tuner
-        vault = self._vault
+        vault = self.vault
         if self._last_step > 0 and not self._has_reported_overdue:
             self._track_buffer_shortage(step, is_deferred=is_deferred or is_suspended)
 
@@ -344,7 +317,7 @@ class SnapshotSchedule:
 
     def _track_buffer_shortage(self, step: int, *, is_deferred: bool) -> None:
         """Track how long no buffer has been free, and report once if that far exceeds the snapshot interval."""
-        if is_deferred or self._vault.has_grant():
+        if is_deferred or self.vault.has_grant():
             self._shortage = None
             return
 
@@ -354,7 +327,7 @@ class SnapshotSchedule:
         shortage.extend(step, self.meter.elapsed_s)
         if self.tuner.is_overdue(steps=shortage.steps, work_s=shortage.work_s):
             self._has_reported_overdue = True
-            self._vault.report(CaptureOverdue(steps=shortage.steps, work_s=shortage.work_s))
+            self.vault.report(CaptureOverdue(steps=shortage.steps, work_s=shortage.work_s))
 
 
 class StepTiming(StepListener):

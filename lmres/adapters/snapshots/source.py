@@ -6,7 +6,7 @@ from types import FrameType
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import CollectedState, TrainingState
-from lmres.adapters.snapshots.writer import Assumption
+from lmres.adapters.snapshots.destination import Assumption
 from lmres.adapters.steps.listeners import CapturePoint, StepListener
 
 

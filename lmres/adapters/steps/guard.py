@@ -1,4 +1,4 @@
-"""Run the work of the listeners so that no error reaches the program.
+"""Run the work of lmres so that no error reaches the program.
 
 If the vault is unavailable, the current snapshot is lost. A failed capture or measurement is retried with a backoff. An
 error in bookkeeping that later snapshots depend on ends protection.
@@ -8,9 +8,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.engine import StepEngine
-from lmres.adapters.steps.retry import CaptureRetry, failure_reason, is_permanent
+from lmres.adapters.steps.retry import CaptureRetry, ProtectionReporter, failure_reason, is_permanent
 from lmres.errors import VaultAway
 
 
@@ -31,14 +30,27 @@ class Guard:
         on_error: Called with each error before it is handled, to abandon the pending capture.
     """
 
-    def __init__(self, engine: StepEngine, reporter: Reporter) -> None:
+    def __init__(self, reporter: ProtectionReporter) -> None:
         self.retry = CaptureRetry(reporter)
         self.suspended: set[Activity] = set()
         self.on_error: Callable[[Exception], None] = lambda _: None
-        self._engine = engine
+        self._reporter = reporter
+        self._has_given_up = False
+
+    @property
+    def is_protected(self) -> bool:
+        return not self._has_given_up
+
+    def give_up(self, reason: str) -> None:
+        """End protection and report the reason."""
+        self._has_given_up = True
+        self._reporter.report_protection_off(reason)
+
+    def _call(self, work: Callable[[], object]) -> object:
+        return work()
 
     def run(self, work: Callable[[], object], activity: Activity | None = None) -> object:
-        """Run ``work`` as internal code, under the engine's time limit.
+        """Run ``work``, and handle its errors.
 
         Args:
             work: The function to run.
@@ -51,25 +63,23 @@ class Guard:
         if self.suspended and activity in self.suspended:
             return None
         try:
-            return self._engine.guarded(work)
+            return self._call(work)
         except Exception as error:
             self.handle_error(error, activity)
         return None
 
     def handle_error(self, error: Exception, activity: Activity | None = None) -> None:
         """React to an error like ``run``. Code that runs in every step catches its own errors, which is cheaper."""
-        self._engine.listeners.wake()
         if isinstance(error, VaultAway):  # this capture is lost; later captures go to the replacement vault
             self.on_error(error)
             return
         reraise_if_from_signal(error)
-        with self._engine.ours:
-            self.on_error(error)
-            if activity is None or is_permanent(error):
-                self._engine.give_up(failure_reason(error))
-            else:
-                self.suspended.add(activity)
-                self.retry.record_failure(error)
+        self.on_error(error)
+        if activity is None or is_permanent(error):
+            self.give_up(failure_reason(error))
+        else:
+            self.suspended.add(activity)
+            self.retry.record_failure(error)
 
     def resume_if_due(self) -> bool:
         """Lift all suspensions if the backoff has expired, and return whether this call lifted them."""
@@ -77,3 +87,26 @@ class Guard:
         if is_due:
             self.suspended.clear()
         return is_due
+
+
+class EngineGuard(Guard):
+    """The guard of the engine's listeners. Their work runs as internal code, under the engine's time limit."""
+
+    def __init__(self, engine: StepEngine, reporter: ProtectionReporter) -> None:
+        super().__init__(reporter)
+        self._engine = engine
+
+    @property
+    def is_protected(self) -> bool:
+        return self._engine.is_protected
+
+    def give_up(self, reason: str) -> None:
+        self._engine.give_up(reason)
+
+    def _call(self, work: Callable[[], object]) -> object:
+        return self._engine.guarded(work)
+
+    def handle_error(self, error: Exception, activity: Activity | None = None) -> None:
+        self._engine.listeners.wake()
+        with self._engine.ours:
+            super().handle_error(error, activity)

@@ -2,14 +2,20 @@
 
 import time
 from collections.abc import Callable
+from typing import Protocol
 
-from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.limits import TookTooLong
 from lmres.errors import CaptureError, LmresError, UnsupportedState, VaultError
 from lmres.system.torch_support import explain_error
 
 INITIAL_BACKOFF_S = 2.0
 MAX_DOUBLINGS = 7
+
+
+class ProtectionReporter(Protocol):
+    """Tells the user that snapshots have stopped, like ``Reporter``."""
+
+    def report_protection_off(self, reason: str, *, is_final: bool = True) -> None: ...
 
 
 def is_permanent(error: Exception) -> bool:
@@ -33,7 +39,7 @@ class CaptureRetry:
         is_suspended: Whether a backoff is running, during which no periodic snapshot is taken.
     """
 
-    def __init__(self, reporter: Reporter, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, reporter: ProtectionReporter, clock: Callable[[], float] = time.monotonic) -> None:
         self.reason = ""
         self.is_suspended = False
         self._reporter = reporter

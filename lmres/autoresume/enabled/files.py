@@ -33,15 +33,20 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.capture.layout import LoadedSnapshot, read
+from lmres.adapters.capture.copy import CopyResult
+from lmres.adapters.capture.layout import Layout, LoadedSnapshot, read
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.detectors.numbers.inspection import has_nan
+from lmres.adapters.snapshots.destination import Capture, Destination, Urgency
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
+from lmres.gemini.client.mapped import Grant
 from lmres.gemini.files import layout, mount, write
 from lmres.gemini.files.damage import Damage, DamagedFile, describe_damage, describe_skipped_steps
 from lmres.gemini.files.job import STANDALONE, SnapshotToWrite, WriteJob
 from lmres.gemini.files.storage import open_storage
 from lmres.gemini.files.storage_path import StoragePath, Url
-from lmres.gemini.memory import Segment, compute_digest
+from lmres.gemini.memory import MemoryRefused, Segment, compute_digest, measure_headroom
 from lmres.gemini.protocol.inventory import (
     PART_NAMES,
     SnapshotInfo,
@@ -75,6 +80,8 @@ SLOW_WRITE_BYTES_PER_S = 10 << 20
 """A write counts as slow if it takes longer than ``SLOW_WRITE_BASE_S`` plus its transfer time at this rate."""
 _FAILED_WRITE_S = 1.0
 RESERVE_HEADROOM = 1.25
+MEMORY_FRACTION = 0.5
+"""The fraction of the host's free memory that the copy of the training state may use."""
 MIN_DEDUP_BYTES = 64 << 10
 """The minimum size of a deduplicated shared part. Writing a smaller part is faster than waiting for another rank."""
 WRITER_START_TIMEOUT_S = 2.0
@@ -276,23 +283,29 @@ def _exists(path: StoragePath) -> bool:
     return True
 
 
-class CheckpointFiles:
+class CheckpointFiles(Destination):
     """Reads and writes this rank's checkpoints. All ranks must construct it together.
 
     Args:
         directory: The folder or URL that all ranks share.
         ranks: The collectives through which the ranks agree.
+        models: The models, which are not saved while they contain NaN.
 
     Raises:
         ConfigError: The directory is inaccessible, locked by another program, or not shared by all ranks.
     """
 
-    def __init__(self, directory: StoragePath, ranks: RankCollectives) -> None:
+    def __init__(self, directory: StoragePath, ranks: RankCollectives, models: Sequence[torch.nn.Module]) -> None:
+        super().__init__()
+        self.captured_step = 0
+        """The step of the latest capture, or the step at which training began."""
         self.write_s = 0.0
         """The shorter of the last two write durations, so that one slow write does not lengthen the interval."""
         self.resume_count = 0
         """The number of times that the run has resumed from a checkpoint."""
         self.ranks = ranks
+        self._models = models
+        self._captured_s = time.monotonic()
         self._lineage = 1
         self._directory = directory
         self._folder = layout.run_folder(directory, RUN_ID)
@@ -534,7 +547,7 @@ class CheckpointFiles:
 
     def _read(self, checkpoint: SnapshotInfo) -> RankCheckpoint:
         """Read a rank's checkpoint into the buffers, and reshard it if the world size has changed."""
-        parts = self.get_buffers(checkpoint.shared.length, checkpoint.own.length)
+        parts = self._get_buffers(checkpoint.shared.length, checkpoint.own.length)
         replicas = (
             other
             for other in (checkpoint, *self._known_checkpoints)
@@ -579,6 +592,18 @@ class CheckpointFiles:
         if self._write_future is not None:
             self._write_future.result()
 
+    def start_interval(self, step: int) -> None:
+        """Measure the duration of the steps from this step on, whose state needs no further capture."""
+        self.captured_step = step
+        self._captured_s = time.monotonic()
+
+    def urgency(self, step: int) -> Urgency:
+        if self.is_writing:
+            return Urgency.NONE
+        step_s = (time.monotonic() - self._captured_s) / (step - self.captured_step)
+        interval = checkpoint_interval(write_s=self.write_s, step_s=step_s)
+        return Urgency.NONE if step % interval else Urgency.BEST_EFFORT
+
     def admit_request(self) -> bool:
         """Return whether a checkpoint that the program has requested should be saved.
 
@@ -594,7 +619,7 @@ class CheckpointFiles:
             return False
         return True
 
-    def wait_until_writable(self) -> bool:
+    def open(self, step: int) -> bool:
         """Wait for the pending write and return True. Return False early if an object store is slow or failing."""
         if isinstance(self._directory, Url) and self._write_future is not None:
             remaining_s = 0 if self._last_error else max(self._write_deadline_s - time.monotonic(), 0)
@@ -612,33 +637,55 @@ class CheckpointFiles:
         if not self._last_error:
             log_once(f"{self._directory} is too slow to save each step that checkpoint() asks for; training continues")
 
-    def get_buffers(
-        self, shared_bytes: int, local_bytes: int, before_growing: Callable[[int], None] | None = None
-    ) -> dict[str, memoryview]:
-        """Return the buffers for the "shared" and "own" parts of a checkpoint, enlarging them if necessary.
+    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Grant:
+        """Return the only buffer. Raise ``MemoryRefused`` if it would have to grow beyond the memory budget."""
+        size = layout.shared_bytes + layout.own_bytes
+        if not self._fits(layout.shared_bytes, layout.own_bytes):
+            self.copier.release_buffers()
+            budget = measure_headroom(0, MEMORY_FRACTION)
+            if not budget.fits(size):
+                raise MemoryRefused(
+                    f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used;"
+                    " free some host memory"
+                )
+        parts = self._get_buffers(layout.shared_bytes, layout.own_bytes)
+        self.start_interval(step)
+        return Grant(buffer=0, number=0, shared=parts["shared"], own=parts["own"])
 
-        Args:
-            shared_bytes: The minimum size of the shared part's buffer.
-            local_bytes: The minimum size of the rank-local part's buffer.
-            before_growing: Called with the sum of both sizes before new buffers are allocated.
+    def _fits(self, shared_bytes: int, local_bytes: int) -> bool:
+        buffers = self._buffers
+        return bool(buffers) and buffers["shared"].capacity >= shared_bytes and buffers["own"].capacity >= local_bytes
+
+    def _get_buffers(self, shared_bytes: int, local_bytes: int) -> dict[str, memoryview]:
+        """Return the buffers for the "shared" and "own" parts of a checkpoint, enlarging them if necessary.
 
         Raises:
             VaultError: The memory cannot be allocated.
         """
         lengths = {"shared": shared_bytes, "own": local_bytes}
-        if not self._buffers or any(self._buffers[name].capacity < length for name, length in lengths.items()):
-            if before_growing is not None:
-                before_growing(shared_bytes + local_bytes)
+        if not self._fits(shared_bytes, local_bytes):
             for segment in self._buffers.values():
                 segment.close()
             self._buffers = {name: Segment(int(RESERVE_HEADROOM * length)) for name, length in lengths.items()}
         self._lengths = lengths
         return {name: segment.view() for name, segment in self._buffers.items()}
 
-    def write(self, step: int) -> None:
-        """Start writing the contents of the buffers as the checkpoint of ``step``, in the background."""
+    def accepts(self, capture: Capture, result: CopyResult) -> bool:
+        if not result.finite and has_nan(self._models):  # infinity alone may be a mask
+            log_once("a parameter is NaN; skipping checkpoints while the model contains NaN")
+            return False
+        return True
+
+    def poll_forced(self, step: int, capture: Callable[[], bool], *, wait_for_replication: bool) -> bool:
+        """Make one attempt, even if the previous write is slow."""
+        self.wait()
+        capture()
+        return True
+
+    def commit(self, capture: Capture, result: CopyResult) -> None:
+        """Start writing the contents of the buffers in the background."""
         self._write_deadline_s = time.monotonic() + self._slow_write_s
-        self._write_future = self._executor.submit(self._write, step)
+        self._write_future = self._executor.submit(self._write, capture.step)
 
     def _write(self, step: int) -> None:
         """Write a checkpoint, prune old checkpoints and update ``write_s``. Errors are logged instead of raised."""

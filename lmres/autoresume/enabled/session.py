@@ -17,7 +17,6 @@ import functools
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import FrameType
@@ -28,27 +27,25 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture import restore, rng_seeds
 from lmres.adapters.capture.collect import Collector
-from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.fingerprint import fingerprint
-from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.adapters.declared import steps
 from lmres.adapters.declared.loaders import TorchLoaderState
 from lmres.adapters.declared.states import prepare_resize, register
-from lmres.adapters.detectors.numbers.inspection import has_nan
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import agent_link
-from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.session import Session, step_number
+from lmres.adapters.snapshots.destination import Urgency
+from lmres.adapters.snapshots.driver import SnapshotDriver
+from lmres.adapters.steps.guard import Guard
 from lmres.autoresume.enabled.bookmark import Bookmarks
 from lmres.autoresume.enabled.declared import DeclaredSteps
 from lmres.autoresume.enabled.files import (
     CheckpointFiles,
     RankCheckpoint,
     RankCollectives,
-    checkpoint_interval,
     log_once,
 )
 from lmres.autoresume.enabled.iterations import IterationTracker, Place
@@ -57,14 +54,11 @@ from lmres.autoresume.enabled.undo import RestoreUndo
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
 from lmres.errors import CallError, CaptureError
 from lmres.gemini.files.storage_path import to_storage_path
-from lmres.gemini.memory import MemoryRefused, measure_headroom
 from lmres.gemini.protocol.inventory import donor_rank
 from lmres.policy import paths
 
 T = TypeVar("T")
 _STATE_FIELDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
-MEMORY_FRACTION = 0.5
-"""The fraction of the host's free memory that the copy of the training state may use."""
 
 
 def enable(
@@ -86,7 +80,7 @@ def enable(
     builtin.register()
     parameters = (parameter for module in models for parameter in module.parameters())
     device = next(parameters, torch.empty(0)).device
-    session = EnabledSession(models, optimizers, CheckpointFiles(location, RankCollectives(device)))
+    session = EnabledSession(models, optimizers, CheckpointFiles(location, RankCollectives(device), models))
     Session.enabled = session
     os.register_at_fork(after_in_child=session.detach)
     # Writing needs thread pools, which Python shuts down before ``atexit``. Only this hook runs early enough.
@@ -192,10 +186,9 @@ class EnabledSession(Session):
         self._is_ddp = all(_contains_ddp(model) for model in models)
         self._tracing = Tracing()
         self._collector = Collector()
-        self._copier = Copier()
-        self._is_capture_requested = False
+        self._guard = Guard(self)
+        self._driver = SnapshotDriver(self._guard, files, self._collector.clear_cache)
         self._has_iteration_ended = False
-        self._pending: PendingCopy | None = None
         self._restored: RankCheckpoint | None = None
         self._rng_resets: list[Callable[[], object]] = []
         """Functions that undo the restore of those random number generators that must keep this rank's seed."""
@@ -212,9 +205,7 @@ class EnabledSession(Session):
                 replica_key = files.ranks.rank
             files.find_replicas(replica_key)
 
-        self._last_capture_step = self._step
-        self._last_capture_s = time.monotonic()
-        self._is_enabled = True
+        files.start_interval(self._step)
         self._is_busy = False
         self._is_stopping = False
         self._is_detached = False
@@ -314,7 +305,11 @@ class EnabledSession(Session):
 
     @property
     def protected(self) -> bool:
-        return self._is_enabled
+        return self._is_enabled and not self._guard.retry.reason
+
+    @property
+    def _is_enabled(self) -> bool:
+        return self._guard.is_protected and not self._is_detached
 
     def mark_progress(self) -> None:
         worker = agent_link.current()
@@ -346,7 +341,7 @@ class EnabledSession(Session):
         self._undo.drop()
         self._tracing.stop()
         self._iterations.stop()
-        self._copier.blocking = True  # the program may swap its weights directly after ``end_step``
+        self._files.copier.blocking = True  # the program may swap its weights directly after ``end_step``
         self._declared = DeclaredSteps(self._state.roots, self._state.optimizers, self._added_states)
         if self._restored is not None:  # the setup may have changed the state since ``enable``
             stored = dict(self._restored.loaded.meta["states"])
@@ -357,7 +352,7 @@ class EnabledSession(Session):
 
         self._resume_step = max(self._resume_step, own_step)
         self._step = self._resume_step
-        self._last_capture_step = self._step
+        self._files.start_interval(self._step)
         self._declared.look(sys._getframe(1), self._step)
         return self._step
 
@@ -393,14 +388,14 @@ class EnabledSession(Session):
             self._termination.install()
         declared.has_bookmark = True
         declared.bookmark.set()
-        self._finish_capture()
+        self._driver.finish()
         self._is_stopping = self._termination.is_due(self._step)
         if self._is_stopping:
             self._save_now()
         elif self._is_capture_due():
             declared.look(frame, self._step)
             self._capture()
-            self._finish_capture()
+            self._driver.finish()
 
     def checkpoint(self) -> None:
         """Request a checkpoint at the end of the iteration that contains the next optimizer step.
@@ -410,11 +405,10 @@ class EnabledSession(Session):
         declared = self._declared
         if declared is not None and declared.has_bookmark and not declared.updates:
             self._run_guarded(lambda: self._save_declared_step(declared))
-        self._is_capture_requested = True
+        self._driver.is_requested = True
 
     def detach(self) -> None:
         """Disable checkpointing in a forked child process, which does not train."""
-        self._is_enabled = False
         self._is_detached = True
         Session.enabled = None
         self._tracing.stop()
@@ -478,14 +472,14 @@ class EnabledSession(Session):
         place = self._iterations.place
         bookmark = self._bookmarks.get()
         has_only_weights = not self._added_states
-        self._finish_capture(block=True)
+        self._driver.finish(block=True)
         if place is Place.TAIL:
             is_idle = has_only_weights and self._bookmarks.is_tail_idle
             if not is_interrupted or self._iterations.has_completed_body:
                 self._save_now()
             elif is_idle:
                 self._save_now(self._collect(discard_gradients=True))
-        elif place is Place.OUTSIDE or self._last_capture_step == self._step:
+        elif place is Place.OUTSIDE or self._files.captured_step == self._step:
             return
         elif place is Place.HEADER and not is_interrupted:
             self._save_now()
@@ -495,8 +489,8 @@ class EnabledSession(Session):
             self._save_now(self._collect(discard_gradients=True))
 
     def _save_declared_step(self, declared: DeclaredSteps) -> None:
-        self._finish_capture(block=True)
-        if self._last_capture_step == self._step:
+        self._driver.finish(block=True)
+        if self._files.captured_step == self._step:
             return
         if declared.updates or declared.bookmark.is_lost():
             log_once(f"the last step, {self._step}, is not saved, because the weights have changed since its end_step")
@@ -507,10 +501,8 @@ class EnabledSession(Session):
 
     def _save_now(self, snapshot: CollectedState | None = None) -> None:
         """Capture the current state or a given one, even if the previous write is slow, and start writing it."""
-        self._finish_capture(block=True)
-        self._files.wait()
-        self._capture(snapshot)
-        self._finish_capture(block=True)
+        self._driver.finish(block=True)
+        self._capture(Urgency.FORCED, snapshot)
 
     # -- capturing
 
@@ -521,15 +513,17 @@ class EnabledSession(Session):
         was_busy = self._is_busy
         self._is_busy = True
         try:
-            work()
-        except Exception as error:
-            reraise_if_from_signal(error)
-            self._is_enabled = False
-            self._tracing.stop()
-            self._iterations.stop()
-            log_once(f"checkpointing failed: {error}; training continues, but no more checkpoints will be saved")
+            self._guard.run(work)
         finally:
             self._is_busy = was_busy
+
+    def report_protection_off(self, reason: str, *, is_final: bool = True) -> None:
+        """Tell the user of a failure. The guard calls this."""
+        if is_final:
+            self._tracing.stop()
+            self._iterations.stop()
+            reason += "; training continues, but no more checkpoints will be saved"
+        log_once(f"checkpointing failed: {reason}")
 
     def _after_step(self, *_: object) -> None:
         if self._declared is not None:
@@ -550,14 +544,11 @@ class EnabledSession(Session):
 
     def _is_capture_due(self) -> bool:
         """Return whether a checkpoint was requested or the interval is reached."""
-        if self._is_capture_requested:
-            self._is_capture_requested = self._files.admit_request()
-        if self._is_capture_requested:
-            return True
-        if self._pending is not None or self._files.is_writing:
-            return False
-        step_s = (time.monotonic() - self._last_capture_s) / (self._step - self._last_capture_step)
-        return not self._step % checkpoint_interval(write_s=self._files.write_s, step_s=step_s)
+        driver = self._driver
+        driver.on_boundary(self._step)
+        if driver.is_requested:
+            driver.is_requested = self._files.admit_request()
+        return (driver.is_requested or not driver.is_copying) and driver.urgency(self._step) is not Urgency.NONE
 
     def _trace_if_due(self) -> None:
         """Schedule a capture for the end of this iteration if one is due."""
@@ -570,41 +561,21 @@ class EnabledSession(Session):
         state = replace(self._state, states=self._added_states)
         return self._collector.collect(state, discard_gradients=discard_gradients)
 
-    def _capture(self, snapshot: CollectedState | None = None) -> None:
+    def _capture(self, urgency: Urgency = Urgency.BEST_EFFORT, snapshot: CollectedState | None = None) -> None:
         """Start copying the training state. A second call, at the end of an outer iteration, replaces the copy."""
         self._has_iteration_ended = True
         self._restored = None  # this capture overwrites the buffers of the restored checkpoint
-        if self._pending is not None:
-            self._pending.finish()
-            self._pending = None
-        if not self._files.wait_until_writable():
-            self._is_capture_requested = False
-            return
-
-        snapshot = _with_shared_gradients(snapshot or self._collect(), is_ddp=self._is_ddp)
-        layout = plan_layout(snapshot)
-        memory = self._files.get_buffers(
-            layout.shared_bytes, layout.own_bytes, before_growing=self._before_buffer_growth
+        driver = self._driver
+        was_requested = driver.is_requested
+        driver.discard()
+        driver.take(
+            self._step, lambda _: _with_shared_gradients(snapshot or self._collect(), is_ddp=self._is_ddp), urgency
         )
-        self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
-        self._last_capture_step = self._step
-        self._last_capture_s = time.monotonic()
-        if self._is_capture_requested:  # finish now, because the loop may exit before another optimizer step
-            self._is_capture_requested = False
-            self._finish_capture(block=True)
-
-    def _before_buffer_growth(self, size: int) -> None:
-        """Release the copier's buffers, and raise ``MemoryRefused`` if ``size`` bytes exceed the memory budget."""
-        self._copier.release_buffers()
-        budget = measure_headroom(0, MEMORY_FRACTION)
-        if not budget.fits(size):
-            raise MemoryRefused(
-                f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used;"
-                " free some host memory"
-            )
+        if was_requested:  # finish now, because the loop may exit before another optimizer step
+            driver.finish(block=True)
 
     def _before_step(self, optimizer: object, *_: object) -> None:
-        self._run_guarded(self._finish_capture)
+        self._run_guarded(self._driver.finish)
         self._bookmarks.drop()
         if optimizer is self._state.optimizers[-1] and self._tracing.is_active:
             self._tracing.stop()
@@ -613,23 +584,3 @@ class EnabledSession(Session):
                     "no checkpoint is saved: optimizer.step() must be called in a for or while loop"
                     " whose body starts on its own line"
                 )
-
-    def _finish_capture(self, *, block: bool = False) -> None:
-        """Wait until the parameters may be modified, and start writing the checkpoint if the copy has finished.
-
-        Args:
-            block: Whether to wait for the entire copy.
-        """
-        pending = self._pending
-        if pending is None:
-            return
-        pending.before_step()
-        if not block and not pending.done:  # a device copy may finish after this step
-            return
-
-        self._pending = None
-        copy_result = pending.finish()
-        if not copy_result.finite and has_nan(self._state.roots):  # infinity alone may be a mask
-            log_once("a parameter is NaN; skipping checkpoints while the model contains NaN")
-        elif not copy_result.torn_reason:
-            self._files.write(self._last_capture_step)

@@ -12,8 +12,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
+import msgspec
 import torch
 from torch.utils._pytree import tree_leaves
 
@@ -21,21 +22,22 @@ from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.bootstrap.install import open_vault
 from lmres.adapters.capture import values
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.layout import LoadedSnapshot, plan_layout, read
-from lmres.adapters.capture.state import TensorItem, TrainingState
+from lmres.adapters.capture.copy import CopyResult
+from lmres.adapters.capture.layout import LoadedSnapshot, read
+from lmres.adapters.capture.state import CollectedState, TensorItem, TrainingState
 from lmres.adapters.capture.tensors import shard_spec_of, without_replica_axes
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.meter import OverheadMeter
-from lmres.adapters.snapshots.pause import WorkerPause
-from lmres.adapters.snapshots.schedule import create_interval_tuner
-from lmres.adapters.snapshots.writer import POLL_S, RESERVE_EXTRA_BYTES
-from lmres.adapters.steps.retry import CaptureRetry, is_permanent
+from lmres.adapters.snapshots.destination import Capture, Urgency
+from lmres.adapters.snapshots.driver import SnapshotDriver
+from lmres.adapters.snapshots.pause_snapshots import PauseSnapshots
+from lmres.adapters.snapshots.schedule import SnapshotSchedule
+from lmres.adapters.snapshots.vault import VaultDestination
+from lmres.adapters.steps.guard import Guard
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.replica.manager_update import ManagerHyperparameters, hash_state
-from lmres.errors import CaptureError, LmresError, StateError, VaultAway
+from lmres.errors import CaptureError, LmresError, StateError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.messages import Seal
@@ -54,6 +56,19 @@ class _LoadStats(NamedTuple):
     source: str = ""
     size: int = 0
     duration_ms: float = 0.0
+
+
+class _ManagerVault(VaultDestination):
+    """Keeps a ``Manager``'s snapshots, which are neither checked nor compared."""
+
+    max_headroom = 1 + 1 / 64  # the rank-local part is the whole state
+
+    def _seal(self, capture: Capture, result: CopyResult, message: Seal) -> None:
+        layout = f"manager {self.vault.rank}"  # unique, so that no other rank's snapshot can certify this state
+        self.vault.seal(capture.grant, msgspec.structs.replace(message, layout=layout))
+
+    def _report_protection_on(self) -> None:
+        self._reporter.report_protection_on("manager", ["state_dict"], "")
 
 
 class ManagerSnapshots:
@@ -77,29 +92,40 @@ class ManagerSnapshots:
         self._session = session
         self._get_state = get_state
         self._reporter = Reporter(session)
-        self._interval_tuner = create_interval_tuner(self._settings)
-        self._pause = WorkerPause(self._reporter, snapshot_timeout_s=lambda: self._vault.snapshot_timeout_s)
-        self._copier = Copier()
         self._all_reduce_max = all_reduce_max
-        self._retry = CaptureRetry(self._reporter)
-        self._vault: WorkerVault = NoVault()
-        self._meter: OverheadMeter | None = None
-        """Measures the cost of snapshots. None while snapshots are disabled."""
-        self._reserved_bytes = 0
         self._step = 0
-        self._last_measured_step = 0
-        self._last_sealed_step = 0
+        self._start_step: int | None = None
+        """The step at which this replica has joined the quorum, or None before that."""
         self._load_stats = _LoadStats()
-        self._is_due = True
         self._hyperparameters = ManagerHyperparameters((), has_loaded=False)
         self._expected_hashes: dict[int, int] = {}
         """With ``lmres update --same``, the previous version's state hashes by step, until they are compared."""
-        self._is_on_trial = self._settings.is_update
+
+        self._guard = Guard(self._reporter)
+        self._vault, self._stored = self._connect()
+        schedule = SnapshotSchedule(self._settings, self._vault)
+        self._destination = _ManagerVault(schedule, self._guard, self._reporter, lambda: self._start_step or 0)
+        self._driver = SnapshotDriver(self._guard, self._destination)
+        self._pauses = PauseSnapshots(self._driver, self._destination, self._guard, self._reporter)
+
+    def _connect(self) -> tuple[WorkerVault, RestoredSnapshot | None]:
+        try:
+            return open_vault(self._settings, int(self._session.environment["RANK"]), self._reporter)
+        except StateError as error:
+            self._reject_snapshot(error)
+        except LmresError as error:
+            self._guard.give_up(str(error))
+            return NoVault(), None
+
+    def _reject_snapshot(self, error: LmresError) -> NoReturn:
+        # A StateError that arrives just after the rollback would ban the snapshot that the old code restores.
+        type_name = "StateMismatch" if self._settings.is_update else "StateError"
+        fail_worker(self._session, f"lmres.errors.{type_name}", str(error))
 
     def load(
         self, step: int, load_state: Callable[[object], None], optimizers: Sequence[torch.optim.Optimizer]
     ) -> bool:
-        """Connect to the vault, and pass its snapshot to ``load_state`` if the snapshot is newer than ``step``.
+        """Pass the vault's snapshot to ``load_state`` if the snapshot is newer than ``step``.
 
         If the snapshot is corrupted, the process exits, and the next plan falls back to an older snapshot.
 
@@ -115,22 +141,16 @@ class ManagerSnapshots:
         self._step = step
         self._hyperparameters = ManagerHyperparameters(optimizers, has_loaded=step > 0)
         needs_snapshot = self._settings.is_update or self._settings.repeats_rejected_steps
+        stored, self._stored = self._stored, None
+        if stored is None or (stored.step <= step and not needs_snapshot):
+            return False
+        start_s = time.perf_counter()
+        self._reporter.report_state_loaded(stored.bytes)
         try:
-            rank = int(self._session.environment["RANK"])
-            self._vault, stored = open_vault(self._settings, rank, self._reporter)
-            if stored is None or (stored.step <= step and not needs_snapshot):
-                return False
-            start_s = time.perf_counter()
-            self._reporter.report_state_loaded(stored.bytes)
             loaded = read(stored.own, stored.shared)
             state = _decode(loaded, self._get_state())
         except (StateError, CaptureError) as error:
-            # A StateError that arrives just after the rollback would ban the snapshot that the old code restores.
-            type_name = "StateMismatch" if self._settings.is_update else "StateError"
-            fail_worker(self._session, f"lmres.errors.{type_name}", str(error))
-        except LmresError as error:
-            self._reporter.report_protection_off(str(error))
-            return False
+            self._reject_snapshot(error)
 
         self._step = 0
         timeline = values.decode(dict(loaded.meta["states"]).get(_TIMELINE_KEY), lambda item, _: loaded.tensors[item])
@@ -185,14 +205,6 @@ class ManagerSnapshots:
             )
             fail_worker(self._session, _UPDATE_DIFFERS, message)
 
-    def _force_capture(self, step: int, capture: Callable[[], bool]) -> None:
-        """Block until the vault has a snapshot of this step, for at most the timeout of a pause."""
-        deadline_s = time.monotonic() + self._pause.timeout_s
-        self._is_due = True  # after a timeout, a later step is captured instead
-        while not self._vault.poll_forced(step, capture, wait_for_replication=False) and time.monotonic() < deadline_s:
-            self._reporter.mark_progress()
-            time.sleep(POLL_S)
-
     def begin(self, step: int, *, was_healed: bool) -> None:
         """Start taking snapshots, and report to the agent where training begins.
 
@@ -203,9 +215,7 @@ class ManagerSnapshots:
         self.counter.use_external_count(step)
         has_initial_state = step == self._step and not was_healed  # neither restored nor healed
         self._step = step
-        self._last_measured_step = step
-        if not isinstance(self._vault, NoVault):
-            self._meter = OverheadMeter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
+        self._start_step = step
 
         if has_initial_state:
             self._reporter.report_program_start(step, loaded=step > 0)
@@ -217,109 +227,42 @@ class ManagerSnapshots:
         if step <= self._step:
             return
         self._step = step
-        tuner = self._interval_tuner
-        meter = self._meter
         get_state = functools.cache(self._get_state)
-
-        tuner.set_group_interval(self._vault.agreed_steps.interval)
-        tuner.set_group_link(spares_fast_link=self._vault.agreed_steps.spares_fast_link)
-        if meter is not None and meter.end_step(tuner, self._last_sealed_step):
-            self._send_interval()
-        self._retry.resume_if_due()
-        is_due = meter is not None and not self._retry.is_suspended and (self._is_due or tuner.is_due(step))
-        ends_trial = self._is_on_trial and step >= self._settings.trial_until_step
-        if ends_trial:
-            self._is_on_trial = False
-        is_compared = self._pause.is_past_saved_step() or step in self._expected_hashes
-        needs_state = ends_trial or is_compared or (is_due and not self._is_on_trial)
+        is_protected = self._start_step is not None and self._guard.is_protected
+        urgency = self._plan_snapshot(step) if is_protected else Urgency.NONE
+        is_compared = self._destination.pause.is_past_saved_step() or step in self._expected_hashes
+        needs_state = is_compared or urgency is not Urgency.NONE
         if any(self._all_reduce_max(needs_state)):  # the program's ``state_dict`` may run collectives
             get_state()
-        if meter is None:
+        if not is_protected:
             return
 
-        capture = functools.partial(self._capture, step, meter, get_state)
-        try:
-            if is_compared:
-                self._compare_or_record(step, get_state())
-            elif ends_trial:
-                self._force_capture(step, capture)
-            elif needs_state:
-                capture()
-            elif tuner.shorten_if_late(steps=step - self._last_measured_step, since_s=meter.elapsed_s):
-                self._send_interval()
-            if self._pause.is_requested(step):
-                self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, wait_for_replication=True))
-        except VaultAway:  # the agent will start a new vault
-            self._copier.release_buffers_async()
-            self._is_due = True
-            self._last_sealed_step = 0
-        except LmresError as error:
-            if is_permanent(error):
-                self._meter = None
-                self._reporter.report_protection_off(str(error))
-                return
-            self._copier.abandon()
-            self._is_due = True
-            self._retry.record_failure(error)
-            if self._pause.is_requested(step):
-                self._reporter.report_paused(step, problem=self._retry.reason)
+        if is_compared:
+            self._compare_or_record(step, get_state())
+        elif urgency is not Urgency.NONE:
+            self._driver.take(step, lambda _: self._collect(step, get_state), urgency)
+            self._driver.finish(block=True)
+        self._pauses.pause_if_requested(step, lambda _: self._collect(step, get_state))
 
-    def _capture(self, step: int, meter: OverheadMeter, get_state: Callable[[], object]) -> bool:
-        """Copy the state into the vault, or reserve a buffer if none is large enough. Return whether it was copied."""
-        start_s = time.perf_counter()
-        vault = self._vault
-        grant = vault.poll_grant(step)
-        if grant is None and self._reserved_bytes:
-            return False
+    def _plan_snapshot(self, step: int) -> Urgency:
+        """Account for a completed step, and return the urgency of its snapshot."""
+        schedule = self._destination.schedule
+        self._guard.run(lambda: schedule.on_step(step))
+        if schedule.is_report_due():
+            self._guard.run(schedule.report_interval)
+        self._driver.on_boundary(step)
+        if self._destination.saved_step < 0:  # the first snapshot does not wait for the interval
+            self._driver.is_requested = True
+        urgency = self._driver.urgency(step)
+        return Urgency.NONE if self._destination.skip_if_withheld(step) else urgency
 
+    def _collect(self, step: int, get_state: Callable[[], object]) -> CollectedState:
         stateful = SimpleNamespace(state_dict=get_state, load_state_dict=self.load)
         hyperparameters = SimpleNamespace(state_dict=self._hyperparameters.state_dict, load_state_dict=self.load)
         timeline = SimpleNamespace(state_dict=lambda: {"id": self.timeline_id}, load_state_dict=self.load)
         states = {_STATE_KEY: stateful, _HYPERPARAMETERS_KEY: hyperparameters, _TIMELINE_KEY: timeline}
-        snapshot = collect(TrainingState(states=states))
         shared = TensorItem(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
-        snapshot = replace(snapshot, shared=(shared,))
-        layout = plan_layout(snapshot)
-        if layout.own_bytes > self._reserved_bytes:
-            headroom = layout.own_bytes // 64 + RESERVE_EXTRA_BYTES
-            self._reserved_bytes = layout.own_bytes + headroom
-            self._is_due = True
-            vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved_bytes)
-            return False
-
-        assert grant is not None  # without a grant, nothing was reserved yet, so the branch above has returned
-        self._copier.set_buffers(vault.buffer_views)
-        self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
-        blocking_ms = (time.perf_counter() - start_s) * 1000
-        seal = Seal(
-            step=step,
-            shared_length=layout.shared_bytes,
-            own_length=layout.own_bytes,
-            layout=f"manager {vault.rank}",  # unique, so that no other rank's snapshot can certify this state
-            topology=self._settings.topology,
-            blocking_ms=blocking_ms,
-        )
-        vault.seal(grant, seal)
-        self._retry.record_success()
-        self._reporter.report_snapshot(step, layout.own_bytes, blocking_ms)
-
-        meter.capture_s += blocking_ms / 1000
-        span = meter.end_span(steps=max(1, step - self._last_measured_step))
-        if not self._last_sealed_step:
-            self._reporter.report_protection_on("manager", ["state_dict"], "")
-        elif not self._is_due:
-            self._interval_tuner.add_sample(span)
-            self._send_interval()
-        self._last_sealed_step = step
-        self._last_measured_step = step
-        self._is_due = False
-        return True
-
-    def _send_interval(self) -> None:
-        tuner = self._interval_tuner
-        self._vault.report_intervals(
-            choice=tuner.choice, overhead=tuner.overhead(), startup_cost_s=tuner.startup_cost_s
-        )
+        return replace(collect(TrainingState(states=states)), shared=(shared,))
 
 
 def leave_state_to_manager(session: WorkerSession) -> None:

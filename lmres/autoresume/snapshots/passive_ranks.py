@@ -25,7 +25,7 @@ from lmres.adapters.detectors.watch.groups import MessageCounts
 from lmres.adapters.runtime import agent_link, step_hooks
 from lmres.adapters.schema.notes import PassiveRhythm
 from lmres.adapters.schema.position import StatementId
-from lmres.adapters.snapshots.writer import Assumption
+from lmres.adapters.snapshots.destination import Assumption
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.call_path import calling_statements

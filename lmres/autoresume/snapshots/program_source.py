@@ -5,8 +5,8 @@ from types import FrameType
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import CollectedState, TrainingState
+from lmres.adapters.snapshots.destination import Assumption
 from lmres.adapters.snapshots.source import SnapshotSource
-from lmres.adapters.snapshots.writer import Assumption
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments, StepListener
 from lmres.adapters.verification.step_hashes import StepHashes

@@ -31,7 +31,7 @@ optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
 session = lmres.enable(model, optimizer, directory=sys.argv[1])
 session.add_state("schedule", schedule)
-lmres.autoresume.enabled.session.checkpoint_interval = lambda **_: 16  # however fast this disk is
+lmres.autoresume.enabled.files.checkpoint_interval = lambda **_: 16  # however fast this disk is
 
 
 def update(step, fails=False):

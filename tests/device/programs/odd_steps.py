@@ -8,7 +8,7 @@ import torch
 from protected_steps import NOTES, WIDTH, protect
 from torch import nn
 
-from lmres.adapters.snapshots import checkpointer, writer
+from lmres.adapters.snapshots import checkpointer, vault
 from lmres.gemini.protocol import interval
 
 
@@ -23,7 +23,7 @@ def train(attachment, sizes):
         optimizer.step()
         optimizer.zero_grad()
         torch.cuda.synchronize()
-        attachment.checkpointer._writer.copier._wait_for_threads()
+        attachment.checkpointer._destination.copier._wait_for_threads()
     return model
 
 
@@ -33,7 +33,7 @@ def fail_during_a_capture(attachment):
 
     def sizes():
         yield from [4] * 6
-        with torch.cuda.stream(attachment.checkpointer._writer.copier._stream_for(torch.device("cuda", 0))):
+        with torch.cuda.stream(attachment.checkpointer._destination.copier._stream_for(torch.device("cuda", 0))):
             gates.append(fakecuda.hang())
         yield 0
 
@@ -63,7 +63,7 @@ def a_failed_program_does_not_wait_for_a_device_that_hangs():
 def growing_batches_leave_the_shared_part_as_it_is():
     attachment = protect()
     train(attachment, [4**power for power in range(3, 7) for _ in range(3)] + [12_000] * 3)
-    assert attachment.checkpointer._writer._reservation.requests > writer.DOUBLE_AFTER_REQUESTS
+    assert attachment.checkpointer._destination._reservation.requests > vault.DOUBLE_AFTER_REQUESTS
     assert len(NOTES.memories[0]) < 1.1 * WIDTH * WIDTH * 4
 
 
@@ -71,7 +71,7 @@ def sealed_within_their_steps(device, optimizers):
     """Return the steps whose snapshots are sealed before the next optimizer step. The copies end before each forward.
 
     ``optimizers``: how many there are, and how many of them step together."""
-    copier, early = protect().checkpointer._writer.copier, []
+    copier, early = protect().checkpointer._destination.copier, []
     (count, together), late = optimizers, 0
     model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(count))).to(device)
     made = [torch.optim.SGD(layer.parameters(), lr=0.1) for layer in model]
@@ -109,7 +109,7 @@ def not_sealed_while_a_backward_may_reach_behind_it():
 def a_wrong_snapshot_is_never_sealed_and_soon_replaced():
     """Step 200 lacks gradients that the program keeps for once. Step 300 is torn."""
     interval.PROPAGATION_DELAY_S = 1e-9
-    copier, gate = protect(interval_steps=100).checkpointer._writer.copier, threading.Event()
+    copier, gate = protect(interval_steps=100).checkpointer._destination.copier, threading.Event()
     model = nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in range(310):

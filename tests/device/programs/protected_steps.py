@@ -94,6 +94,7 @@ def protect(interval_steps=1):
         report_protection_on=ignore,
         report_protection_off=NOTES.problems.append,
         requested_pause_step=lambda: 0,
+        mark_progress=ignore,
     )
     report.report_cannot_seek = report.report_and_exit = NOTES.problems.append
     report.report_comparison_status = lambda reason, armed: NOTES.problems.append(reason)
@@ -163,7 +164,7 @@ def main(kind, habit):
     dist.init_process_group("nccl")
     plain = train(kind, habit, lambda: None)
     gc.collect()
-    copier = protect().checkpointer._writer.copier
+    copier = protect().checkpointer._destination.copier
     protected = train(kind, habit, copier._wait_for_threads)
     notes = {"sealed": NOTES.sealed, "problems": NOTES.problems, "has_gradients": NOTES.has_gradients}
     print(

@@ -8,7 +8,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.detectors.comparison import WriteCounting
 from lmres.adapters.detectors.divergence import ChangeCounter
-from lmres.adapters.steps.guard import Guard
+from lmres.adapters.steps.guard import EngineGuard
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
 
@@ -143,7 +143,7 @@ def test_the_first_update_selects_the_parameters_whose_writes_are_counted():
     engine = ProgramEngine(resume_step=0, on_step=Mock(), on_problem=pytest.fail)
     model = torch.nn.Linear(2, 2)
     changes = ChangeCounter([model])
-    counting = WriteCounting(Mock(guard=Guard(engine, Mock()), divergence=Mock(changes=changes)))
+    counting = WriteCounting(Mock(guard=EngineGuard(engine, Mock()), divergence=Mock(changes=changes)))
     counting.after_update(torch.optim.SGD(model.parameters(), lr=0.1), is_new_step=True)
     torch.nn.init.zeros_(model.weight)
     counting.before_update()

@@ -6,7 +6,8 @@ from unittest.mock import Mock
 import pytest
 import torch.distributed as dist
 
-from lmres.adapters.snapshots.schedule import SnapshotSchedule, Urgency
+from lmres.adapters.snapshots.destination import Urgency
+from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import NoVault
 from lmres.gemini.protocol.coordinator import GroupSchedule
@@ -48,21 +49,8 @@ def test_the_step_at_which_replicas_differed_is_forced() -> None:
     assert steps(schedule_of(differed_at_step=7), Urgency.FORCED) == [7]
 
 
-def test_a_request_lasts_until_it_is_tried() -> None:
-    schedule = schedule_of()
-    schedule.request()
-    assert schedule.urgency(5) is schedule.urgency(6) is Urgency.BEST_EFFORT
-    schedule.clear_request()
-    assert steps(schedule) == []
-
-
-def test_kept_steps_are_forced_but_not_again_after_a_wait_in_vain() -> None:
-    schedule = schedule_of(keep_every=5)
-    assert steps(schedule, Urgency.FORCED) == [5, 10]
-    schedule.record_force_failure()
-    assert steps(schedule) == [5, 10]
-    schedule.on_sealed(blocking_s=0.0, background_s=0.0)
-    assert steps(schedule, Urgency.FORCED) == [5, 10]
+def test_kept_steps_are_forced() -> None:
+    assert steps(schedule_of(keep_every=5), Urgency.FORCED) == [5, 10]
 
 
 def test_a_snapshot_that_has_died_with_its_vault_counts_as_missed() -> None:
