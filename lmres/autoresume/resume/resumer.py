@@ -196,7 +196,6 @@ class Resumer(ResumeListener):
         earlier_outputs.protect_from_setup(attempt, outputs)
         self._choice = choose_attempt(settings, hashes.retry_hints, engine.notes)
         self._strategy = self._choice.strategy
-        self._writes_objects_early = self._strategy.seeking != "cautious"
         hiding.prepare_resume(attempt, self._choice)
 
         call_path = self._call_path_to_follow(captured.call_path)
@@ -362,7 +361,7 @@ class Resumer(ResumeListener):
             state.restore_point.save_stop_flags(frame)
             state.has_stale_models = True
             if state.writer is not None:
-                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._writes_objects_early)
+                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._strategy.writes_objects_early)
                 state.restore_point.restore_stop_flags(frame)
 
     def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
@@ -400,7 +399,7 @@ class Resumer(ResumeListener):
             with state.attempt.best_effort(VARIABLES_LABEL):
                 state.has_stale_models = True
                 if writer is not None:
-                    writer.write_early(frame, is_deep=self._writes_objects_early)
+                    writer.write_early(frame, is_deep=self._strategy.writes_objects_early)
                     state.restore_point.restore_stop_flags(frame)
 
     def on_loop_exited(self, site: LoopSite) -> None:

@@ -50,6 +50,11 @@ class Strategy(NamedTuple):
     seeking: Literal["strict", "loose", "cautious"]
     after: Fallbacks
 
+    @property
+    def writes_objects_early(self) -> bool:
+        """Whether objects are also written at outer loop heads."""
+        return self.seeking != "cautious"
+
 
 ATTEMPTS: Mapping[AttemptName, Strategy] = {
     "plain": Strategy("nothing", "strict", Fallbacks("clean", "cautious", "cautious", "unsaved_loose")),

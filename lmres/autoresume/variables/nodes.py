@@ -142,14 +142,14 @@ def same_value(a: object, b: object) -> bool:
     return type(a) is type(b) and bool(a == b or (a != a and b != b))  # noqa: PLR0124
 
 
-def reachable_nodes(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
+def reachable_nodes(graph: Graph, part: Part) -> Iterator[tuple[str, GraphNode]]:
     """Yield each node that is reachable from a part, with the shortest path to it.
 
     The contents of data loader iterators are skipped, because a loader's position can be restored by other means.
     """
     if not is_node(part):
         return
-    pending = deque([(path, part)])
+    pending = deque([("", part)])
     seen = set()
     while pending:
         path, (index,) = pending.popleft()
