@@ -44,8 +44,10 @@ def test_the_next_try_uses_the_same_state(tmp_path: Path, kind: str) -> None:
 
 
 def test_the_third_try_restores_the_state_directly(tmp_path: Path) -> None:
+    """The first forward pass already has the batch of step 1, which only ``accept: any`` allows."""
     env = {"HOLD_AT": "8", "STUMBLE": "raises:2,3"}
-    with running(tmp_path, "stumbles.py", nnodes="2:2", max_restarts=1, env=env) as run:
+    policy = "recovery: {accept: any}\n"
+    with running(tmp_path, "stumbles.py", nnodes="2:2", max_restarts=1, env=env, policy=policy) as run:
         run.kill_when_held("a", "b")
         assert exit_codes(run) == {0}
         (step,) = {plan["recovery_step"] for plan in plans(run)[1:]}
