@@ -32,8 +32,8 @@ from lmres.adapters.snapshots.start_step import StartStep
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.engine_guard import EngineGuard
 from lmres.adapters.steps.graphed_steps import GraphedSteps
-from lmres.adapters.steps.guard import EngineGuard
 from lmres.adapters.steps.limits import InternalTimeLimit
 from lmres.adapters.steps.listeners import StepListener
 from lmres.adapters.steps.patches import ForwardPatch, patch_steps

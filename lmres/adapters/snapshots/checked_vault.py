@@ -154,7 +154,7 @@ class CheckedVault(VaultDestination):
             if self._numerics.report_only:
                 self._reporter.report_nonfinite(notes.step)
 
-    def _seal(self, capture: Capture, result: CopyResult, message: Seal) -> None:
+    def _seal(self, grant: Grant, message: Seal, capture: Capture, result: CopyResult) -> None:
         notes = self._notes
         assert notes is not None
         numerics = self._numerics
@@ -166,7 +166,7 @@ class CheckedVault(VaultDestination):
             is_calm=numerics.is_loss_stable,
             step_before_spike=numerics.step_before_spike,
         )
-        send = functools.partial(self._send_seal, capture.grant, notes.hash_offset, message)
+        send = functools.partial(self._send_seal, grant, notes.hash_offset, message)
         self._notes = None
         if notes.next_batch is not None and is_hash_ready(notes.next_batch):
             send(stored_form(notes.next_batch))

@@ -4,12 +4,11 @@ import abc
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from lmres.adapters.capture.copy import Copier, CopyResult, PendingCopy
 from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.state import CollectedState
-from lmres.gemini.client.mapped import Grant
 
 
 class Urgency(Enum):
@@ -30,6 +29,15 @@ class Assumption(Protocol):
     def verify(self) -> bool: ...
 
 
+class Buffer(NamedTuple):
+    """The memory for one snapshot. ``Copier.start`` describes the fields."""
+
+    shared: memoryview
+    own: memoryview
+    stores_shared: bool = True
+    wants_checksum: bool = False
+
+
 @dataclass(slots=True)
 class Capture:
     """A capture that has started and is not yet sealed or discarded.
@@ -42,7 +50,6 @@ class Capture:
     """
 
     step: int
-    grant: Grant
     layout: Layout
     copy: PendingCopy
     blocked_s: float
@@ -90,7 +97,7 @@ class Destination(abc.ABC):
         """Begin a capture. Return False if no buffer is free, so that the state need not be collected."""
 
     @abc.abstractmethod
-    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Grant | None:
+    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Buffer | None:
         """Return a buffer that is large enough for ``layout``, or None to skip the snapshot."""
 
     def before_copy(self, step: int, state: CollectedState, layout: Layout) -> Sequence[Assumption]:

@@ -10,7 +10,7 @@ from lmres.adapters.capture.copy import CopyResult
 from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.destination import Capture, Destination, Urgency
+from lmres.adapters.snapshots.destination import Buffer, Capture, Destination, Urgency
 from lmres.adapters.snapshots.held_seal import HeldSeal
 from lmres.adapters.snapshots.pause import WorkerPause
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
@@ -189,16 +189,18 @@ class VaultDestination(Destination):
         self._grant = self.vault.poll_grant(step)
         return self._grant is not None or not self.is_sized
 
-    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Grant | None:
+    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Buffer | None:
         if not self._reservation.fits(layout):
             had_grant = self._grant is not None
             self.discard()
             self.ensure_capacity(state, layout)
             if had_grant:
                 self._grant = self._await_grant(step)
-        if self._grant is not None:
-            self.schedule.on_capture_start(step)
-        return self._grant
+        grant = self._grant
+        if grant is None:
+            return None
+        self.schedule.on_capture_start(step)
+        return Buffer(grant.shared, grant.own, grant.stores_shared, grant.wants_checksum)
 
     def _await_grant(self, step: int) -> Grant | None:
         """Wait up to ``RESIZE_TIMEOUT_S`` for an enlarged buffer.
@@ -218,7 +220,8 @@ class VaultDestination(Destination):
     # -- finishing a capture
 
     def commit(self, capture: Capture, result: CopyResult) -> None:
-        self._grant = None
+        grant, self._grant = self._grant, None
+        assert grant is not None
         blocking_ms = capture.blocked_s * 1000 + result.blocking_ms
         message = Seal(
             step=capture.step,
@@ -228,7 +231,7 @@ class VaultDestination(Destination):
             blocking_ms=blocking_ms,
             checksum=result.checksum,
         )
-        self._seal(capture, result, message)
+        self._seal(grant, message, capture, result)
         if not self._sealed_steps:
             self._report_protection_on()
         self._sealed_steps.append(capture.step)
@@ -237,7 +240,7 @@ class VaultDestination(Destination):
         self._reporter.report_snapshot(capture.step, capture.layout.total_bytes, blocking_ms)
 
     @abc.abstractmethod
-    def _seal(self, capture: Capture, result: CopyResult, message: Seal) -> None:
+    def _seal(self, grant: Grant, message: Seal, capture: Capture, result: CopyResult) -> None:
         """Add what is known about the state to ``message``, and hand the buffer to the vault with it."""
 
     @abc.abstractmethod

@@ -51,8 +51,8 @@ class SnapshotWriter:
             destination.discard()
             return False
         layout = plan_layout(state)
-        grant = destination.get_buffer(step, state, layout)
-        if grant is None:
+        buffer = destination.get_buffer(step, state, layout)
+        if buffer is None:
             return False
 
         blocked_s = time.perf_counter() - start_s
@@ -60,12 +60,12 @@ class SnapshotWriter:
         copy = destination.copier.start(
             state,
             layout,
-            shared=grant.shared,
-            own=grant.own,
-            stores_shared=grant.stores_shared,
-            wants_checksum=grant.wants_checksum,
+            shared=buffer.shared,
+            own=buffer.own,
+            stores_shared=buffer.stores_shared,
+            wants_checksum=buffer.wants_checksum,
         )
-        self.pending = Capture(step, grant, layout, copy, blocked_s, conditions)
+        self.pending = Capture(step, layout, copy, blocked_s, conditions)
         return True
 
     def poll_forced(self, step: int, collect: CollectFn, *, wait_for_replication: bool) -> bool:

@@ -38,9 +38,8 @@ from lmres.adapters.capture.layout import Layout, LoadedSnapshot, read
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.detectors.numbers.inspection import has_nan
-from lmres.adapters.snapshots.destination import Capture, Destination, Urgency
+from lmres.adapters.snapshots.destination import Buffer, Capture, Destination, Urgency
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
-from lmres.gemini.client.mapped import Grant
 from lmres.gemini.files import layout, mount, write
 from lmres.gemini.files.damage import Damage, DamagedFile, describe_damage, describe_skipped_steps
 from lmres.gemini.files.job import STANDALONE, SnapshotToWrite, WriteJob
@@ -637,7 +636,7 @@ class CheckpointFiles(Destination):
         if not self._last_error:
             log_once(f"{self._directory} is too slow to save each step that checkpoint() asks for; training continues")
 
-    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Grant:
+    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Buffer:
         """Return the only buffer. Raise ``MemoryRefused`` if it would have to grow beyond the memory budget."""
         size = layout.shared_bytes + layout.own_bytes
         if not self._fits(layout.shared_bytes, layout.own_bytes):
@@ -650,7 +649,7 @@ class CheckpointFiles(Destination):
                 )
         parts = self._get_buffers(layout.shared_bytes, layout.own_bytes)
         self.start_interval(step)
-        return Grant(buffer=0, number=0, shared=parts["shared"], own=parts["own"])
+        return Buffer(shared=parts["shared"], own=parts["own"])
 
     def _fits(self, shared_bytes: int, local_bytes: int) -> bool:
         buffers = self._buffers

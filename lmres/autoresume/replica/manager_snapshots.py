@@ -38,7 +38,7 @@ from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.replica.manager_update import ManagerHyperparameters, hash_state
 from lmres.errors import CaptureError, LmresError, StateError
-from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.gemini.client.mapped import Grant, RestoredSnapshot
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.messages import Seal
 from lmres.system.advice import option_names
@@ -63,9 +63,9 @@ class _ManagerVault(VaultDestination):
 
     max_headroom = 1 + 1 / 64  # the rank-local part is the whole state
 
-    def _seal(self, capture: Capture, result: CopyResult, message: Seal) -> None:
+    def _seal(self, grant: Grant, message: Seal, capture: Capture, result: CopyResult) -> None:
         layout = f"manager {self.vault.rank}"  # unique, so that no other rank's snapshot can certify this state
-        self.vault.seal(capture.grant, msgspec.structs.replace(message, layout=layout))
+        self.vault.seal(grant, msgspec.structs.replace(message, layout=layout))
 
     def _report_protection_on(self) -> None:
         self._reporter.report_protection_on("manager", ["state_dict"], "")

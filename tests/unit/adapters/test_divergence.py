@@ -8,7 +8,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.detectors.comparison import WriteCounting
 from lmres.adapters.detectors.divergence import ChangeCounter
-from lmres.adapters.steps.guard import EngineGuard
+from lmres.adapters.steps.engine_guard import EngineGuard
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.scout.corruption.program_changes import ProgramChanges, explain_difference
 

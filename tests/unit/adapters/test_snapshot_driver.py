@@ -10,12 +10,11 @@ from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import CopyResult
 from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.state import CollectedState, TrainingState
-from lmres.adapters.snapshots.destination import Capture, Destination, Urgency
+from lmres.adapters.snapshots.destination import Buffer, Capture, Destination, Urgency
 from lmres.adapters.snapshots.driver import SnapshotDriver
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.retry import INITIAL_BACKOFF_S, CaptureRetry
 from lmres.errors import UnsupportedState, VaultAway
-from lmres.gemini.client.mapped import Grant
 
 
 class Memory(Destination):
@@ -32,9 +31,9 @@ class Memory(Destination):
     def open(self, step: int) -> bool:
         return self.is_free
 
-    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Grant:
+    def get_buffer(self, step: int, state: CollectedState, layout: Layout) -> Buffer:
         shared = memoryview(bytearray(layout.shared_bytes))
-        return Grant(buffer=0, number=0, shared=shared, own=memoryview(bytearray(layout.own_bytes)))
+        return Buffer(shared=shared, own=memoryview(bytearray(layout.own_bytes)))
 
     def commit(self, capture: Capture, result: CopyResult) -> None:
         self.steps.append(capture.step)
