@@ -52,7 +52,6 @@ class VariableStore:
     Attributes:
         comparisons: The results of finished exchanges, which the caller consumes.
         max_bytes: The space for the values in this rank's record.
-        needs_retry: Whether the last record could not be written.
     """
 
     def __init__(
@@ -62,7 +61,6 @@ class VariableStore:
         self.world_size = world_size
         self.comparisons: deque[Comparison] = deque()
         self.max_bytes = min(MAX_RECORD_BYTES, max(MIN_RECORD_BYTES, MAX_TOTAL_BYTES // world_size))
-        self.needs_retry = False
         self._store = store
         self._run_in_thread = run_in_thread
         self._lock = threading.Lock()
@@ -81,13 +79,11 @@ class VariableStore:
                 with self._lock:
                     if self._unwritten:  # another thread may have written this record, or a newer one
                         self._store.set(f"variables/{self.rank}", self._unwritten.pop())
-            except RuntimeError as error:
+            except RuntimeError as error:  # the next scan writes a newer record
                 log.debug("failed to write this rank's variables to the store: %s; retrying later", error)
-                self.needs_retry = True
             finally:
                 is_done.set()
 
-        self.needs_retry = False
         self._unwritten.append(msgspec.msgpack.encode(record))
         self._run_in_thread(write, "lmres-variables")
         if must_wait:
