@@ -6,10 +6,10 @@ import time
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.snapshots import writer
+from lmres.adapters.snapshots import vault
 from lmres.gemini.client.worker import WorkerVault
 
-writer.RESIZE_TIMEOUT_S = 0.0  # as with a large state, whose memory does not come while the capture waits
+vault.RESIZE_TIMEOUT_S = 0.0  # as with a large state, whose memory does not come while the capture waits
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
 optimizer = torch.optim.AdamW(model.parameters())
