@@ -6,6 +6,8 @@ This module imports no torch, because the command line reads the notes too. It c
 import json
 from typing import Any
 
+from lmres.migrations.findings import upgrade_actions, upgrade_finding
+
 _FIELDS = {
     "identity of the training": "identity",
     "code versions": "code_versions",
@@ -62,7 +64,7 @@ _KEPT_LEGACY_PREFIXES = (
 
 
 def upgrade_notes(meta: dict[str, Any]) -> None:
-    """Convert the notes in a snapshot's header in place, if it has any and its format is older than 16."""
+    """Convert the notes and the findings in a snapshot's header in place, if its format is older than 16."""
     if meta["format"] >= 16 or not isinstance(meta["extra"], str):
         return
     metadata = json.loads(meta["extra"])
@@ -71,7 +73,14 @@ def upgrade_notes(meta: dict[str, Any]) -> None:
     learned = metadata.pop("learned")
     if meta["format"] < 5:
         learned = {key: value for key, value in learned.items() if key.startswith(_KEPT_LEGACY_PREFIXES)}
-    meta["extra"] = json.dumps(metadata | {"notes": _to_fields(learned)})
+    notes = _to_fields(learned)
+    if "verified" in notes:
+        method, harmless = notes["verified"]
+        notes["verified"] = [upgrade_actions(method), list(map(upgrade_finding, harmless))]
+    unsought = metadata.pop("unsought", "")
+    if unsought:
+        metadata["unsought"] = upgrade_finding(unsought)
+    meta["extra"] = json.dumps(metadata | {"notes": notes})
 
 
 def _to_fields(learned: dict[str, Any]) -> dict[str, Any]:

@@ -69,7 +69,7 @@ FEATURES = {
         """stories/jobs */*checkpoint* */export/* */gemini/bucket_kinds */gemini/mounted_bucket */gemini/s3_failures
         */gemini/storage */gemini/reading */gemini/durable */gemini/set_aside */adapters/format* */adapters/upgrade
         */project/migrations
-        */autoresume/enable* */adapters/stored_findings */rendezvous/rollback */system/storage_url
+        */autoresume/enable* */adapters/schema */rendezvous/rollback */system/storage_url
         */system/file_times */system/atomic_files""",
     ),
     "resume": Feature(

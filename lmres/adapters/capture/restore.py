@@ -44,13 +44,11 @@ from lmres.adapters.capture.tensors import (
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.findings import Finding, Reason
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 from lmres.system.formatting import join_truncated
 
-PARTIAL_RESTORE = "the state is restored only in part"
-NOT_RESTORED = ", so it is not restored"
-"""Ends each message about saved state that a restore discards."""
 MAX_DIFFERENCES = 4
 OUT_OF_MEMORY_ERRORS = (MemoryError, torch.OutOfMemoryError)
 _WRAPPER_PREFIX = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
@@ -63,7 +61,7 @@ class Misfit(CaptureError):
 def apply(
     state: TrainingState,
     loaded: LoadedSnapshot,
-    left_out: list[str] | None = None,
+    left_out: list[Reason] | None = None,
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> tuple[str, ...]:
@@ -73,7 +71,7 @@ def apply(
         state: The program's objects to restore into.
         loaded: The snapshot.
         left_out: If given, only the parameters must match. Any other component that does not match is skipped, and a
-            message about it is appended to this list.
+            finding about it is appended to this list.
         resharding: Supplies the shards if the snapshot has a different world size. The optimizers must then match too.
         before_copy: Called with the program's tensors just before they are overwritten.
 
@@ -109,10 +107,10 @@ def apply(
                 action()
         except Exception as error:
             reraise_if_from_signal(error)
-            message = f"{PARTIAL_RESTORE}: {type(error).__name__}: {error}"
+            finding = Finding("partial_restore", (type(error).__name__, str(error)))
             if left_out is None or isinstance(error, OUT_OF_MEMORY_ERRORS):
-                raise CaptureError(message) from error
-            left_out.append(message)
+                raise CaptureError(str(finding)) from error
+            left_out.append(finding)
     return tuple(plan.warnings)
 
 
@@ -140,7 +138,7 @@ class _RestorePlan:
 
     _state: TrainingState
     _loaded: LoadedSnapshot
-    _skipped: list[str] | None
+    _skipped: list[Reason] | None
     _resharding: Resharding | None
 
     def __post_init__(self) -> None:
@@ -248,7 +246,7 @@ class _RestorePlan:
         num_actions = len(self.actions)
         yield
         if not required and self._skipped is not None and len(self.differences) > num_differences:
-            self._skipped.append(self.differences[num_differences] + NOT_RESTORED)
+            self._skipped.append(Finding("discarded_state", (self.differences[num_differences],)))
             del self.differences[num_differences:]
             del self._copy_targets[num_copies:]
             del self._copy_sources[num_copies:]
@@ -642,9 +640,8 @@ class _RestorePlan:
         if added:
             self._skipped.append(f"optimizer {index} has new parameters, which start fresh: {_list_names(added)}")
         if saved:
-            self._skipped.append(
-                f"optimizer {index} has state for {_list_names(saved)} but no longer trains that{NOT_RESTORED}"
-            )
+            mismatch = f"optimizer {index} has state for {_list_names(saved)} but no longer trains that"
+            self._skipped.append(Finding("discarded_state", (mismatch,)))
         if len(groups) != len(optimizer.param_groups):
             self._skipped.append(f"optimizer {index} has other groups, whose settings come from the new program")
 

@@ -15,8 +15,9 @@ from lmres.adapters.declared.metadata import DeclaredReader
 from lmres.adapters.declared.states import named_generators, prepare_resize
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.snapshots import restoring
-from lmres.adapters.spi.registry import incompatibilities
+from lmres.adapters.spi.registry import exactness_findings
 from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.update_report import limit_lines, refuse_state_loss
@@ -28,7 +29,6 @@ from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
 _ADD_STATE_ADVICE = "register the data loader, and other objects that the loop changes, with session.add_state"
-_STRATEGY = "restoring the declared state"
 
 
 class DeclaredResumer(ResumeListener):
@@ -147,7 +147,7 @@ class DeclaredResumer(ResumeListener):
                 hook()
         for restore_rng in rng_restorers:
             restore_rng()
-        self._findings.unverified += incompatibilities(engine.objects.roots, "exactness")
+        self._findings.unverified += exactness_findings(engine.objects.roots)
         if engine.protection.refusal_reason:
             self._findings.differences.append(engine.protection.refusal_reason)
 
@@ -156,7 +156,7 @@ class DeclaredResumer(ResumeListener):
             self._step, restored.source, restored.bytes, (time.perf_counter() - start_s) * 1000
         )
         self._findings.deviation_advice = _ADD_STATE_ADVICE
-        attachment.verifier.on_restored(self._step, attachment.contents.fingerprint(with_buffers=True), _STRATEGY)
+        attachment.verifier.on_restored(self._step, attachment.contents.fingerprint(with_buffers=True), ("declared",))
         if self._resharding is None:
             attachment.checkpointer.reserve_for(restored)
         stepped = restoring.stepped_optimizer_numbers(captured.metadata.stepped, targets, engine.objects)
@@ -204,8 +204,8 @@ class DeclaredResumer(ResumeListener):
         if metadata.unregistered:
             findings.differences.append(describe_unregistered(metadata.unregistered))
         if not metadata.is_declared:
-            findings.unverified.append("the snapshot is of an unchanged program, whose variables are not restored")
-        findings.unverified += (f"{name!r} was stored as the program left it" for name in metadata.stored_at_exit)
+            findings.unverified.append(Finding("not_declared"))
+        findings.unverified += (Finding("stored_at_exit", (name,)) for name in metadata.stored_at_exit)
         states = self._attachment.contents.added_states.values()
         if any(isinstance(state, LoaderState) and state.source.num_workers for state in states):
             findings.has_random_workers = True

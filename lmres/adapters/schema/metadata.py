@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.notes import Notes
 from lmres.adapters.schema.position import CallPath
 
@@ -23,6 +24,12 @@ HASH_BYTES = 8
 GRAPH = "graph of the variables"
 BASELINE_GRAPH = "graph at the end of the set-up"
 LIST_ORDERS = "orders of the lists of the setup"
+ROOT_MODEL = "the model"
+"""The ``name`` of a ``StructureChange`` of a root module."""
+LATE_OBJECT = "an object of the loop"
+"""The ``name`` of a ``StructureChange`` that represents a type of late object."""
+CUDA_GRAPH = "a CUDA graph"
+"""The ``name`` of a ``StructureChange`` that represents the graphs that were recorded after ``int(now)`` steps."""
 _Metadata = TypeVar("_Metadata", bound="StateMetadata")
 
 
@@ -31,7 +38,7 @@ class SetupMetadata:
     """Information that a process records at the end of setup. The empty record used until then is falsy."""
 
     built: Mapping[str, Any] = field(default_factory=dict)
-    """The hyperparameters with which the optimizers and schedulers were constructed."""
+    """The hyperparameters with which optimizers and schedulers were built, by identifiers like "lr of optimizer 0"."""
     numbers: Mapping[str, int | float] = field(default_factory=dict)
     """The numeric command-line options, by name."""
     life: Mapping[str, str] = field(default_factory=dict)
@@ -121,10 +128,12 @@ class DeclaredMetadata(StateMetadata):
 class StructureChange(NamedTuple):
     """The initial and current structure of a module or an optimizer.
 
+    Messages quote the three strings, but they are identifiers: a resume compares them with those of its own process.
+
     Attributes:
-        name: The component's display name, such as "the model".
-        first: Its description when it was first seen, or an empty string if the training loop added it.
-        now: Its current description.
+        name: The component, such as "the model".
+        first: Its signature when it was first seen, or an empty string if the training loop added it.
+        now: Its current signature.
     """
 
     name: str
@@ -133,7 +142,7 @@ class StructureChange(NamedTuple):
 
     @property
     def result(self) -> tuple[str, str]:
-        """The component's name and current description, regardless of its initial structure."""
+        """The component's name and current signature, regardless of its initial structure."""
         return self.name, self.now
 
 
@@ -174,8 +183,8 @@ class SnapshotMetadata(StateMetadata):
     """Monotonic timestamps, beginning with the process start and the capture. See ``program.process.lifetime``."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The environment variables and torch flags that have changed since setup."""
-    unsought: str = ""
-    """Why the position in the training loop cannot be restored, or an empty string."""
+    unsought: Finding | None = None
+    """Why the position in the training loop cannot be restored, if so."""
     graphs: Sequence[Sequence[int]] = ()
     """The node index of each CUDA graph, with the number of steps before its recording."""
     static: Sequence[int] = ()

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from lmres.adapters.schema.findings import Finding, ResumeAction
 from lmres.adapters.schema.position import StatementId
 from lmres.link.version_history import VersionSpan
 from lmres.scout.spikes import SpikeDetector
@@ -66,12 +67,12 @@ class VerifiedResume(NamedTuple):
     """The result of the last verification that confirmed a resume.
 
     Attributes:
-        strategy: The resume strategy that passed.
+        actions: The method of that resume.
         harmless: The unverified findings that have not changed the repeated steps.
     """
 
-    strategy: str = ""
-    harmless: Sequence[str] = ()
+    actions: tuple[ResumeAction, ...] = ()
+    harmless: Sequence[Finding] = ()
 
 
 class LoopStop(NamedTuple):

@@ -19,6 +19,7 @@ from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.findings import Finding, Reason
 from lmres.adapters.schema.metadata import SetupMetadata
 from lmres.adapters.snapshots.arrival import ArrivingState
 from lmres.adapters.snapshots.metadata import StateReader
@@ -215,7 +216,7 @@ def load_state(
     captured: StateReader,
     targets: RestoreTargets,
     objects: ProgramObjects,
-    problems: list[str],
+    problems: list[Reason],
     *,
     states: Mapping[str, object],
     tensors: Mapping[str, torch.Tensor],
@@ -265,7 +266,7 @@ def load_state(
                 )
             if kind == "roots" and not matched:
                 raise StateMismatch(problem)
-            problems.append(problem + restore.NOT_RESTORED if kind == "optimizers" else problem)
+            problems.append(Finding("discarded_state", (problem,)) if kind == "optimizers" else problem)
 
         for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
             meta[key] = [meta[key][index] for index in matched]

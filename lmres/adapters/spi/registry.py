@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from torch.nn import Module
 
-from lmres.adapters.spi.compatibility import Cost
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.lookups import forget_lookups, module_lookup
 
@@ -107,7 +107,13 @@ def used_frameworks(roots: Iterable[Module]) -> list[Framework]:
     return [framework for framework in _frameworks if "torch" not in framework.packages and framework.is_used(roots)]
 
 
-def incompatibilities(roots: Iterable[Module], cost: Cost) -> list[str]:
-    """Describe the incompatibilities with this cost, for the frameworks that the program trains with."""
-    misfits = (framework.misfits() for framework in used_frameworks(roots))
-    return [problems[cost] for problems in misfits if cost in problems]
+def exactness_findings(roots: Iterable[Module]) -> list[Finding]:
+    """Return the incompatibilities that may make a resume inexact, of the frameworks that the program trains with."""
+    findings = []
+    for framework in used_frameworks(roots):
+        misfits = framework.misfits()
+        if "exactness" in framework.fit.problems:
+            findings.append(Finding("incompatible_adapter", (framework.name, framework.fit.problems["exactness"])))
+        elif "exactness" in misfits:  # from an adapter that overrides the method
+            findings.append(Finding("quoted", (misfits["exactness"],)))
+    return findings

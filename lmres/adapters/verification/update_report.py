@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from lmres.adapters.capture.restore import NOT_RESTORED
+from lmres.adapters.schema.findings import Reason, has_code
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import UpdateDiffers
 from lmres.link.settings import ResumeSettings
@@ -11,17 +11,17 @@ MAX_REPORTED_SETTINGS = 20
 MAX_LINE_CHARS = 300
 
 
-def refuse_state_loss(differences: Sequence[str], settings: ResumeSettings) -> None:
+def refuse_state_loss(differences: Sequence[Reason], settings: ResumeSettings) -> None:
     """Raise ``UpdateDiffers`` if the restore has discarded state without permission."""
-    lost = [line for line in differences if line.endswith(NOT_RESTORED)]
+    lost = [difference for difference in differences if has_code(difference, "discarded_state")]
     if lost and not settings.may_lose_state:
         raise UpdateDiffers(
             f"the update would lose state: {join_findings(lost)}. To accept that, use --allow-state-loss"
         )
 
 
-def limit_lines(lines: Sequence[str]) -> tuple[str, ...]:
-    shown = [line[:MAX_LINE_CHARS] for line in lines[:MAX_REPORTED_SETTINGS]]
+def limit_lines(lines: Sequence[Reason]) -> tuple[str, ...]:
+    shown = [str(line)[:MAX_LINE_CHARS] for line in lines[:MAX_REPORTED_SETTINGS]]
     if len(lines) > MAX_REPORTED_SETTINGS:
         shown.append(f"and {len(lines) - MAX_REPORTED_SETTINGS} more")
     return tuple(shown)

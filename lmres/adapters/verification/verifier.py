@@ -39,9 +39,9 @@ import torch
 
 from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, signature_elements
-from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.findings import Finding, FindingCode, Reason, ResumeAction, describe_actions
 from lmres.adapters.schema.notes import VerifiedResume
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.verification import host_data, ranks, step_hashes
@@ -49,7 +49,6 @@ from lmres.adapters.verification.comparison import MIN_MATCHING_STEPS, ComparedS
 from lmres.adapters.verification.host_data import DataReport
 from lmres.adapters.verification.ranks import encode_flag
 from lmres.adapters.verification.step_hashes import HashKind, HashValue, PendingHash, StepHashes, resolve_hash
-from lmres.adapters.verification.stored_findings import upgrade_finding
 from lmres.errors import Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
 from lmres.link.settings import Acceptance, ResumeSettings
 from lmres.system.log_output import write_log_line
@@ -57,11 +56,11 @@ from lmres.system.log_output import write_log_line
 MAX_SHOWN_FINDINGS = 6
 MAX_MINOR_FINDINGS = 2
 MAX_BATCHES = 16
+MAX_HARMLESS_FINDINGS = 16
 MAX_LOSSES = 8
 ROUNDING_ULPS = 4
 """A tensor that changed by at most this many ULPs may stay unchanged in a repeated step, due to GPU rounding."""
-WARMUP_SKIPPED = "the warm-up iteration was skipped, so lazy initialization may be missing"
-_NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
+_NON_DATA_CODES: tuple[FindingCode, ...] = ("warmup_skipped", "partial_restore")
 """Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
 _OTHER_FIRST_BATCH = "its first batch differs: check that both hosts have the same data"
 _UNCOMPARED_BATCH = "its batch of that step cannot be compared: check that both hosts have the same data"
@@ -80,13 +79,14 @@ class MinorFinding(str):
 
 @dataclass(slots=True)
 class ResumeFindings:
-    """The problems that the restore found, as messages for the user. The module docstring explains each kind."""
+    """The problems that the restore found. The module docstring explains each kind."""
 
-    faults: list[str] = field(default_factory=list)
-    differences: list[str] = field(default_factory=list)
-    equivalences: list[str] = field(default_factory=list)
+    faults: list[Reason] = field(default_factory=list)
+    differences: list[Reason] = field(default_factory=list)
+    equivalences: list[Reason] = field(default_factory=list)
     possible_differences: list[str] = field(default_factory=list)
-    unverified: list[str] = field(default_factory=list)
+    unverified: list[Finding] = field(default_factory=list)
+    """These have codes, because those that prove harmless are stored."""
     environment_changes: list[str] = field(default_factory=list)
     data_mismatch_causes: list[str] = field(default_factory=list)
     """Possible causes of a deviating step in the first attempt, which the second attempt can avoid."""
@@ -114,7 +114,7 @@ class ResumeFindings:
     """The step of the user checkpoint that the setup has loaded, or 0."""
 
     @property
-    def misfits(self) -> list[str]:
+    def misfits(self) -> list[Reason]:
         """The list for state that does not fit the program. After an edit, that is a change which the user has made."""
         return self.equivalences if self.is_edited else self.differences
 
@@ -195,7 +195,7 @@ class _Vote(NamedTuple):
 class _Verification:
     """The state of a verification, from ``ResumeVerifier.on_restored`` until no step is left to compare."""
 
-    strategy: str
+    actions: tuple[ResumeAction, ...]
     can_reread_data: bool
     last_result: ComparedStep = field(default_factory=ComparedStep)
     equal_steps: int = 0
@@ -293,17 +293,21 @@ class ResumeVerifier:
             self._comparison.load_expected(process, last_step)
 
     def on_restored(
-        self, step: int, sample: int | AsyncFingerprint, strategy: str = "writing back", can_reread_data: bool = False
+        self,
+        step: int,
+        sample: int | AsyncFingerprint,
+        actions: tuple[ResumeAction, ...] = ("write_back",),
+        can_reread_data: bool = False,
     ) -> None:
         """Start verifying the steps that follow a restore.
 
         Args:
             step: The restored step.
             sample: The fingerprint of the restored weights.
-            strategy: A description of the resume strategy for the user.
+            actions: The method of this resume.
             can_reread_data: Whether another attempt could reread the data from the beginning instead.
         """
-        self._verification = _Verification(strategy, can_reread_data)
+        self._verification = _Verification(actions, can_reread_data)
         self._last_sample = (step, sample)
         self._comparison.begin(step, resolve_hash(sample))
         self._hashes.hash_steps_after(step)
@@ -431,7 +435,7 @@ class ResumeVerifier:
         can_retry_data = verification.can_reread_data or bool(causes)
         if self.accept == "any":
             data_may_differ = outcome.has_different_batch or any(
-                not finding.startswith(_NON_DATA_FINDINGS) for finding in unverified
+                finding.code not in _NON_DATA_CODES for finding in unverified
             )
         else:
             may_be_bad_copy = bool(findings.host_change) and not (
@@ -516,13 +520,10 @@ class ResumeVerifier:
                 verification, self._verification = self._verification, None
                 self._apply_vote(verification, _Vote(*vote))
 
-    def _unverified_findings(self) -> list[str]:
+    def _unverified_findings(self) -> list[Finding]:
         """Return the unverified findings that no earlier resume has shown to be harmless."""
-        harmless = self._harmless_findings()
+        harmless = self._engine.notes.verified.harmless
         return [finding for finding in self.findings.unverified if finding not in harmless]
-
-    def _harmless_findings(self) -> list[str]:
-        return [upgrade_finding(finding) for finding in self._engine.notes.verified.harmless]
 
     def _apply_vote(self, verification: _Verification, vote: _Vote) -> None:
         """Fail the attempt or report the resume level, given the result of all ranks for a step.
@@ -532,7 +533,6 @@ class ResumeVerifier:
         notes = self._engine.notes
         step = self._comparison.restored_step
         unverified = self._unverified_findings()
-        verified_strategy = notes.verified.strategy
         if self._settings.must_repeat_results:
             self._require_same_results(verification, vote)
         if self.accept != "any":
@@ -569,15 +569,15 @@ class ResumeVerifier:
         if self._level is None:
             self._level = "exact"
             self._reporter.report_resume_level("exact", step, "", verified)
-        if is_verified and (verified_strategy != verification.strategy or unverified):
-            verified_strategy = verification.strategy
-            notes.verified = VerifiedResume(verified_strategy, [*self._harmless_findings(), *unverified][-MAX_BATCHES:])
+        if is_verified:
+            harmless = [*notes.verified.harmless, *unverified]
+            notes.verified = VerifiedResume(verification.actions, harmless[-MAX_HARMLESS_FINDINGS:])
 
         if vote.has_next:
             self._verification = verification
         else:
-            reported_strategy = verification.strategy if verified_strategy == verification.strategy else ""
-            self._reporter.report_verified(reported_strategy, step, verification.equal_steps if is_verified else 0)
+            method = describe_actions(verification.actions) if notes.verified.actions == verification.actions else ""
+            self._reporter.report_verified(method, step, verification.equal_steps if is_verified else 0)
             self._comparison.reset()
 
     def _require_same_data(self, vote: _Vote) -> None:
@@ -628,7 +628,7 @@ class ResumeVerifier:
         if not (vote.has_next or vote.is_equal or verification.equal_steps):
             self._fail(UpdateDiffers("no repeated step could be compared with the old code's; update without --same"))
 
-    def _require_accepted(self, reasons: Sequence[str]) -> None:
+    def _require_accepted(self, reasons: Sequence[Reason]) -> None:
         """Fail unless the policy accepts the level ``state`` for these reasons, and the findings so far."""
         if self.accept == "exact" and reasons:
             self._fail(NotExact(f"the run would not continue exactly: {join_findings(reasons)}. {_NOT_EXACT_ADVICE}"))

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
+from lmres.adapters.schema.findings import Finding, has_code
 from lmres.adapters.schema.position import CallPath, LoopSite, StatementId
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
@@ -30,8 +31,6 @@ from lmres.autoresume.variables.nodes import NUMBERS
 from lmres.autoresume.variables.scopes import scope_of, setup_depth
 
 MAX_CACHED_STACKS = 1024
-NO_LOOP_REASON = "the training steps do not run in a for or while loop"
-_IN_COMPREHENSION = "the training steps run in a comprehension"
 _ITERATING_FUNCTIONS = ("map", "starmap", "reduce", "accumulate", "filter")
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 
@@ -55,12 +54,12 @@ class StackInfo:
 
     Attributes:
         loops: The loops other than setup loops, outermost first.
-        problem: Why a restarted program could not seek to this stack, or an empty string.
+        problem: Why a restarted program could not seek to this stack, or None.
         setup_loops: The enclosing setup loops.
     """
 
     loops: Sequence[ActiveLoop]
-    problem: str
+    problem: Finding | None
     setup_loops: Sequence[LoopSite] = ()
 
 
@@ -97,8 +96,9 @@ def calling_statements(frame: FrameType) -> list[tuple[FrameType, Statement]]:
     return calls
 
 
-class UnsoughtLoop(str):
-    """A reason against seeking that leaves the loop's position in its frame, where a restore can still write it."""
+def leaves_position_in_frame(problem: Finding | None) -> bool:
+    """Return whether a restore can still write the position of a loop that cannot be sought for this reason."""
+    return has_code(problem, "no_source", "no_loop_head")
 
 
 def _analyze_stack(innermost: FrameType) -> StackInfo:
@@ -130,52 +130,52 @@ def _analyze_stack(innermost: FrameType) -> StackInfo:
         if problem := _find_seek_problem(frame, call_stack[index + 1 :]):
             problems.append((len(loops), problem))
 
-    for num_enclosing_loops, problem in sorted(problems, key=lambda entry: isinstance(entry[1], UnsoughtLoop)):
+    for num_enclosing_loops, problem in sorted(problems, key=lambda entry: leaves_position_in_frame(entry[1])):
         if num_enclosing_loops < len(loops) or not loops:
             return StackInfo(loops, problem, setup_loops)
-    return StackInfo(loops, "", setup_loops)
+    return StackInfo(loops, None, setup_loops)
 
 
-def _find_seek_problem(frame: FrameType, callees: Sequence[FrameType]) -> str:
-    """Return why a resume could not seek through ``frame``, or an empty string if it could.
+def _find_seek_problem(frame: FrameType, callees: Sequence[FrameType]) -> Finding | None:
+    """Return why a resume could not seek through ``frame``, or None if it could.
 
     Seeking fails if ``callees`` are repeated by anything but a plain loop with source code, such as recursion.
     """
     code = frame.f_code
     function = function_for_frame(frame)
-    name = "the main module" if code.co_name == "<module>" else code.co_name
+    name = code.co_name
     flow = control_flow(code)
     statement = function.statement_at(frame.f_lineno or 0)
 
     if code.co_name in _COMPREHENSIONS:
-        return _IN_COMPREHENSION
+        return Finding("in_comprehension")
     if not function.has_source:
         if flow.is_in_loop(frame.f_lasti):
-            return UnsoughtLoop(f"{name} has no source code available ({code.co_filename})")
-        return ""
+            return Finding("no_source", (name, code.co_filename))
+        return None
     if any(loop.head_offset < 0 for loop in function.active_loops(frame)):
-        return UnsoughtLoop(f"the body of the loop in {name} is not on a separate line, or its source file changed")
+        return Finding("no_loop_head", (name,))
     if is_user_file(code.co_filename) and any(callee.f_code is code for callee in callees) and not code.co_freevars:
-        return f"{name} calls itself recursively"
+        return Finding("recursion", (name,))
 
     slots = flow.iterator_slots(frame.f_lasti)
     opname = flow.instructions[flow.index(frame.f_lasti)].opname
     if opname == "FOR_ITER" and frames.has_known_layout():
         iterator = frames.read_stack(frame, slots[-1])
         if not hasattr(iterator, "gi_frame"):
-            return f"the training steps run inside an iterator of type {type(iterator).__name__}, in {name}"
+            return Finding("in_iterator", (type(iterator).__name__, name))
 
     if statement is None or statement.last_line != statement.node.end_lineno:
-        return ""
+        return None
     nodes = list(ast.walk(statement.node))
     for_loops = [loop for loop in function.loops if loop.contains_line(frame.f_lineno or 0) and loop.target is not None]
     if len(slots) > len(for_loops) and any(isinstance(node, ast.comprehension) for node in nodes):
-        return _IN_COMPREHENSION
+        return Finding("in_comprehension")
     if callees:
         driver = _find_driver(nodes, callees[0].f_code.co_name)
         if driver is not None:
-            return f"the training steps run inside {driver}(), in {name}"
-    return ""
+            return Finding("in_driver", (driver, name))
+    return None
 
 
 def _find_driver(nodes: Sequence[ast.AST], callee_name: str) -> str | None:
@@ -203,7 +203,7 @@ class LoopTracker:
     ) -> None:
         self.has_exited = False
         """Whether the program has left its outermost training loop since the last step."""
-        self.problem = ""
+        self.problem: Finding | None = None
         """Why the last step has no usable loop head, or an empty string."""
         self.training_loops: Sequence[ActiveLoop] = ()
         """The loops that enclose the last step, outermost first."""
@@ -341,11 +341,11 @@ class LoopTracker:
             training_loops = training_loops[: next(depths, None)]
 
         if not frames.has_known_layout():
-            self.problem = f"lmres cannot read the stack frames of Python {sys.version.split()[0]}"
+            self.problem = Finding("unknown_frames", (sys.version.split()[0],))
         elif stack_info.problem or training_loops:
             self.problem = stack_info.problem
         else:
-            self.problem = NO_LOOP_REASON
+            self.problem = Finding("no_loop")
         if training_loops:
             self._innermost_loops[training_loops[-1].site] = training_loops[-1]
 
@@ -372,8 +372,8 @@ class LoopTracker:
 
     def ignore_setup_step(self) -> None:
         """Clear ``NO_LOOP_REASON``, because the last step was part of the setup and needed no loop."""
-        if self.problem == NO_LOOP_REASON:
-            self.problem = ""
+        if has_code(self.problem, "no_loop"):
+            self.problem = None
 
     def inner_loop_may_exit_early(self) -> bool:
         """Return whether an inner training loop can exit early while the outermost loop continues."""

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 
 from lmres.adapters.capture.program import class_name, walk_modules
-from lmres.adapters.schema.metadata import StructureChange
+from lmres.adapters.schema.metadata import CUDA_GRAPH, LATE_OBJECT, ROOT_MODEL, StructureChange
 from lmres.adapters.schema.position import CallPath
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.late_objects import LateObjectFinder, can_be_built
@@ -30,10 +30,6 @@ from lmres.autoresume.variables.views import NAMED
 from lmres.autoresume.variables.walk import WalkResult
 
 MAX_WARMUP_RANGES = 8
-LATE_OBJECT = "an object of the loop"
-"""The ``name`` of a ``StructureChange`` that represents a type of late object."""
-CUDA_GRAPH = "a CUDA graph"
-"""The ``name`` of a ``StructureChange`` that represents the graphs that were recorded after ``int(now)`` steps."""
 
 
 class WarmupRange(NamedTuple):
@@ -104,9 +100,7 @@ class StructureTracker:
             description = _describe(component)
             initial = self._initial_descriptions.get(component)
             if initial is None:
-                is_added = self._engine.attempts > 0 and (
-                    name == "the model" or " hook " in description.replace("-", " ")
-                )
+                is_added = self._engine.attempts > 0 and (name == ROOT_MODEL or bool(_hook_features(component)))
                 initial = "" if is_added else description
                 self._initial_descriptions[component] = initial
             changes.append(StructureChange(name, initial if is_recent else description, description))
@@ -130,7 +124,7 @@ class StructureTracker:
                 continue
             for prefix, module in walk_modules(model):
                 seen.add(module)
-                name = f"the module '{prefix[:-1]}'" if prefix else "the model"
+                name = f"the module '{prefix[:-1]}'" if prefix else ROOT_MODEL
                 yield name, module, is_recent
 
         for _, last_used_step, optimizer in engine.objects.optimizers.entries():
@@ -244,12 +238,8 @@ def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, cur
 
 
 def _describe(component: torch.nn.Module | torch.optim.Optimizer) -> str:
-    """Summarize the structure of a module or an optimizer in a string, for comparisons and messages."""
-    attributes = vars(component)
-    features = []
-    for name, hook_kind in late_hooks.HOOK_TABLES.items():
-        if attributes.get(name):
-            features += [f"{hook_kind} {hook}" for hook in _hook_names(attributes[name])]
+    """Return the signature of a module's or an optimizer's structure. Its spelling is part of the stored format."""
+    features = _hook_features(component)
     if isinstance(component, torch.nn.Module):
         features += _module_features(component)
     else:
@@ -259,30 +249,41 @@ def _describe(component: torch.nn.Module | torch.optim.Optimizer) -> str:
 
 @functools.lru_cache(maxsize=4096)  # a model has many modules, but few different ones
 def _summarize(kind: str, features: tuple[str, ...]) -> str:
-    """Join a class name and the features of an instance. Features that end with a space are ignored hooks."""
-    counts = Counter(feature for feature in features if not feature.endswith(" "))
+    """Join a class name and the features of an instance."""
+    counts = Counter(features)
     summary = ", ".join(feature if count == 1 else f"{count} x {feature}" for feature, count in counts.items())
     if summary:
         return f"a {kind} ({summary})"
     return f"a {kind}"
 
 
+def _hook_features(component: object) -> list[str]:
+    """List the hooks of a module or an optimizer, and those of a module's own parameters."""
+    attributes = vars(component)
+    features = []
+    for name, hook_kind in late_hooks.HOOK_TABLES.items():
+        if attributes.get(name):
+            features += [f"{hook_kind} {hook}" for hook in _hook_names(attributes[name])]
+
+    if isinstance(component, torch.nn.Module):
+        for parameter in component._parameters.values():
+            for name in late_hooks.TENSOR_HOOK_TABLES:
+                if hooks := getattr(parameter, name, None):
+                    features += [f"gradient hook {hook}" for hook in _hook_names(hooks)]
+    return features
+
+
 def _module_features(module: torch.nn.Module) -> list[str]:
     features = []
-    for parameter in module._parameters.values():
-        if parameter is None:
-            continue
-        for name in late_hooks.TENSOR_HOOK_TABLES:
-            if hooks := getattr(parameter, name, None):
-                features += [f"gradient hook {hook}" for hook in _hook_names(hooks)]
     if module._modules:
         features += [f"child {class_name(child)}" for child in module._modules.values() if child is not None]
 
     attributes = vars(module)
     if "forward" in attributes:
         forward = attributes["forward"]
-        if getattr(forward, "__func__", None) is not getattr(type(module), "forward", None):
-            features.append(f"forward {_hook_name(forward)}")
+        is_replaced = getattr(forward, "__func__", None) is not getattr(type(module), "forward", None)
+        if is_replaced and (name := _hook_name(forward)):
+            features.append(f"forward {name}")
     if hasattr(attributes.get("reducer"), "get_backward_stats"):  # DDP fixes its parameter list at construction
         features.append(f"{len(attributes['reducer'].get_backward_stats())} averaged parameters")
     return features
@@ -290,7 +291,7 @@ def _module_features(module: torch.nn.Module) -> list[str]:
 
 def _hook_names(hooks: Mapping[int, object]) -> list[str]:
     """Return the names of hooks, grouped by name, each at most ``MAX_COPIES`` times."""
-    names = list(map(_hook_name, hooks.values()))
+    names = list(filter(None, map(_hook_name, hooks.values())))
     return [name for name in dict.fromkeys(names) for _ in range(min(names.count(name), late_hooks.MAX_COPIES))]
 
 

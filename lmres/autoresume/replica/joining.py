@@ -25,7 +25,7 @@ from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
-from lmres.adapters.spi.registry import incompatibilities, managed_modules
+from lmres.adapters.spi.registry import exactness_findings, managed_modules
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification.step_hashes import resolve_hash
@@ -618,7 +618,7 @@ class JoiningReplica(ResumeListener):
             verifier.findings.differences.append(
                 captured.metadata.unsought or "the state was restored at the first forward"
             )
-        verifier.findings.differences.extend(incompatibilities(engine.objects.roots, "exactness"))
+        verifier.findings.differences.extend(exactness_findings(engine.objects.roots))
         verifier.call_after_step(check_structure)
 
         duration_ms = (time.perf_counter() - start_s) * 1000

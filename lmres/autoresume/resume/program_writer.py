@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 
 from lmres.adapters.capture.nested import MISSING, nested_items
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -70,7 +71,6 @@ from lmres.system.log_output import write_log_line
 
 _ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
 MAX_LISTED_VALUES = 100
-_PLACEHOLDER_DESCRIPTION = f"a {type(PLACEHOLDER).__qualname__}"
 _STALE_AUTOGRAD_GRAPH = (
     "a backward pass depends on a forward pass from before the restored step; autograd graphs cannot be captured"
 )
@@ -541,10 +541,10 @@ class ProgramWriter(VariableWriter):
             consumed_nodes.update(index for index, _ in opaque.iter_upstream(graph, [saved.node]))
             count, is_estimated = sources.items_to_skip(source, saved, self._captured.step, user_checkpoint_step)
             if is_estimated:
-                findings.unverified.append(f"the position of {name} is estimated")
+                findings.unverified.append(Finding("estimated_position", (name,)))
             if not user_checkpoint_step and sources.first_batch_differs(source, saved):
                 other_order = findings.unverified if findings.host_change else findings.equivalences  # it is random
-                other_order.append(f"the data order differs: {name} has begun with another batch")
+                other_order.append(Finding("other_first_batch", (name,)))
 
             problem, caveat = sources.skip_items(source, count, name, on_progress)
             if problem:
@@ -723,7 +723,7 @@ class ProgramWriter(VariableWriter):
         """Report the CUDA graphs that were not recorded anew. The program may still do that when it needs them."""
         metadata = self._captured.metadata
         for index in self._contents.graph_memory.continue_from(walk, matches, metadata.graphs, metadata.static):
-            self._findings.unverified.append(f"the CUDA graph {self._path_of(index)} was not recorded again")
+            self._findings.unverified.append(Finding("cuda_graph_missing", (self._path_of(index),)))
 
     def _check_sources(self, walk: WalkResult, matches: dict[int, int]) -> None:
         """Report the counted data sources that are not at their captured positions, and resume counting."""
@@ -794,7 +794,8 @@ class ProgramWriter(VariableWriter):
             findings.misfits[:0] = lost
         findings.faults.extend(mover.faults)
         findings.unverified.extend(mover.warnings)
-        findings.unverified.extend(problem for problem in mover.differences if problem not in certain)
+        if READ_BY_OTHER_THREAD in mover.differences and self.has_reread_data:
+            findings.unverified.append(READ_BY_OTHER_THREAD)
 
     def _check_packages(self) -> None:
         """Report the captured globals of modules that this process has not imported, unless an edit explains that."""
@@ -823,14 +824,14 @@ class ProgramWriter(VariableWriter):
             for diff in unrestored:
                 if self._rules.has_new_length and diff.is_other_range:  # the restore has kept the loop's new end
                     findings.equivalences.append(str(diff))
-                elif diff.live != _PLACEHOLDER_DESCRIPTION:
+                elif not _holds_placeholder(diff):
                     (findings.differences if diff.is_unreadable else findings.misfits).append(_as_finding(diff))
             findings.misfits.extend(self._writer.problems)
 
         # Without the setup's depth it is unknown which iteration has created an object, so no attempt could do better.
         can_rebuild = metadata.notes.setup_depth is not None and move_iterators and not metadata.unsought
         for diff in unrestored:
-            if diff.live == _PLACEHOLDER_DESCRIPTION:
+            if _holds_placeholder(diff):
                 findings.faults.append(f"{diff.path} holds the result of a call that was skipped during the resume")
             elif diff.is_lost_object and can_rebuild:
                 findings.faults.append(f"{diff.path} ({diff.saved}) could not be created again")
@@ -839,6 +840,10 @@ class ProgramWriter(VariableWriter):
         if type(diff.saved) is not str:
             return False
         return any(diff.saved.replace(old, new) == diff.live for old, new in self.renames.items())
+
+
+def _holds_placeholder(diff: VariableDifference) -> bool:
+    return isinstance(diff.live, Description) and diff.live.class_name == type(PLACEHOLDER).__qualname__
 
 
 def _as_finding(diff: VariableDifference) -> str:

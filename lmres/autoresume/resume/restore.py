@@ -6,6 +6,7 @@ import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.schema.findings import Reason
 from lmres.adapters.snapshots import restoring
 from lmres.adapters.snapshots.restoring import RestoreTargets
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
@@ -80,7 +81,7 @@ def load_state(
     contents: ProgramContents,
     objects: ProgramObjects,
     tensors: Mapping[str, torch.Tensor],
-    problems: list[str],
+    problems: list[Reason],
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> None:
@@ -93,7 +94,7 @@ def load_state(
         contents: Provides the state that adapters and frameworks add.
         objects: The registry of the program's training objects. Its entries are replaced by the targets.
         tensors: Additional tensors to fill, by name.
-        problems: Receives a message for each part that could not be restored.
+        problems: Receives a finding for each part that could not be restored.
         resharding: Set if the snapshot was taken with a different world size.
         before_copy: Called with the live tensors that are about to be overwritten.
 

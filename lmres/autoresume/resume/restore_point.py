@@ -12,16 +12,16 @@ from types import FrameType
 from typing import Any
 
 from lmres.adapters.capture import rng
-from lmres.adapters.capture.restore import PARTIAL_RESTORE
 from lmres.adapters.runtime import device_waits
+from lmres.adapters.schema.findings import Finding, Reason
 from lmres.adapters.schema.metadata import BASELINE_GRAPH, GRAPH
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state, stepped_optimizer_numbers
-from lmres.adapters.spi.registry import incompatibilities
+from lmres.adapters.spi.registry import exactness_findings
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
-from lmres.autoresume.program.call_path import UnsoughtLoop
+from lmres.autoresume.program.call_path import leaves_position_in_frame
 from lmres.autoresume.program.loaders.mover import LoaderRestorer
 from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume import loop_position, resizing, restore
@@ -33,8 +33,6 @@ from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import ReshardRefused, ResumeError
 from lmres.system.log_output import write_log_line
-
-LOOP_NOT_FOUND = "the training loop was not found, so the state was restored at the first forward pass"
 
 
 class RestorePoint:
@@ -86,7 +84,7 @@ class RestorePoint:
             stop_cause.reset_scalars(walk, self._attempt.stop.names, self._saved_stop_flags)
 
     def restore_models(
-        self, written: Mapping[str, object], problems: list[str], *, search_heap: bool
+        self, written: Mapping[str, object], problems: list[Reason], *, search_heap: bool
     ) -> RestoreTargets:
         """Restore the models, optimizers, schedulers and scalers, and return them. See ``restore.find_targets``."""
         attempt = self._attempt
@@ -146,12 +144,12 @@ class RestorePoint:
         device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
 
         findings.has_same_first_batch = attempt.contents.first_batch.is_unchanged()
-        problems: list[str] = []
+        problems: list[Reason] = []
         written = self._write_variables(frame, arguments, move_iterators=move_iterators)
         targets = self.restore_models(written, problems, search_heap=True)
         for problem in problems:
             # If loading an object's state failed, writing the variables may still have restored the same values.
-            if problem.startswith(PARTIAL_RESTORE):
+            if isinstance(problem, Finding) and problem.code == "partial_restore":
                 findings.unverified.append(problem)
             else:
                 findings.misfits.append(problem)
@@ -217,7 +215,7 @@ class RestorePoint:
 
     def _has_written_position(self, frame: FrameType) -> bool:
         """Return whether a loop that cannot be sought has got its captured position with the variables."""
-        is_in_frames = isinstance(self._attempt.engine.loops.inspect_stack(frame).problem, UnsoughtLoop)
+        is_in_frames = leaves_position_in_frame(self._attempt.engine.loops.inspect_stack(frame).problem)
         return is_in_frames and self.writer.has_same_iterators(frame)
 
     def _check_structure(self, frame: FrameType, *, has_warmup: bool) -> None:
@@ -281,10 +279,10 @@ class RestorePoint:
         if skipped_seek and notes.unsought and not self._has_written_position(frame):
             findings.differences.append(notes.unsought)
         elif skipped_seek:  # the loops have got their positions back
-            findings.unverified.append(notes.unsought or LOOP_NOT_FOUND)
-        findings.unverified += incompatibilities(attempt.engine.objects.roots, "exactness")
+            findings.unverified.append(notes.unsought or Finding("loop_not_found"))
+        findings.unverified += exactness_findings(attempt.engine.objects.roots)
         if attempt.engine.protection.refusal_reason:
-            findings.unverified.append(attempt.engine.protection.refusal_reason)
+            findings.unverified.append(Finding("quoted", (attempt.engine.protection.refusal_reason,)))
 
         if attempt.contents.has_edited_source(notes.set_up):
             environment_changes.append("source")

@@ -29,6 +29,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.findings import ResumeAction
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.snapshots.restoring import describe_host_change, prepare_resharding, restore_engine_state
@@ -651,8 +652,8 @@ class Resumer(ResumeListener):
 
         writer = state.restore_point.writer
         sample = attempt.contents.fingerprint(with_buffers=True)
-        strategy = _describe_strategy(state.warmup_steps, has_reread_data=writer.has_reread_data)
-        attempt.verifier.on_restored(self._step, sample, strategy, writer.can_reread_data)
+        actions = _list_actions(state.warmup_steps, has_reread_data=writer.has_reread_data)
+        attempt.verifier.on_restored(self._step, sample, actions, writer.can_reread_data)
         if attempt.resharding is None:
             self._on_restored(restored)
         self._start_training(self._step, stepped)
@@ -672,19 +673,6 @@ class Resumer(ResumeListener):
         self._seeking.restore_point.writer.release()
         self._state = None  # releases the snapshot and the setup's objects
         self._engine.start_training(step, stepped)
-
-
-def _describe_strategy(warmup_steps: int, *, has_reread_data: bool) -> str:
-    """Describe the resume strategy for status texts."""
-    actions = []
-    if warmup_steps == 1:
-        actions.append("rerunning the first iteration")
-    elif warmup_steps:
-        actions.append("rerunning the iterations that created objects")
-    if has_reread_data:
-        actions.append("reading the data again")
-    actions.append("writing back")
-    return " and ".join(actions)
 
 
 def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
@@ -727,3 +715,15 @@ def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
     for model in models:
         if model is not MISSING:
             yield from model.parameters()
+
+
+def _list_actions(warmup_steps: int, *, has_reread_data: bool) -> tuple[ResumeAction, ...]:
+    """Return the method of a resume, for its verification."""
+    actions: list[ResumeAction] = []
+    if warmup_steps == 1:
+        actions.append("first_iteration")
+    elif warmup_steps:
+        actions.append("object_iterations")
+    if has_reread_data:
+        actions.append("reread")
+    return (*actions, "write_back")

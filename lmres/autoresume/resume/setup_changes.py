@@ -167,7 +167,8 @@ class SetupChanges:
         analyzer = None
         timestamps = functools.cache(lambda: _timestamp_tensors(walk))
         for diff in self.select(differences, "setting"):
-            is_scalar = isinstance(diff.live, Description) and diff.live.startswith(("a tensor [] ", "a tensor [1] "))
+            live = diff.live
+            is_scalar = isinstance(live, Description) and live.kind == "tensor" and live.is_scalar and live.has_hash
             if is_scalar and diff.path in timestamps():
                 self.varying.add(diff.path)
                 continue
@@ -245,13 +246,12 @@ class SetupChanges:
         }
 
         def is_other_data(diff: VariableDifference) -> bool:
-            variable, _, _ = diff.path.removeprefix("the length of ").partition("[")
+            variable, _, _ = (diff.container or diff.path).partition("[")
             if variable in checkpoint_variables:
                 return False
             if isinstance(diff.saved, Description) and isinstance(diff.live, Description):
-                is_array = diff.saved.startswith(("a tensor", "an array"))
-                return is_array or (diff.is_user_code and diff.saved == diff.live)
-            if diff.path.startswith("the length of"):
+                return diff.saved.is_array or (diff.is_user_code and diff.saved == diff.live)
+            if diff.container:
                 return self.classify(diff) == "setting"
             with contextlib.suppress(OSError, ValueError):
                 return self.classify(diff) == "name" and os.stat(diff.live).st_mtime < job_began_s  # noqa: PTH116
@@ -291,7 +291,7 @@ class SetupChanges:
         old = diff.saved
         new = diff.live
         if new is MISSING:  # created by the first iteration of a loop, for example a function
-            return not str(old).startswith(("a tensor", "an array"))
+            return not (isinstance(old, Description) and old.is_array)
         if type(old) is not type(new) or type(old) is bool:
             return False
 
@@ -343,4 +343,4 @@ def _timestamp_tensors(walk: WalkResult) -> set[str]:
 
 def is_data(diff: VariableDifference) -> bool:
     """Return whether a difference is in an object or in the length of a container, rather than in a plain value."""
-    return isinstance(diff.saved, Description) or diff.path.startswith("the length of")
+    return isinstance(diff.saved, Description) or bool(diff.container)

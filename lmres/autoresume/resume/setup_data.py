@@ -17,9 +17,7 @@ from lmres.autoresume.variables.orders import ListOrders
 from lmres.autoresume.variables.tensors import TensorNodeData
 from lmres.autoresume.variables.walk import WalkResult
 
-_ARRAYS = ("a tensor", "an array")
-_SCALARS = tuple(f"{noun} {shape}" for noun in _ARRAYS for shape in ("[]", "[1]"))
-_SEQUENCES = ("a list", "a tuple")
+_SEQUENCES = ("list", "tuple")
 """Dicts are left out, because a copy of the environment differs at each start."""
 
 
@@ -79,11 +77,7 @@ def report(
 
     old_orders = captured.list_orders
     has_same_lengths = old_orders is not None and old_orders.long_items == orders.long_items
-    redrawn = (
-        diff
-        for diff in large
-        if (has_same_lengths if diff.saved in _SEQUENCES else _without_hash(diff.saved) == _without_hash(diff.live))
-    )
+    redrawn = (diff for diff in large if (_has_same_form(diff) if diff.saved.is_array else has_same_lengths))
     return DataReport(
         changed={diff.path: str(diff) for diff in large},
         redrawn=next(map(str, redrawn), ""),
@@ -95,13 +89,14 @@ def _is_large(diff: VariableDifference) -> bool:
     """Return whether a difference is in a tensor, an array or a long list."""
     if not (isinstance(diff.saved, Description) and isinstance(diff.live, Description)):
         return False
-    if diff.saved.startswith(_ARRAYS):
-        return not diff.saved.startswith(_SCALARS)
-    return diff.saved == diff.live and diff.saved in _SEQUENCES
+    if diff.saved.is_array:
+        return not diff.saved.is_scalar
+    return diff.saved == diff.live and diff.saved.class_name in _SEQUENCES
 
 
-def _without_hash(description: str) -> str:
-    return description.partition(" with hash")[0]
+def _has_same_form(diff: VariableDifference) -> bool:
+    """Return whether two tensors or arrays differ only in their values."""
+    return bool((diff.saved.kind, diff.saved.shape) == (diff.live.kind, diff.live.shape))
 
 
 def _float_paths(graph: Graph) -> set[str]:

@@ -35,11 +35,11 @@ from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import program_stack
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
-from lmres.adapters.verification.verifier import WARMUP_SKIPPED
 from lmres.autoresume.program import loop_end, structure
 from lmres.autoresume.program.call_path import ActiveLoop
 from lmres.autoresume.program.engine import ProgramEngine
@@ -177,7 +177,7 @@ class WarmupController:
             return True
 
         if is_needed:
-            attempt.verifier.findings.unverified.append(WARMUP_SKIPPED)
+            attempt.verifier.findings.unverified.append(Finding("warmup_skipped"))
         self._await_snapshots()
         return False
 

@@ -32,6 +32,7 @@ from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup, pinned_path
 from lmres.adapters.detectors.replay import machine
 from lmres.adapters.runtime.call_stack import is_user_file
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import (
     BASELINE_GRAPH,
     GRAPH,
@@ -274,7 +275,7 @@ class ProgramContents(StateContents):
         *,
         edit_graph: Callable[[WalkResult], None],
         process_id: int,
-        seek_problem: str,
+        seek_problem: Finding | None,
     ) -> TrainingState:
         """Assemble the training state of a snapshot, including the object graph and the metadata.
 
@@ -283,7 +284,7 @@ class ProgramContents(StateContents):
             assumptions: If given, receives assumptions about device values. See ``Collector.collect``.
             edit_graph: Modifies the object graph in place before it is encoded.
             process_id: Identifies this process in the log of step hashes.
-            seek_problem: Why the position in the training loop cannot be restored, or an empty string.
+            seek_problem: Why the position in the training loop cannot be restored, or None.
         """
         frame, arguments = capture_point
         engine = self._engine

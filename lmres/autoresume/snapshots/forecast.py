@@ -68,7 +68,7 @@ def _problem_of(graph: Graph, node: GraphNode, obj: object, baseline: Graph, *, 
     if loader_pass is None or loader_pass.is_over:
         return ""
     if loader_pass.is_in_thread and not has_reread_source:
-        return READ_BY_OTHER_THREAD
+        return str(READ_BY_OTHER_THREAD)
     parts = node.parts()
     if not loader_pass.rng_use.is_found or "stream" not in parts or parts.get("state") is not None:
         return ""

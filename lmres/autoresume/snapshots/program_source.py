@@ -5,12 +5,13 @@ from types import FrameType
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import CollectedState, TrainingState
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.snapshots.destination import Assumption
 from lmres.adapters.snapshots.source import SnapshotSource
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments, StepListener
 from lmres.adapters.verification.step_hashes import StepHashes
-from lmres.autoresume.program.call_path import UnsoughtLoop
+from lmres.autoresume.program.call_path import leaves_position_in_frame
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.snapshots.background import BackgroundWork
@@ -92,13 +93,14 @@ class ProgramSource(SnapshotSource):
             seek_problem=self._seek_problem(),
         )
 
-    def _seek_problem(self) -> str:
-        problem = "" if self._engine.captures_at_forward else self._engine.loops.problem
-        return f"the position in the training loop cannot be restored: {problem}" if problem else ""
+    def _seek_problem(self) -> Finding | None:
+        return None if self._engine.captures_at_forward else self._engine.loops.problem
 
     def inexact_reason(self) -> str:
-        is_restorable = isinstance(self._engine.loops.problem, UnsoughtLoop)
-        return ("" if is_restorable else self._seek_problem()) or self._contents.forecast.reason
+        problem = self._seek_problem()
+        if problem is None or leaves_position_in_frame(problem):
+            return self._contents.forecast.reason
+        return str(problem)
 
     def defer_reason(self, frame: FrameType) -> str:
         replica = self._engine.replica

@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import is_user_module
+from lmres.adapters.schema.findings import Finding
 from lmres.autoresume.variables import nodes
-from lmres.autoresume.variables.difference import RANGE_PREFIX, Description, VariableDifference
+from lmres.autoresume.variables.difference import Description, VariableDifference
 from lmres.autoresume.variables.names import is_walked
 from lmres.autoresume.variables.nodes import (
     IMMUTABLE,
@@ -174,7 +175,7 @@ def differences(
     live: Graph,
     skipped: Collection[int] = (),
     lost: Collection[int] = (),
-    opaque_warnings: list[str] | None = None,
+    opaque_warnings: list[Finding] | None = None,
 ) -> Iterator[VariableDifference]:
     """Yield the locations at which the live graph differs from the captured graph.
 
@@ -208,9 +209,7 @@ def differences(
         node = saved[index]
         live_node = live[live_part[0]] if is_node(live_part) else None
         if opaque_warnings is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
-            opaque_warnings.append(
-                f"{path} ({_describe(saved, saved_part)}) is opaque, so any state it holds was not restored"
-            )
+            opaque_warnings.append(Finding("opaque_object", (path, _class_name(node))))
         if node.kind is Kind.INERT:
             continue
         # The target of a weak reference may be gone in either process.
@@ -259,7 +258,13 @@ def differences(
             if count > len(node.items) and node.kind is not Kind.SCOPE:
                 is_from_setup = baseline_node is not None and len(baseline_node.items) == len(node.items)
                 yield VariableDifference(
-                    f"the length of {path}", len(node.items), count, MISSING, is_from_setup, is_user_code
+                    f"the length of {path}",
+                    len(node.items),
+                    count,
+                    MISSING,
+                    is_from_setup,
+                    is_user_code,
+                    container=path,
                 )
 
 
@@ -279,7 +284,7 @@ def merge_reorderings(found: Iterable[VariableDifference]) -> list[VariableDiffe
     for path, items in by_list.items():
         if sorted(diff.saved for diff in items) == sorted(diff.live for diff in items):
             merged_paths.update(diff.path for diff in items)
-            description = Description("a list")
+            description = Description.of_object("list")
             remaining.append(VariableDifference(path, description, description, is_user_code=items[0].is_user_code))
     return [diff for diff in remaining if diff.path not in merged_paths]
 
@@ -337,7 +342,7 @@ def _shallow_equal(saved_node: GraphNode, live_node: GraphNode) -> bool:
 
 
 def _describe(graph: Graph, part: Part) -> object:
-    """Return a plain value as is, or a short description of an object, for use in a message."""
+    """Return a plain value as is, or the ``Description`` of an object."""
     if not is_node(part):
         return part
     node = graph[part[0]]
@@ -345,14 +350,13 @@ def _describe(graph: Graph, part: Part) -> object:
         return node.data
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
         info = TensorNodeData(*node.data)
-        noun = "a tensor" if node.kind is Kind.TENSOR else "an array"
-        text = f"{noun} {list(info.shape)}"
-        if info.source == ValueSource.CONSTANT:
-            digest = f"{info.where:016x}"
-            text += f" with hash {digest[:6]}"
-        return Description(text)
+        digest = info.where if info.source == ValueSource.CONSTANT else None
+        return Description.of_array("tensor" if node.kind is Kind.TENSOR else "array", info.shape, digest)
     if node.label == "range":
         _, stop, _ = node.data
-        return Description(f"{RANGE_PREFIX} {stop}")
-    class_name = node.label.rpartition(":")[2] or "generator"
-    return Description(f"a {class_name}")
+        return Description.of_range(stop)
+    return Description.of_object(_class_name(node))
+
+
+def _class_name(node: GraphNode) -> str:
+    return node.label.rpartition(":")[2] or "generator"

@@ -282,7 +282,7 @@ class LegacyWriter(VariableWriter):
             problem = self._engine.loops.inspect_stack(frame).problem
             if problem:
                 self._differences.append(f"{problem}, so the program may run more steps than intended")
-        self._differences.append(self._captured.metadata.unsought)
+        self._differences.append(str(self._captured.metadata.unsought))
 
         hyperparameter_changes = hyperparameters.diff_settings(
             self._captured.metadata.set_up.built, self._attempt.contents.setup_metadata.built

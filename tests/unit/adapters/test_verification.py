@@ -1,13 +1,18 @@
 """The level of a restore follows from what was found, and from the hashes that the earlier process has left."""
 
+import inspect
+import json
 import math
 from collections.abc import Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 import torch
 
+from lmres.adapters.schema import findings
+from lmres.adapters.schema.findings import Finding, FindingCode
+from lmres.adapters.schema.metadata import SetupMetadata, StateMetadata
 from lmres.adapters.schema.notes import Notes
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, encode_loss, hash_batch
@@ -17,6 +22,7 @@ from lmres.link.settings import ResumeSettings
 from tests.support.messages import mentions
 
 STEP, RESTORED, BATCH, WEIGHTS, OTHER = 10, 100, 101, 102, 999
+OPAQUE = Finding("opaque_object", ("reader", "Reader"))
 
 
 def log() -> memoryview:
@@ -95,8 +101,41 @@ def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: st
     worker = None
     for left in ([(BATCH, WEIGHTS)] * steps, []):
         worker = Restarted(*left, after=worker)
-        worker.proof.findings.unverified.append("reader is opaque")
+        worker.proof.findings.unverified.append(OPAQUE)
         assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
+
+
+@pytest.mark.parametrize("code", get_args(FindingCode))
+def test_rewording_the_messages_changes_no_resume(code: FindingCode, monkeypatch: pytest.MonkeyPatch) -> None:
+    finding = Finding(code, ("x",) * len(inspect.signature(findings.MESSAGES[code]).parameters))
+
+    def resume(*left: tuple[int, int], notes: Notes, **settings: Any) -> object:
+        worker = Restarted(*left, **settings)
+        worker.engine.notes = notes
+        worker.proof.findings.unverified.append(finding)
+        try:
+            return worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))
+        except Unproved as error:
+            return type(error)
+
+    notes = Notes()
+    resume((BATCH, WEIGHTS), (BATCH, WEIGHTS), notes=notes)
+    stored = StateMetadata(set_up=SetupMetadata(), used={}, notes=notes).encode()
+
+    def decisions() -> list[object]:
+        return [
+            resume(notes=StateMetadata.decode(json.loads(stored)).notes),  # the finding is known to be harmless
+            resume(notes=Notes()),
+            resume((BATCH, OTHER), notes=Notes(), accept="any"),  # most findings excuse a deviation
+        ]
+
+    before = decisions()
+    assert before[:2] == [[("exact", "batches")], [("state", "batches")]]
+    for each in findings.MESSAGES:
+        monkeypatch.setitem(findings.MESSAGES, each, lambda *_: "other words")
+    for action in findings.ACTION_MESSAGES:
+        monkeypatch.setitem(findings.ACTION_MESSAGES, action, "other words")
+    assert decisions() == before
 
 
 def test_nothing_is_reported_before_a_step() -> None:
@@ -202,7 +241,7 @@ def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:
 def test_timers_do_not_hide_the_reason() -> None:
     worker = Restarted((BATCH, WEIGHTS), accept="any")
     timers = [MinorFinding(f"timers[{index}] was 0.25, is 0.5") for index in range(20)]
-    worker.proof.findings.unverified.append("reader is opaque")
+    worker.proof.findings.unverified.append(OPAQUE)
     worker.run((OTHER, OTHER), differences=[*timers, "the loop was not found"])
     reason = worker.reports[0][2]
     assert reason.index("batch") < reason.index("the loop") < reason.index("opaque") < reason.index("timers")

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.autoresume.program.call_path import LoopTracker
 from lmres.autoresume.program.source import SourceLoop
@@ -52,7 +53,7 @@ def outside(function: Callable[..., None]) -> Callable[..., None]:
     return names["step"]
 
 
-def watched(path: Path | None, source: str, steps: int = 1) -> tuple[CallPath | None, str]:
+def watched(path: Path | None, source: str, steps: int = 1) -> tuple[CallPath | None, Finding | None]:
     """Return the call path to the head after so many steps, as it is stored, and the problem of that step."""
     watch, made, found = LoopTracker(lambda frame, found: None, lambda: None), [], []
 
@@ -237,7 +238,7 @@ ONE = "def one(n):\n    step()\n"
 )
 def test_a_loop_that_is_not_seekable_is_reported(tmp_path: Path, source: str, named: str) -> None:
     route, problem = watched(tmp_path / "a.py", source, 2)
-    assert route is None and mentions(problem, named)
+    assert route is None and mentions(str(problem), named)
 
 
 def test_a_loop_without_a_source_is_named() -> None:

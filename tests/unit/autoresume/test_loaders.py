@@ -129,7 +129,7 @@ def test_another_order_is_noticed(passes: LoaderTracker) -> None:
             return iter(random.SystemRandom().sample(range(1 << 30), 40))
 
     _, _, mover = moved(passes, loader(sampler=Unseeded()), 3)
-    assert "data order" in mover.differences[0]
+    assert "data order" in str(mover.differences[0])
 
 
 def test_another_batch_size_keeps_the_share_of_the_pass(passes: LoaderTracker) -> None:
@@ -139,7 +139,7 @@ def test_another_batch_size_keeps_the_share_of_the_pass(passes: LoaderTracker) -
 
 def test_a_new_shuffle_takes_effect_and_is_named(passes: LoaderTracker) -> None:
     _, now, mover = moved(passes, lambda: DataLoader(Rows(), 4), 5, lambda: DataLoader(Rows(), 4, shuffle=True))
-    assert next(now.batches).tolist() != [20, 21, 22, 23] and "data order" in mover.differences[0]
+    assert next(now.batches).tolist() != [20, 21, 22, 23] and "data order" in str(mover.differences[0])
 
 
 def test_an_iterator_for_an_object_that_only_resembles_a_loader_is_left_alone(passes: LoaderTracker) -> None:

@@ -39,8 +39,8 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
         ("clips", False, True, "setting"),
         ("limit", None, 3, "setting"),
         ("seed", 1_700_000_000, 1_700_000_060, "setting"),
-        ("data", Description("a tensor [3]"), Description("a tensor [4]"), "setting"),
-        ("data", Description("a tensor [3]"), MISSING, "setting"),
+        ("data", Description.of_array("tensor", [3]), Description.of_array("tensor", [4]), "setting"),
+        ("data", Description.of_array("tensor", [3]), MISSING, "setting"),
         ("port", 4001, 4002, "process"),
         ("port", 4001, 4003, "setting"),
         ("restarts", 0, 1, "process"),
@@ -48,7 +48,7 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
         ("title", "on node-a", "at node-b", "setting"),
         ("max_tokens", 2e9, 3e9, "setting"),
         ("time_mask", 0.5, 0.25, "setting"),
-        ("hook", Description("a hook"), MISSING, "process"),
+        ("hook", Description.of_object("hook"), MISSING, "process"),
         ("out", "out/a", "out/b", "name"),
         ("out", ".", "other", "name"),
         ("run", "run-12:30", "run-12:45", "name"),
@@ -140,7 +140,9 @@ def test_the_programs_counters_tell_whether_its_checkpoint_is_newer(counters: li
 def test_a_loaded_checkpoint_is_no_data() -> None:
     paths = ["saved['model']['module.0.weight']", "saved['optimizer']['state'][0]['exp_avg']", "rows['train']"]
     found = [
-        VariableDifference(path, Description("a tensor with hash 1"), Description("a tensor with hash 2"))
+        VariableDifference(
+            path, Description.of_array("tensor", [3], 1 << 60), Description.of_array("tensor", [3], 2 << 60)
+        )
         for path in paths
     ]
     changes = SetupChanges(old_setup={}, new_setup={}, before_load=set(), is_new_job=True)

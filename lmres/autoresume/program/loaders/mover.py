@@ -27,6 +27,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.findings import ORDER_DIFFERS, Finding, Reason, describe_loader
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.kinds import registry
 from lmres.autoresume.program.loaders.passes import (
@@ -51,9 +52,8 @@ from lmres.system.log_output import write_log_line
 LOG_INTERVAL_S = 5.0
 PROBATION_BATCHES = 64
 """The number of batches after loading a state during which a fetch error is attributed to that state."""
-_ORDER_DIFFERS = "the data order differs"
-OTHER_SAMPLES = f"{_ORDER_DIFFERS}: a data loader returned different samples at the restored position"
-READ_BY_OTHER_THREAD = f"{_ORDER_DIFFERS}: another thread reads the data loader, so its position cannot be restored"
+OTHER_SAMPLES = Finding("other_samples")
+READ_BY_OTHER_THREAD = Finding("read_by_other_thread")
 
 
 @dataclass(eq=False)
@@ -86,13 +86,13 @@ class LoaderRestorer:
         """Whether a pass was restored from a saved state."""
         self.has_same_batches = False
         """Whether a pass has repeated the batches or the indices before its position."""
-        self.other_data: list[str] = []
-        """Messages about datasets that have a usable state, but yield other data than before."""
+        self.other_data: list[Finding] = []
+        """The datasets that have a usable state, but yield other data than before."""
         self.lost_data: list[str] = []
         """Messages about datasets whose position cannot be reached without skipping data."""
-        self.differences: list[str] = []
+        self.differences: list[Reason] = []
         self.faults: list[str] = []
-        self.warnings: list[str] = []
+        self.warnings: list[Finding] = []
         self.length_ratio = 1.0
         """The current number of batches per pass, divided by the captured number."""
         self._moved: dict[int, tuple[LoaderIterator, int]] = {}
@@ -126,7 +126,7 @@ class LoaderRestorer:
             self.differences.append(READ_BY_OTHER_THREAD)
             return live, False
         if loader is MISSING:
-            self.differences.append(f"{_ORDER_DIFFERS}: a data loader is missing in the restarted program")
+            self.differences.append(f"{ORDER_DIFFERS}: a data loader is missing in the restarted program")
             return live, False
 
         iterator = moved_iterator
@@ -182,7 +182,7 @@ class LoaderRestorer:
         stream = restore_part("stream", fetcher.dataset_iter)
         if stream is MISSING:
             self.differences.append(
-                f"{_ORDER_DIFFERS}: the position of {_describe_source(iterator)} could not be restored"
+                f"{ORDER_DIFFERS}: the position of {_describe_source(iterator)} could not be restored"
             )
             return
         fetcher.ended = restore_part("ended", MISSING)
@@ -255,7 +255,7 @@ class LoaderRestorer:
         if result in (CheckResult.REPLAYED, CheckResult.REREAD):
             self.has_same_batches = True
         elif result is CheckResult.OTHER_DATA:
-            self.other_data.append(f"{source} yields other batches than before the restart")
+            self.other_data.append(Finding("other_batches", (_dataset_name(iterator),)))
         elif result is CheckResult.LOSES_DATA:
             self.lost_data.append(
                 f"the state of {source} omits data that it has read, and reading the dataset again gives other"
@@ -286,7 +286,7 @@ class LoaderRestorer:
             state = restore_part("state", MISSING)
         if state is not None and lacks_buffer:
             self.differences.append(
-                f"{_ORDER_DIFFERS}: the state of {_describe_source(iterator)} lacks its shuffle buffer"
+                f"{ORDER_DIFFERS}: the state of {_describe_source(iterator)} lacks its shuffle buffer"
             )
         if not is_trusted and is_stream(iterator):
             initial_notes = {worker: note for worker, note in place.notes.items() if not WorkerNote(*note).count}
@@ -361,7 +361,7 @@ class LoaderRestorer:
         can_compare = not self.from_other_rank and state is None and not position.is_over
         if loader_pass.load_error:
             self.differences.append(
-                f"{_ORDER_DIFFERS}: a loader worker could not load its state ({loader_pass.load_error})"
+                f"{ORDER_DIFFERS}: a loader worker could not load its state ({loader_pass.load_error})"
             )
         elif can_compare and position.indices not in (0, loader_pass.position(iterator).indices):
             self.differences.append(OTHER_SAMPLES)
@@ -493,10 +493,7 @@ class LoaderRestorer:
         for stale_batch, fetched_batch in zip(reversed(stale_batches), reversed(loader_pass.batches), strict=False):
             overwrite_batch(stale_batch, fetched_batch)
         if count and not stale_batches and not loader_pass.num_workers and rng_before != rng.pack(rng.get_rng()):
-            self.warnings.append(
-                f"{_describe_source(iterator)} was read again and uses the global random generators,"
-                " so its data may differ; give it its own generator"
-            )
+            self.warnings.append(Finding("loader_uses_global_rng", (_dataset_name(iterator),)))
 
 
 def _require_pass(iterator: LoaderIterator) -> LoaderPass:
@@ -518,10 +515,13 @@ def _set_batch_count(iterator: LoaderIterator, delivered: int) -> None:
         loader_pass.kind.set_sampler_count(iterator, delivered + prefetched)
 
 
+def _dataset_name(iterator: LoaderIterator) -> str:
+    """Return the class name of an iterable dataset, or an empty string for any other."""
+    return type(iterator._dataset).__name__ if is_stream(iterator) else ""
+
+
 def _describe_source(iterator: LoaderIterator) -> str:
-    if is_stream(iterator):
-        return f"the iterable dataset {type(iterator._dataset).__name__}"
-    return "a data loader"
+    return describe_loader(_dataset_name(iterator))
 
 
 def overwrite_batch(target_batch: Any, source_batch: Any) -> None:

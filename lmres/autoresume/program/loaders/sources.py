@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from lmres.adapters.capture import rng
+from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.verification.batch_sketch import sketches_match
@@ -163,7 +164,9 @@ class SourceTracker:
             return False
         return not _has_same_first_batch(saved, counted)
 
-    def skip_items(self, source: Any, count: int, name: str, report_progress: Callable[[], None]) -> tuple[str, str]:
+    def skip_items(
+        self, source: Any, count: int, name: str, report_progress: Callable[[], None]
+    ) -> tuple[str, Finding | None]:
         """Consume and discard items from a source.
 
         Args:
@@ -173,7 +176,7 @@ class SourceTracker:
             report_progress: Called after each item, and while waiting for a queue.
 
         Returns:
-            An error if the source ended too early, and a warning if its data may differ. Either may be empty.
+            An error if the source ended too early, or an empty string; and a finding if its data may differ.
         """
         if hasattr(source, "__next__"):
             next_item: Callable[[], object] = functools.partial(next, self.counted.get(id(source)) or source)
@@ -191,9 +194,9 @@ class SourceTracker:
             except queue.Empty:  # the queue only holds responses to the program's requests, so put them back
                 for item in recent_items:
                     source.put(item)
-                return "", f"{name} was empty after {number} of the {count} items needed to restore its position"
+                return "", Finding("queue_empty", (name, str(number), str(count)))
             except StopIteration:
-                return f"{name} ended after {number} of the {count} items needed to restore its position", ""
+                return f"{name} ended after {number} of the {count} items needed to restore its position", None
             report_progress()
             if time.monotonic() - last_log_s >= LOG_INTERVAL_S:
                 last_log_s = time.monotonic()
@@ -202,12 +205,8 @@ class SourceTracker:
                 )
 
         if rng_before != rng.pack(rng.get_rng()):
-            warning = (
-                f"{name} was read again and uses the global random generators, so its data may differ;"
-                " give it its own generator"
-            )
-            return "", warning
-        return "", ""
+            return "", Finding("source_uses_global_rng", (name,))
+        return "", None
 
     def restore_counts(
         self,
