@@ -6,6 +6,7 @@ and what to do.
 """
 
 from enum import IntEnum
+from typing import Literal
 
 
 class ExitCode(IntEnum):
@@ -169,8 +170,21 @@ class StateError(VaultError):
     """This host cannot restore the complete state of the requested step. Use an older step or another source."""
 
 
+ErrorHint = Literal["", "user_checkpoint", "invalid_values"]
+"""What a worker tells the agents about its error, so that they need not read the message.
+
+- ``user_checkpoint``: The resume may have failed because the setup has loaded a user checkpoint. All ranks run their
+  next setup with that checkpoint hidden.
+- ``invalid_values``: The worker has found a numerical fault after NCCL had failed in its process.
+"""
+
+
 class ResumeError(LmresError):
     """This worker cannot resume the program at the snapshot's step. The snapshot is intact; restart the workers."""
+
+    def __init__(self, *args: object, hint: ErrorHint = "") -> None:
+        super().__init__(*args)
+        self.hint = hint
 
 
 class StateMismatch(ResumeError):

@@ -21,6 +21,8 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
+from lmres.errors import ErrorHint
+
 MAX_LINE_BYTES = 64 * 1024
 MAX_CHARS = 4096
 Text: TypeAlias = Annotated[str, msgspec.Meta(max_length=MAX_CHARS)]
@@ -490,6 +492,7 @@ class Crashed(LinkMessage, frozen=True):
         monotonic_ms: When the process failed.
         is_early: Whether the process was started by a wrapper script and has not trained. It may then be a helper
             process whose failure the wrapper expects.
+        hint: What the worker knows about the cause.
     """
 
     type: Text
@@ -498,6 +501,7 @@ class Crashed(LinkMessage, frozen=True):
     step: Count
     monotonic_ms: Count
     is_early: bool = False
+    hint: ErrorHint = ""
 
 
 class AwaitingRelease(LinkMessage, frozen=True, tag="holding"):

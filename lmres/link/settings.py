@@ -13,11 +13,6 @@ from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 ResumeMode = Literal["auto", "declared"]
 Acceptance = Literal["equivalent", "exact", "any"]
 
-USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
-"""A reason for a failed verification. After it, all ranks run their next setup with the user checkpoint hidden."""
-USER_CHECKPOINT_IS_AHEAD = "the program's own checkpoint has changed more than the snapshot can undo"
-"""A reason for a failed resume, with the same consequence."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeSettings:
@@ -88,7 +83,7 @@ class ResumeSettings:
     is_managed: bool = False
     """Whether the program's ``lmres.quorum.Manager`` captures and restores the state, so no engine is installed."""
     hides_own_checkpoints: bool = False
-    """Whether to hide user checkpoints from the program's setup. See ``USER_CHECKPOINT_MOVED_DATA``."""
+    """Whether to hide user checkpoints from the program's setup. See ``errors.ErrorHint``."""
     has_set_up_failed: bool = False
     """Whether the program raised an exception, or exited with an error, during setup in the previous attempt."""
     failed_step: int = 0

@@ -734,7 +734,7 @@ def _node_status(
         restarts_left=ready.restarts_left if ready is not None else None,
         unprotected=unprotected_reason,
         replica=group_records.group,
-        differences=fingerprint_differences(view).get(member.node_id, ()),
+        differences=tuple(fingerprint_differences(view).get(member.node_id, {}).values()),
         facts=facts,
         hang_timeouts=lease.hang_timeouts if lease is not None and role.name == "active" else None,
         is_exiting=lease is not None and role.name != "gone" and bool(lease.is_exiting),

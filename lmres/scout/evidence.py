@@ -62,8 +62,6 @@ _NCCL2_CAUSE = re.compile(
 )
 _NCCL2_REPORT = re.compile(r"Operation timed out after \d+ ms$|nccl hit async error on rank \d+: .*")
 """What the watchdog of any group logs first. The process may survive that, so it counts only as the last line."""
-INVALID_VALUES = "and has left invalid values"
-"""Ends the error of a worker that has found a numerical fault after NCCL had failed in its process."""
 LMRES_MEMORY_MARKER = " (lmres held "
 """Starts the suffix of an OOM kill's detail text, whose numbers differ between otherwise identical failures."""
 ABORT_TYPE = "C++ exception"

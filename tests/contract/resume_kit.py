@@ -470,6 +470,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
     def fail(error: Exception) -> None:
         note("failure")(str(error), type(error).__name__)
+        if hint := getattr(error, "hint", ""):
+            note("hint")(hint)
         if "KIT_KEEPS_HASHES" in os.environ:  # as a real vault does; they hold what this attempt has learned
             Path(job["images"], f"{job['later']}-hashes{rank}").write_bytes(vault.step_hashes)
         os._exit(1)

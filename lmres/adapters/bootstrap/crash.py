@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import NoReturn
 
+    from lmres.errors import ErrorHint
     from lmres.link.messages import Crashed
 
     ExceptHook = Callable[[type[BaseException], BaseException, TracebackType | None], object]
@@ -279,15 +280,24 @@ def _append_device_error(text: str) -> str:
     return text
 
 
-def fail_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
-    """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
+def fail_worker(session: WorkerSession, type_name: str, message: str, hint: ErrorHint = "") -> NoReturn:
+    """End this process like a crashed worker: report the error, wait for the plan, exit with code 1.
+
+    Args:
+        session: The worker's connection to its agent.
+        type_name: The qualified name of the error's class.
+        message: The error's message.
+        hint: See ``Crashed``.
+    """
     import contextlib
 
     # The agent logs a damaged or lost snapshot in more detail, with the files and the fallback step.
     write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
     session.mark_crashing()
     with contextlib.suppress(ImportError):
-        session.send(build_crash_report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
+        session.send(
+            build_crash_report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, "", hint=hint)
+        )
     session.wait_for_release()
     os._exit(1)
 
@@ -310,7 +320,7 @@ def _abbreviate(text: str) -> str:
 
 
 def build_crash_report(
-    step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False
+    step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False, hint: ErrorHint = ""
 ) -> Crashed:
     """Build the ``Crashed`` message for the agent.
 
@@ -321,12 +331,13 @@ def build_crash_report(
         text: The exception's message.
         trace: The formatted traceback. It is truncated, and omitted if the report would still be too large.
         is_early: Whether the process may be a helper that failed before training.
+        hint: See ``Crashed``.
     """
     from lmres.link.messages import MAX_LINE_BYTES, Crashed
     from lmres.system.stacks import truncate_stack
 
     lines = tuple(line[:MAX_LINE_CHARS] for line in truncate_stack(trace.splitlines(), MAX_TRACEBACK_LINES))
-    message = Crashed(type_name, text, lines, step, monotonic_ms, is_early)
+    message = Crashed(type_name, text, lines, step, monotonic_ms, is_early, hint)
     if len(message.encode()) <= MAX_LINE_BYTES:
         return message
-    return Crashed(type_name, text, (), step, monotonic_ms, is_early)
+    return Crashed(type_name, text, (), step, monotonic_ms, is_early, hint)

@@ -30,7 +30,7 @@ from lmres.adapters.runtime import (
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
-from lmres.errors import StateError
+from lmres.errors import ResumeError, StateError
 from lmres.link.environment import ALONE_VARIABLE, is_declared_mode
 from lmres.link.files import LOCAL_BUNDLES_DIR
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
@@ -183,7 +183,8 @@ def _start_protection(encoded_settings: str, session: WorkerSession, counter: St
             advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0"
         else:
             advice = ""
-        crash.fail_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}")
+        hint = error.hint if isinstance(error, ResumeError) else ""
+        crash.fail_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}", hint)
 
     def stop_protection() -> None:
         counter.use_optimizer_count()

@@ -8,7 +8,6 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.link import messages
 from lmres.link.modules import pack
 from lmres.link.page import EXTRA_STEPS_OFFSET, PAUSE, PAUSE_OFFSET
-from lmres.scout.evidence import INVALID_VALUES
 from lmres.system.formatting import pluralize
 from lmres.system.log_output import write_log_line
 
@@ -105,10 +104,12 @@ class Reporter:
         if group is None:
             self._session.send(fault)
         elif not self._session.crashing:
-            text = f"NCCL operation failed in process group {group}, {INVALID_VALUES}"
+            text = f"NCCL operation failed in process group {group}, and has left invalid values"
             now_ms = time.monotonic_ns() // 1_000_000
             self._session.send(
-                messages.Crashed("torch.distributed.DistBackendError", text, (), self._session.step, now_ms)
+                messages.Crashed(
+                    "torch.distributed.DistBackendError", text, (), self._session.step, now_ms, hint="invalid_values"
+                )
             )
         if not self._session.crashing:
             self._session.mark_crashing()

@@ -32,6 +32,7 @@ FindingCode = Literal[
     "other_batches",
     "other_samples",
     "read_by_other_thread",
+    "user_checkpoint_moved_data",
     "queue_empty",
     "source_uses_global_rng",
     "loader_uses_global_rng",
@@ -123,6 +124,7 @@ MESSAGES: dict[FindingCode, Callable[..., str]] = {
     "read_by_other_thread": lambda: (
         f"{ORDER_DIFFERS}: another thread reads the data loader, so its position cannot be restored"
     ),
+    "user_checkpoint_moved_data": lambda: "the program's own checkpoint may have started its data loader elsewhere",
     "queue_empty": lambda path, taken, needed: (
         f"{path} was empty after {taken} of the {needed} items needed to restore its position"
     ),

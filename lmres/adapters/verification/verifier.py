@@ -49,7 +49,7 @@ from lmres.adapters.verification.comparison import MIN_MATCHING_STEPS, ComparedS
 from lmres.adapters.verification.host_data import DataReport
 from lmres.adapters.verification.ranks import encode_flag
 from lmres.adapters.verification.step_hashes import HashKind, HashValue, PendingHash, StepHashes, resolve_hash
-from lmres.errors import Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
+from lmres.errors import ErrorHint, Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
 from lmres.link.settings import Acceptance, ResumeSettings
 from lmres.system.log_output import write_log_line
 
@@ -60,6 +60,7 @@ MAX_HARMLESS_FINDINGS = 16
 MAX_LOSSES = 8
 ROUNDING_ULPS = 4
 """A tensor that changed by at most this many ULPs may stay unchanged in a repeated step, due to GPU rounding."""
+USER_CHECKPOINT_MOVED_DATA = Finding("user_checkpoint_moved_data")
 _NON_DATA_CODES: tuple[FindingCode, ...] = ("warmup_skipped", "partial_restore")
 """Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
 _OTHER_FIRST_BATCH = "its first batch differs: check that both hosts have the same data"
@@ -88,8 +89,8 @@ class ResumeFindings:
     unverified: list[Finding] = field(default_factory=list)
     """These have codes, because those that prove harmless are stored."""
     environment_changes: list[str] = field(default_factory=list)
-    data_mismatch_causes: list[str] = field(default_factory=list)
-    """Possible causes of a deviating step in the first attempt, which the second attempt can avoid."""
+    may_have_moved_data: bool = False
+    """Whether the user checkpoint may have started a data source elsewhere. The second attempt can hide it."""
     deviation_advice: str = ""
     """What the user can do about a deviating step, if no other attempt could avoid it."""
     host_change: str = ""
@@ -133,6 +134,7 @@ class _Vote(NamedTuple):
     Attributes:
         differences: The differences and the equivalences.
         deviation: How the step differs from its first execution.
+        suspects_checkpoint: Non-empty if the user checkpoint may have caused that deviation.
         host_differences: Names a rank that has moved, and the data that differs on its new host.
         other_first_batch: Names a rank that has moved, and whose first batch differs there.
         repeats_first_batch: Non-empty if a rank has had its first batch again. Otherwise the program may begin
@@ -149,6 +151,7 @@ class _Vote(NamedTuple):
     possible_differences: str
     unverified: str
     deviation: str
+    suspects_checkpoint: str
     host_differences: str
     other_first_batch: str
     repeats_first_batch: str
@@ -168,6 +171,11 @@ class _Vote(NamedTuple):
     has_different_batch: str
     has_other_first_loss: str
     has_next: str
+
+    @property
+    def hint(self) -> ErrorHint:
+        """The hint for the error with which a deviation fails the attempt."""
+        return "user_checkpoint" if self.suspects_checkpoint else ""
 
     @property
     def has_other_data(self) -> bool:
@@ -338,7 +346,8 @@ class ResumeVerifier:
     def before_step(self) -> None:
         """Fail the attempt if the restore found a fault. Call this at each training forward pass."""
         if faults := self.findings.faults:
-            self._fail(Unproved(f"the resumed training would diverge from the original run: {join_findings(faults)}"))
+            message = f"the resumed training would diverge from the original run: {join_findings(faults)}"
+            self._fail(Unproved(message, hint="user_checkpoint" if USER_CHECKPOINT_MOVED_DATA in faults else ""))
 
     def record_batch(self, step: int, batch_hash: HashValue) -> None:
         """Record a batch's hash. If a step has several batches, as with several optimizers, the last one is stored."""
@@ -431,8 +440,8 @@ class ResumeVerifier:
         unverified = self._unverified_findings()
         findings = self.findings
         outcome = verification.last_result
-        causes = [] if self._settings.failures else findings.data_mismatch_causes
-        can_retry_data = verification.can_reread_data or bool(causes)
+        suspects_checkpoint = findings.may_have_moved_data and not self._settings.failures
+        can_retry_data = verification.can_reread_data or suspects_checkpoint
         if self.accept == "any":
             data_may_differ = outcome.has_different_batch or any(
                 finding.code not in _NON_DATA_CODES for finding in unverified
@@ -455,6 +464,7 @@ class ResumeVerifier:
             differences = join_findings([*certain, *unverified, *findings.possible_differences])
         deviation = ""
         if outcome.deviation:
+            causes = [USER_CHECKPOINT_MOVED_DATA] if suspects_checkpoint else []
             deviation = join_findings([outcome.deviation, *causes, *filter(None, [findings.deviation_advice])])
 
         has_other_batch = findings.has_other_last_batches or (outcome.has_different_batch and not can_retry_data)
@@ -465,6 +475,7 @@ class ResumeVerifier:
             possible_differences=join_findings(findings.possible_differences) if self._level is None else "",
             unverified=join_findings(unverified),
             deviation=deviation,
+            suspects_checkpoint=encode_flag(bool(deviation) and suspects_checkpoint),
             host_differences=self._on_new_host(join_findings(findings.host_differences)),
             other_first_batch=self._on_new_host(_OTHER_FIRST_BATCH if findings.has_same_first_batch is False else ""),
             repeats_first_batch=encode_flag(bool(findings.has_same_first_batch)),
@@ -617,14 +628,14 @@ class ResumeVerifier:
         if lacks_state and self._settings.is_last_attempt:
             self.findings.differences.append(details)
             self._require_accepted([details])
-        self._fail(Unproved(f"the resumed training diverged from the original run: {details}"))
+        self._fail(Unproved(f"the resumed training diverged from the original run: {details}", hint=vote.hint))
 
     def _require_same_results(self, verification: _Verification, vote: _Vote) -> None:
         """Fail an update with ``--same`` if a repeated step deviates, or if no step gives evidence of equality."""
         if vote.deviation:
             message = f"the new code does not repeat the old code's results: {vote.deviation}"
             is_data_suspect = verification.can_reread_data and not (vote.has_same_batch or self._settings.failures)
-            self._fail(Unproved(message) if is_data_suspect else UpdateDiffers(message))
+            self._fail(Unproved(message, hint=vote.hint) if is_data_suspect else UpdateDiffers(message))
         if not (vote.has_next or vote.is_equal or verification.equal_steps):
             self._fail(UpdateDiffers("no repeated step could be compared with the old code's; update without --same"))
 

@@ -19,7 +19,6 @@ from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.stop_cause import needs_user_checkpoint
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.errors import ResumeError
-from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD
 from lmres.system.log_output import write_log_line
 
 _SOME_STEP = 1
@@ -174,4 +173,8 @@ class CheckpointChoice:
         """Ask for an attempt without the newer user checkpoint if that can help, and otherwise allow its use."""
         self._undoes_load = False
         if self._may_hide_checkpoint:
-            raise ResumeError(f"{USER_CHECKPOINT_IS_AHEAD}, so the setup must run again without it")
+            raise ResumeError(
+                "the program's own checkpoint has changed more than the snapshot can undo, so the setup must run again"
+                " without it",
+                hint="user_checkpoint",
+            )

@@ -30,7 +30,13 @@ from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import hash_batch, resolve_hash
-from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
+from lmres.adapters.verification.verifier import (
+    MAX_SHOWN_FINDINGS,
+    USER_CHECKPOINT_MOVED_DATA,
+    MinorFinding,
+    ResumeVerifier,
+    join_findings,
+)
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.loaders import streams
@@ -66,7 +72,6 @@ from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import GraphWriter, WriteRules
 from lmres.autoresume.variables.write_tensors import TensorWriter
-from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA
 from lmres.system.log_output import write_log_line
 
 _ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
@@ -532,7 +537,7 @@ class ProgramWriter(VariableWriter):
             name = self._path_of(saved.node)
             is_filled_early = opaque.is_queue(graph[saved.node])  # its producer started before the restore
             if user_checkpoint_step and is_filled_early:
-                findings.data_mismatch_causes.append(USER_CHECKPOINT_MOVED_DATA)
+                findings.may_have_moved_data = True
             # Rereading a downstream source has already consumed this source's items.
             if saved.node in consumed_nodes and not sources.is_counted(source):
                 self.skip_nodes([saved.node])

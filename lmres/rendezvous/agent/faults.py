@@ -259,7 +259,7 @@ class NodeFaults:
         if loader_pid is not None:
             oom_reason = self.check_oom_kill(loader_pid)
         finding = classify_exception(type_name=type_name, message=message, out_of_memory=oom_reason)
-        exception = ExceptionInfo(type_name=type_name, message=message, last_lines=lines)
+        exception = ExceptionInfo(type_name=type_name, message=message, last_lines=lines, hint=crash.hint)
         self._add_fault(worker, finding, status=1, at_ms=crash.monotonic_ms, exception=exception)
 
     def expect_step_after(self, error: ExceptionInfo | None) -> None:

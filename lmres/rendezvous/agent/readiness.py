@@ -20,7 +20,7 @@ from lmres.rendezvous.agent.code.command import with_arguments
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome
-from lmres.rendezvous.protocol.records import HostFingerprint, ProgramImports
+from lmres.rendezvous.protocol.records import NVLINKS, RDMA_PORTS, HostFingerprint, ProgramImports
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.rendezvous.workers.fork_safety import WorkerLaunch
 from lmres.rendezvous.workers.warm_start import ForkServer
@@ -280,8 +280,8 @@ def read_fingerprint(packages: Collection[str]) -> dict[str, str]:
         **versions,
         "Python": platform.python_version(),
         "GPU driver": readers.read_driver(),
-        "RDMA ports": rdma.describe_active_ports(readers.read_ports()),
-        "NVLinks": gpus.read_nvlinks(),
+        RDMA_PORTS: rdma.describe_active_ports(readers.read_ports()),
+        NVLINKS: gpus.read_nvlinks(),
     }
 
 

@@ -37,7 +37,7 @@ from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
 from lmres.gemini.protocol.slowdown import SlowdownEstimate
-from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD, USER_CHECKPOINT_MOVED_DATA, ResumeSettings
+from lmres.link.settings import ResumeSettings
 from lmres.policy.schema import policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.set_aside import SetAsideStates
@@ -816,8 +816,7 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         accept=context.policy.recovery.accept,
         direct=plan.fallback.direct,
         distrusts_log=is_state_invalid or plan.repeats_abandoned_steps,
-        hides_own_checkpoints=exception is not None
-        and any(cause in exception.message for cause in (USER_CHECKPOINT_MOVED_DATA, USER_CHECKPOINT_IS_AHEAD)),
+        hides_own_checkpoints=exception is not None and exception.hint == "user_checkpoint",
         has_set_up_failed=setup_failed,
         failed_step=failed_step,
         is_rehearsal=bool(plan.rehearsal),

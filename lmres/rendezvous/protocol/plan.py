@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from lmres.errors import ErrorHint
 from lmres.gemini.protocol.inventory import SuspectStepRange
 from lmres.link.messages import NumericalFault
 from lmres.scout.failures import RecordedFailureClass
@@ -42,6 +43,7 @@ class ExceptionInfo:
     type_name: str
     message: str
     last_lines: tuple[str, ...] = ()
+    hint: ErrorHint = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,12 +132,14 @@ class Quarantined:
         generation: The generation of the plan that quarantined the node.
         is_reserve: Whether the node was quarantined only for crashes and hangs. Such a node may still take a slot that
             would otherwise stay empty.
+        is_for_strikes: Whether the reason is the node's repeated faults, which may prove to be the program's.
     """
 
     node_id: str
     generation: int
     reason: str
     is_reserve: bool = False
+    is_for_strikes: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1006,6 +1006,11 @@ class ProgramImports(AgentRecord):
     excluded: str = ""
 
 
+RDMA_PORTS = "RDMA ports"
+NVLINKS = "NVLinks"
+"""The keys of ``HostFingerprint.parts`` that describe the interconnect."""
+
+
 @store_record("rep/equipment/{node_id}")
 class HostFingerprint(AgentRecord):
     """The properties of a host that should match across the run.

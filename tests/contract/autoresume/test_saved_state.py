@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from lmres.autoresume.resume.newer_checkpoint import RECORD_NAME
-from lmres.link.settings import USER_CHECKPOINT_IS_AHEAD
 from tests.contract.resume_kit import Life, Start, Trial
 
 STATE = ("package", "table", "buffer")
@@ -52,8 +51,7 @@ def test_a_newer_checkpoint_is_hidden_if_the_snapshot_cannot_undo_it(
     """It has the first change of a value, or leaves the loop without an iteration."""
     trial = program("saved_state.py", "forgets", kind)
     clean = trial.recorded(step, files)
-    ((_, message, _),) = trial.resumed(step, files=files, settings=SAME_JOB).noted("failure")
-    assert USER_CHECKPOINT_IS_AHEAD in message
+    assert trial.resumed(step, files=files, settings=SAME_JOB).noted("hint") == [["hint", "user_checkpoint"]]
 
     (tmp_path / f"resume{step}").rename(tmp_path / "first attempt")
     settings = SAME_JOB | {"failures": 1, "hides_own_checkpoints": True}

@@ -16,7 +16,13 @@ from lmres.adapters.schema.metadata import SetupMetadata, StateMetadata
 from lmres.adapters.schema.notes import Notes
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes, encode_loss, hash_batch
-from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, MinorFinding, ResumeVerifier, join_findings
+from lmres.adapters.verification.verifier import (
+    MAX_SHOWN_FINDINGS,
+    USER_CHECKPOINT_MOVED_DATA,
+    MinorFinding,
+    ResumeVerifier,
+    join_findings,
+)
 from lmres.errors import Incomplete, NotExact, OtherData, Unproved
 from lmres.link.settings import ResumeSettings
 from tests.support.messages import mentions
@@ -136,6 +142,19 @@ def test_rewording_the_messages_changes_no_resume(code: FindingCode, monkeypatch
     for action in findings.ACTION_MESSAGES:
         monkeypatch.setitem(findings.ACTION_MESSAGES, action, "other words")
     assert decisions() == before
+
+
+def test_a_suspicion_against_the_user_checkpoint_reaches_the_agent_although_the_message_omits_it() -> None:
+    worker = Restarted((BATCH, WEIGHTS))
+    worker.proof.findings.faults += [*map(str, range(MAX_SHOWN_FINDINGS)), USER_CHECKPOINT_MOVED_DATA]
+    with pytest.raises(Unproved) as fault:
+        worker.proof.before_step()
+
+    worker = Restarted((BATCH, WEIGHTS))
+    worker.proof.findings.may_have_moved_data = True
+    with pytest.raises(Unproved) as deviation:
+        worker.run((OTHER, OTHER))
+    assert fault.value.hint == deviation.value.hint == "user_checkpoint"
 
 
 def test_nothing_is_reported_before_a_step() -> None:

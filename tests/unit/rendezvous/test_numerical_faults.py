@@ -4,7 +4,6 @@ import pytest
 
 from lmres.link.messages import NumericalFault
 from lmres.rendezvous.protocol.plan import ExceptionInfo
-from lmres.scout.evidence import INVALID_VALUES
 from tests.golden.story import started
 
 
@@ -36,7 +35,7 @@ def test_the_strike_is_taken_back_if_nan_comes_again():
 
 def test_nan_from_a_peers_aborted_collective_gives_no_strike():
     story = started(checkpointing=True, on_nonfinite="skip")
-    error = ExceptionInfo(type_name="DistBackendError", message=f"NCCL operation failed, {INVALID_VALUES}")
+    error = ExceptionInfo(type_name="DistBackendError", message="NCCL operation failed", hint="invalid_values")
     story.sees("a", story.cause("a", "unknown", error.message, step=16, exception=error), weight="secondary")
     plan = finds(story, 16)
     assert (plan.recovery_step, plan.strikes, plan.troubles) == (15, (), ())

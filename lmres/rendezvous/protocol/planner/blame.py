@@ -24,7 +24,7 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, FailureStreak, Pla
 from lmres.rendezvous.protocol.records import Done, Evidence, Gone, Member
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.device_errors import ErrorSource, classify_device_error
-from lmres.scout.evidence import INVALID_VALUES, LMRES_MEMORY_MARKER, WEIGHT_ORDER
+from lmres.scout.evidence import LMRES_MEMORY_MARKER, WEIGHT_ORDER
 from lmres.scout.failures import failure_traits
 
 EARLY_FAILURE_MS = 120_000
@@ -141,7 +141,7 @@ def first_cause(faults: list[ObservedFault]) -> ObservedFault | None:
         return None
     if any(device_error_source(w.cause) in ("hardware", "program") for w in faults):  # these explain "unclear" errors
         faults = [w for w in faults if device_error_source(w.cause) != "unclear"]
-    if any(w.cause.exception and w.cause.exception.message.endswith(INVALID_VALUES) for w in faults):
+    if any(w.cause.exception and w.cause.exception.hint == "invalid_values" for w in faults):
         faults = [w for w in faults if not w.cause.trouble]  # an aborted collective also passes such values to peers
     numerical_faults = [w for w in faults if w.cause.trouble]
     if numerical_faults:  # non-finite values explain the exceptions that follow them

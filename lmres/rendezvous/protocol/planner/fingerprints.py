@@ -7,17 +7,17 @@ from lmres.rendezvous.protocol.records import HostFingerprint
 from lmres.rendezvous.protocol.view import StoreView
 
 
-def fingerprint_differences(view: StoreView) -> dict[str, tuple[str, ...]]:
+def fingerprint_differences(view: StoreView) -> dict[str, dict[str, str]]:
     """Describe how each live node's host fingerprint differs from that of most active nodes.
 
     The lowest slot breaks ties, and a node that was just lost still votes. Unreported values are not differences. After
     a failed resume, the nodes that took the snapshot vote instead of the active nodes.
 
     Returns:
-        One description per differing value, by node id. Nodes without differences are omitted.
+        By node id, a description for the name of each differing value. Nodes without differences are omitted.
     """
 
-    def compare() -> dict[str, tuple[str, ...]]:
+    def compare() -> dict[str, dict[str, str]]:
         newest = view.newest_plan()
         if newest is None:
             return {}
@@ -37,7 +37,7 @@ def fingerprint_differences(view: StoreView) -> dict[str, tuple[str, ...]]:
                 continue
             differing = [name for name, expected in majority.items() if parts.get(name, expected) != expected]
             if differing:
-                by_node[node_id] = tuple(f"{name}: {parts[name]} instead of {majority[name]}" for name in differing)
+                by_node[node_id] = {name: f"{name}: {parts[name]} instead of {majority[name]}" for name in differing}
         return by_node
 
     return view.memoize("differences", compare)

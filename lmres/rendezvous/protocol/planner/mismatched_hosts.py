@@ -8,9 +8,10 @@ from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner import fallback
 from lmres.rendezvous.protocol.planner.fingerprints import fingerprint_differences, plan_of_snapshot
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
+from lmres.rendezvous.protocol.records import NVLINKS, RDMA_PORTS
 from lmres.rendezvous.protocol.view import StoreView
 
-_NO_EFFECT_ON_RESULTS = ("RDMA ports", "NVLinks")
+_NO_EFFECT_ON_RESULTS = (RDMA_PORTS, NVLINKS)
 _MAX_NAMED = 3
 
 
@@ -71,7 +72,8 @@ def _relevant_differences(view: StoreView, newest: Plan, cause: Cause | None) ->
     differences = fingerprint_differences(view)
     by_node = {}
     for node in newest.active:
-        relevant = [text for text in differences.get(node.node_id, ()) if not text.startswith(_NO_EFFECT_ON_RESULTS)]
+        texts = differences.get(node.node_id, {})
+        relevant = [text for name, text in texts.items() if name not in _NO_EFFECT_ON_RESULTS]
         if relevant:
             by_node[node.node_id] = ", ".join(relevant[:_MAX_NAMED])
     return by_node

@@ -193,7 +193,13 @@ def _next_quarantined(view: StoreView, newest: Plan, slots: SlotChanges) -> list
     recalled = {member.node_id for member in slots.chosen.values()}.intersection(view.reserve_ids())
     quarantined = [q for q in newest.quarantined if _is_still_quarantined(view, q) and q.node_id not in recalled]
     quarantined += [
-        Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason, is_reserve=v.is_reserve)
+        Quarantined(
+            node_id=v.node.node_id,
+            generation=generation,
+            reason=v.reason,
+            is_reserve=v.is_reserve,
+            is_for_strikes=v.is_for_strikes,
+        )
         for v in (*slots.filled, *slots.empty, *slots.reverted)
         if v.quarantine
     ]

@@ -10,8 +10,6 @@ from lmres.rendezvous.protocol.records import Member, Ready
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import RecordedFailureClass
 
-_STRIKE_MARKER = "process faults"
-
 
 @dataclass(frozen=True, slots=True)
 class Vacancy:
@@ -27,6 +25,7 @@ class Vacancy:
         failure_class: The plan's failure class if this vacancy, rather than a failure, triggers the plan.
         cause: The plan's cause in that situation.
         is_reserve: Whether the quarantined node remains available as a reserve.
+        is_for_strikes: Whether the node is quarantined for its repeated faults.
         is_leaving: Whether the node is still training, but has been preempted.
     """
 
@@ -39,6 +38,7 @@ class Vacancy:
     failure_class: RecordedFailureClass = "drain"
     cause: Cause | None = None
     is_reserve: bool = False
+    is_for_strikes: bool = False
     is_leaving: bool = False
 
 
@@ -210,15 +210,15 @@ def evict_for_strikes(node: ActiveNode, strikes: tuple[Strike, ...], policy: Rec
     node_strikes = [strike for strike in strikes if strike.node_id == node.node_id]
     if len(node_strikes) < policy.node_strikes:
         return []
-    reason = f"{node.node_id} had {len(node_strikes)} {_STRIKE_MARKER} (recovery.node_strikes is {policy.node_strikes})"
+    reason = f"{node.node_id} had {len(node_strikes)} process faults (recovery.node_strikes is {policy.node_strikes})"
     is_reserve = policy.quarantined == "park" and not any(strike.is_hardware for strike in node_strikes)
-    return [Vacancy(node, reason, quarantine=True, is_reserve=is_reserve)]
+    return [Vacancy(node, reason, quarantine=True, is_for_strikes=True, is_reserve=is_reserve)]
 
 
 def evict_for_nan(node: ActiveNode, policy: Recovery) -> Vacancy:
     """Vacate the only node that has had a NaN twice. It stays a reserve, because its data may be at fault."""
-    reason = f"{node.node_id} had 2 {_STRIKE_MARKER} (non-finite values at the same step)"
-    return Vacancy(node, reason, quarantine=True, is_reserve=policy.quarantined == "park")
+    reason = f"{node.node_id} had 2 process faults (non-finite values at the same step)"
+    return Vacancy(node, reason, quarantine=True, is_for_strikes=True, is_reserve=policy.quarantined == "park")
 
 
 def without_strike_quarantine(newest: Plan) -> Plan:
@@ -226,9 +226,7 @@ def without_strike_quarantine(newest: Plan) -> Plan:
     if newest.cause is None:
         return newest
     cleared = (newest.cause.node_id, newest.generation)
-    quarantined = tuple(
-        q for q in newest.quarantined if (q.node_id, q.generation) != cleared or _STRIKE_MARKER not in q.reason
-    )
+    quarantined = tuple(q for q in newest.quarantined if (q.node_id, q.generation) != cleared or not q.is_for_strikes)
     return replace(newest, quarantined=quarantined)
 
 
