@@ -18,8 +18,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from lmres.adapters.capture.program import WRAPPED_MODULE_NAMES
-from lmres.adapters.capture.state import StateDictInfo
-from lmres.adapters.capture.stored import RootMeta, StoredMeta
+from lmres.adapters.schema.header import RootMeta, StateDictInfo, StoredMeta
 from lmres.adapters.spi.registry import flattened_by, sharded_by
 from lmres.errors import ConfigError
 from lmres.export.stages import LazyTensor, PipelineStages, Stage, StageItem

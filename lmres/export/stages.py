@@ -19,9 +19,9 @@ import msgspec
 import torch
 
 from lmres.adapters.capture import values
-from lmres.adapters.capture.state import SliceInfo, StateDictInfo
-from lmres.adapters.capture.stored import StoredItem, StoredMeta, StoredStep
+from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.adapters.capture.tensors import view_as_bits
+from lmres.adapters.schema.header import SliceInfo, StateDictInfo, StoredMeta
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.reading import StepSource
 

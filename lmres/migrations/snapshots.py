@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from lmres.adapters.capture.program import Tensors
-from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.schema.header import FORMAT
 from lmres.errors import CaptureError
 from lmres.migrations.blobs import bytes_to_tensor, set_blob
 from lmres.migrations.notes import upgrade_notes

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from lmres.adapters.capture.layout import METADATA_KEY
-from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.schema.header import FORMAT
 from lmres.adapters.schema.metadata import GRAPH, INITIAL_RNG
 from lmres.autoresume.variables import nodes
 from tests.e2e.kit.running import clean_end, running

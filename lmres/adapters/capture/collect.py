@@ -27,11 +27,12 @@ from lmres.adapters.capture import program, subclasses
 from lmres.adapters.capture.async_reads import DeviceAssumption, read_any_bits
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
-from lmres.adapters.capture.state import FORMAT, CollectedState, ItemMetadata, SnapshotCache, TensorItem, TrainingState
+from lmres.adapters.capture.state import CollectedState, SnapshotCache, TensorItem, TrainingState
 from lmres.adapters.capture.subclasses import primary_tensor, wrapper_subclass_of
 from lmres.adapters.capture.tensors import has_same_sharding, is_zero, plain_tensor_ops, shard_spec_of, unexpand
-from lmres.adapters.capture.values import Json, ValuePath, encode, format_path
+from lmres.adapters.capture.values import ValuePath, encode, format_path
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.header import FORMAT, ItemMetadata, Json
 from lmres.errors import CaptureError, UnsupportedState
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")

@@ -9,9 +9,8 @@ import msgspec
 import torch
 from torch.nn import Module
 
-from lmres.adapters.capture.state import SliceInfo, StateDictInfo
-from lmres.adapters.capture.values import Json
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.header import Json, SliceInfo, StateDictInfo
 from lmres.adapters.spi.lookups import module_lookup
 from lmres.adapters.spi.registry import framework_of, model_files
 

@@ -31,11 +31,11 @@ from lmres.adapters.capture.shards import (
     relative_index,
     shape_of,
 )
-from lmres.adapters.capture.state import ItemMetadata, ShardSpec
 from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.adapters.capture.subclasses import primary_tensor
 from lmres.adapters.capture.tensors import REPLICATE, shard_spec_of
 from lmres.adapters.capture.values import decode
+from lmres.adapters.schema.header import ItemMetadata, ShardSpec
 from lmres.adapters.spi.registry import sharded_by
 from lmres.errors import CaptureError, ReshardRefused
 from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, donor_rank

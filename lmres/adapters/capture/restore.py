@@ -31,7 +31,7 @@ from lmres.adapters.capture.layout import LoadedSnapshot
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
-from lmres.adapters.capture.state import ItemMetadata, ShardSpec, TrainingState
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.subclasses import primary_tensor, wrapper_subclass_of
 from lmres.adapters.capture.tensors import (
     as_bytes,
@@ -45,6 +45,7 @@ from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.schema.findings import Finding, Reason
+from lmres.adapters.schema.header import ItemMetadata, ShardSpec
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 from lmres.system.formatting import join_truncated

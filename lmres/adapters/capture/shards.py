@@ -13,7 +13,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
-from lmres.adapters.capture.state import ShardSpec
+from lmres.adapters.schema.header import ShardSpec
 from lmres.errors import CaptureError
 
 Box: TypeAlias = tuple[range, ...]

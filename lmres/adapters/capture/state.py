@@ -2,13 +2,10 @@
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypedDict, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
-import msgspec
 import torch
 
-FORMAT = 16
-"""The format version of snapshots and their notes. Any format change needs a new version and a migration."""
 _T = TypeVar("_T")
 
 
@@ -60,85 +57,6 @@ class TensorItem:
     device_rows: Sequence[torch.Tensor] = ()
     is_volatile: bool = False
     is_mask: bool = False
-
-
-class ShardSpec(TypedDict):
-    """The position of a DTensor's local shard in the global tensor.
-
-    Attributes:
-        shape: The global shape.
-        placements: The placement on each mesh axis, such as ``R`` or ``S(0)``.
-        mesh: The shape of the device mesh.
-        coordinate: This rank's mesh coordinate. Empty on a rank outside the mesh.
-    """
-
-    shape: Sequence[int]
-    placements: Sequence[str]
-    mesh: Sequence[int]
-    coordinate: Sequence[int]
-
-
-class ItemMetadata(TypedDict, total=False):
-    """The properties in which an item differs from a plain contiguous CPU tensor.
-
-    Attributes:
-        shard: The position of a DTensor's shard.
-        stride: The strides of a non-contiguous tensor.
-        device: ``"cuda"`` for a GPU tensor.
-        wrapper: The description of a wrapper subclass. See ``subclasses``.
-    """
-
-    shard: ShardSpec
-    stride: list[int]
-    device: str
-    wrapper: dict[str, Any]
-
-
-class SliceInfo(msgspec.Struct, array_like=True):
-    """The elements that one rank has stored of a flattened parameter. See ``spi.forms.FlatSlice``.
-
-    Attributes:
-        source: The name of the stored parameter that contains the elements.
-        offset: The position of the first element in ``source``.
-        start: The number of the first element in the original parameter.
-        count: The number of elements, which may be 0.
-        shape: The original shape.
-        stride: The original strides, if the parameter was not contiguous.
-    """
-
-    source: str
-    offset: int
-    start: int
-    count: int
-    shape: list[int]
-    stride: list[int] | None
-
-
-class StateDictInfo(msgspec.Struct):
-    """The information that an export needs to rebuild a model's ``state_dict`` from its items.
-
-    A prefix is the path of a module, with a trailing dot.
-
-    Attributes:
-        kind: The class name of the unwrapped model.
-        wrapped: The prefixes whose final ``module.`` comes from a wrapper such as DDP. The name alone is ambiguous,
-            because a model may also have a child called ``module``.
-        aliases: ``[alias prefix, original prefix]`` for each repeated registration of a module.
-        transient: The names of non-persistent buffers.
-        shapes: The full shapes of expanded tensors, which are stored without repetitions (``tensors.unexpand``).
-        files: The contents of the text files that a framework needs next to the weights, by prefix and file name.
-        remarks: Warnings about what an export may lack.
-        slices: This rank's slice of each flattened parameter, by its original name. None if they are unknown.
-    """
-
-    kind: str = msgspec.field(name="class")
-    wrapped: list[str] = []
-    aliases: list[list[str]] = []
-    transient: list[str] = []
-    shapes: dict[str, list[int]] = {}
-    files: Mapping[str, Mapping[str, str]] = {}
-    remarks: list[str] = []
-    slices: dict[str, SliceInfo] | None = None
 
 
 ItemCopy: TypeAlias = tuple[TensorItem, torch.Tensor]

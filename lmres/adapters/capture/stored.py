@@ -10,52 +10,19 @@ import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypedDict
+from typing import Any
 
 import torch
 import xxhash
 
 from lmres.adapters.capture.layout import parse_header
 from lmres.adapters.capture.shards import Box, full_box, local_box, overlap, relative_index, shape_of
-from lmres.adapters.capture.state import ShardSpec
 from lmres.adapters.capture.tensors import plain_tensor_ops, writable_view
-from lmres.adapters.capture.values import Json
+from lmres.adapters.schema.header import ShardSpec, StoredMeta
 from lmres.errors import CaptureError, VaultError
 from lmres.gemini.reading import CheckedReader, StepSource
 
 _MIN_READ_BUFFER_BYTES = 1 << 20
-RootMeta = TypedDict("RootMeta", {"class": str, "parameters": list[list[str]], "buffers": list[list[str]]})
-"""A model's header entry. Parameters and buffers are listed as ``[tensor name, item name]``."""
-ParameterStates = list[tuple[int, int, Json]]
-"""``(group index, position in the group, encoded state)`` for each parameter that has optimizer state."""
-OptimizerMeta = TypedDict("OptimizerMeta", {"class": str, "groups": list[list[str]], "state": ParameterStates})
-
-
-class StoredMeta(TypedDict):
-    """The header metadata that is kept of each rank's snapshot. ``collect`` writes it.
-
-    Attributes:
-        omits_constant_tensors: Whether a rank has stored only those tensors of its variables that have changed. This is
-            not written, but derived when the header is parsed.
-        state_dicts: Per model, the encoded ``StateDictInfo``.
-        settings: Per optimizer, the hyperparameters of each parameter group.
-        changing: Per optimizer, the parameter states that ``optimizers`` omits, such as those with Python numbers.
-        others: Per optimizer, the state that belongs to no parameter.
-        extra_tensors: ``[tensor name, item name]`` for each extra tensor.
-        states: The name and the encoded value of each state that the program registered.
-        extra_states: ``(root index, prefix, value, error)`` for each module with extra state.
-    """
-
-    omits_constant_tensors: bool
-    roots: list[RootMeta]
-    state_dicts: list[Json]
-    optimizers: list[OptimizerMeta]
-    settings: list[list[Json]]
-    changing: list[ParameterStates]
-    others: list[Json]
-    extra_tensors: list[list[str]]
-    states: list[tuple[str, Json]]
-    extra_states: list[tuple[int, str, Json, str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,7 +18,8 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.tensors import dtensor_class, to_local
-from lmres.adapters.capture.values import Json, decode, encode
+from lmres.adapters.capture.values import decode, encode
+from lmres.adapters.schema.header import Json
 from lmres.errors import CaptureError, UnsupportedState
 from lmres.system.classes import subclasses
 

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
-from lmres.adapters.capture.state import ShardSpec
+from lmres.adapters.schema.header import ShardSpec
 from lmres.errors import CaptureError, UnsupportedState
 
 # The dtypes that safetensors 0.4 supports. Other dtypes are stored as bytes, with the real dtype in the metadata.

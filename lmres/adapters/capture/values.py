@@ -23,15 +23,15 @@ import io
 import math
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NoReturn, TypeAlias
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn
 
 import torch
 
 from lmres.adapters.capture.tensors import DTYPES
+from lmres.adapters.schema.header import Json
 from lmres.errors import CaptureError
 
-Json: TypeAlias = "bool | int | float | str | Sequence[Json] | Mapping[str, Json] | None"
 ValuePath = tuple[object, ...]
 PutTensor = Callable[[torch.Tensor, ValuePath], str]
 GetTensor = Callable[[str, object], torch.Tensor]

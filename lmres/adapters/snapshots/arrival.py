@@ -16,7 +16,7 @@ from typing import ClassVar
 import torch
 
 from lmres.adapters.capture.layout import HeaderEntry, LoadedSnapshot, parse_header, view_as_item
-from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.schema.header import FORMAT
 from lmres.adapters.schema.metadata import INITIAL_RNG
 from lmres.adapters.snapshots.metadata import StateReader
 from lmres.adapters.verification import ranks

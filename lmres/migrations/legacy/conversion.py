@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 
 from lmres.adapters.capture.program import Tensors
-from lmres.adapters.capture.state import StateDictInfo
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import encode
+from lmres.adapters.schema.header import StateDictInfo
 from lmres.migrations.blobs import bytes_to_tensor, set_blob
 
 GENERATORS = "states of the generators"

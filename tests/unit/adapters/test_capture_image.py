@@ -14,8 +14,9 @@ from safetensors import safe_open
 
 from lmres.adapters.capture.collect import Collector, collect
 from lmres.adapters.capture.layout import METADATA_KEY, plan_layout, read
-from lmres.adapters.capture.state import FORMAT, TrainingState
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import DTYPES, unexpand, view_as_bits
+from lmres.adapters.schema.header import FORMAT
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 

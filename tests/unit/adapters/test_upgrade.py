@@ -14,8 +14,8 @@ import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.layout import read
-from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.schema.header import FORMAT
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables.scopes import Scope, scope_of

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.schema.header import FORMAT
 from tests.support.repository import ROOT
 
 MIGRATIONS = ROOT / "lmres" / "migrations"
