@@ -32,7 +32,7 @@ from lmres.adapters.capture.subclasses import primary_tensor, wrapper_subclass_o
 from lmres.adapters.capture.tensors import has_same_sharding, is_zero, plain_tensor_ops, shard_spec_of, unexpand
 from lmres.adapters.capture.values import ValuePath, encode, format_path
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.schema.header import FORMAT, ItemMetadata, Json
+from lmres.adapters.schema.header import FORMAT, Header, ItemMetadata, Json, ParameterStates
 from lmres.errors import CaptureError, UnsupportedState
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
@@ -475,60 +475,55 @@ class _StateBuilder:
     def build(self) -> CollectedState:
         state = self._state
         static = self._static_items
-        meta: dict[str, object] = {"format": FORMAT, "torch": str(torch.__version__), **static.cache.meta}
-
-        optimizers = list(enumerate(state.optimizers))
-        meta["settings"] = [self._encode_hyperparameters(index, optimizer) for index, optimizer in optimizers]
-        meta["changing"] = [self._encode_dynamic_states(index, optimizer) for index, optimizer in optimizers]
-        meta["others"] = [
-            self._shared.encode_value(
-                f"o{index}.others", static.global_states[index], (_optimizer_label(index, optimizer), "state")
-            )
-            for index, optimizer in optimizers
-        ]
-
-        meta["grads"] = self._encode_gradients()
-        meta["schedulers"] = [
-            self._encode_scheduler(index, scheduler) for index, scheduler in enumerate(state.schedulers)
-        ]
-        meta["scalers"] = [self._encode_scaler(index, scaler) for index, scaler in enumerate(state.scalers)]
-        meta["generators"] = [
-            [
-                generator.device.type,
-                self._rank_local.add_tensor(f"g{index}", generator.get_state(), f"generator {index}"),
-            ]
-            for index, generator in enumerate(state.generators)
-        ]
-
-        meta["extra_tensors"] = [
-            [
-                name,
-                self._rank_local.add_tensor(
-                    f"x.{name}", tensor, f"extra tensor '{name}'", device_rows=state.device_rows.get(name, ())
-                ),
-            ]
-            for name, tensor in state.extra_tensors.items()
-        ]
-        meta["states"] = [
-            [name, self._encode_user_state(name, user_state)] for name, user_state in state.states.items()
-        ]
-        meta["extra_states"] = [
-            self._encode_extra_state(root_index, prefix, module_ref())
-            for root_index, prefix, module_ref in static.extra_state_modules
-        ]
         try:
             json.dumps(state.extra, allow_nan=False)
         except (TypeError, ValueError, RecursionError) as error:
             raise CaptureError(f"the extra values are not valid JSON: {error}") from error
-        meta["extra"] = state.extra
 
-        meta["rng"] = self._encode_rng()
-        meta["changing_items"] = self._shared.metadata | self._rank_local.metadata
+        # The encoders add the items, so the order of these arguments is the order of the items in the snapshot.
+        cached = static.cache.meta
+        optimizers = list(enumerate(state.optimizers))
+        header = Header(
+            format=FORMAT,
+            torch=str(torch.__version__),
+            roots=cached["roots"],
+            optimizers=cached["optimizers"],
+            items=cached["items"],
+            state_dicts=cached["state_dicts"],
+            settings=[self._encode_hyperparameters(index, optimizer) for index, optimizer in optimizers],
+            changing=[self._encode_dynamic_states(index, optimizer) for index, optimizer in optimizers],
+            others=[self._encode_global_state(index, optimizer) for index, optimizer in optimizers],
+            grads=self._encode_gradients(),
+            schedulers=[self._encode_scheduler(index, scheduler) for index, scheduler in enumerate(state.schedulers)],
+            scalers=[self._encode_scaler(index, scaler) for index, scaler in enumerate(state.scalers)],
+            generators=[self._encode_generator(index, generator) for index, generator in enumerate(state.generators)],
+            extra_tensors=[[name, self._add_extra_tensor(name, value)] for name, value in state.extra_tensors.items()],
+            states=[(name, self._encode_user_state(name, user_state)) for name, user_state in state.states.items()],
+            extra_states=[
+                self._encode_extra_state(root_index, prefix, module_ref())
+                for root_index, prefix, module_ref in static.extra_state_modules
+            ],
+            extra=state.extra,
+            rng=self._encode_rng(),
+            changing_items=self._shared.metadata | self._rank_local.metadata,
+        )
         shared = static.items + tuple(self._shared.items)
         rank_local = (*static.buffers.items, *self._rank_local.items)
-        return CollectedState(meta=meta, shared=shared, own=rank_local, cache=static.cache)
+        return CollectedState(meta=dict(header), shared=shared, own=rank_local, cache=static.cache)
 
-    def _encode_hyperparameters(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
+    def _encode_global_state(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
+        path = (_optimizer_label(index, optimizer), "state")
+        return self._shared.encode_value(f"o{index}.others", self._static_items.global_states[index], path)
+
+    def _encode_generator(self, index: int, generator: torch.Generator) -> list[str]:
+        item = self._rank_local.add_tensor(f"g{index}", generator.get_state(), f"generator {index}")
+        return [generator.device.type, item]
+
+    def _add_extra_tensor(self, name: str, tensor: torch.Tensor) -> str:
+        device_rows = self._state.device_rows.get(name, ())
+        return self._rank_local.add_tensor(f"x.{name}", tensor, f"extra tensor '{name}'", device_rows=device_rows)
+
+    def _encode_hyperparameters(self, index: int, optimizer: torch.optim.Optimizer) -> list[Json]:
         encoded_groups = []
         for group, param_group in enumerate(optimizer.param_groups):
             values = {
@@ -538,14 +533,14 @@ class _StateBuilder:
             encoded_groups.append(self._rank_local.encode_value(f"o{index}.g{group}", values, path))
         return encoded_groups
 
-    def _encode_dynamic_states(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
+    def _encode_dynamic_states(self, index: int, optimizer: torch.optim.Optimizer) -> ParameterStates:
         encoded_states = []
         for group, position, tensor in self._static_items.dynamic_states[index]:
             path = (_optimizer_label(index, optimizer), f"group {group}", f"state of parameter {position}")
             value = self._shared.encode_value(
                 f"o{index}.g{group}.{position}", optimizer.state[tensor], path, with_objects=True
             )
-            encoded_states.append([group, position, value])
+            encoded_states.append((group, position, value))
         return encoded_states
 
     def _encode_gradients(self) -> Json:
@@ -610,24 +605,20 @@ class _StateBuilder:
             )
         return self._rank_local.encode_value(f"u.{name}", state_dict(), (where,))
 
-    def _encode_extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> Json:
+    def _encode_extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> tuple[int, str, Json, str]:
         """Encode a module's extra state as ``[root index, prefix, value, error]``. The error is empty on success."""
         where = f"the extra state of '{prefix[:-1]}' in model {index}"
         try:
             value = module.get_extra_state()
-            return [
-                index,
-                prefix,
-                self._rank_local.encode_value(f"r{index}.e.{prefix}_extra_state", value, (where,)),
-                "",
-            ]
+            encoded = self._rank_local.encode_value(f"r{index}.e.{prefix}_extra_state", value, (where,))
+            return index, prefix, encoded, ""
         except Exception as error:  # still capture the weights, which matter more
             reraise_if_from_signal(error)
             if isinstance(error, CaptureError):
                 reason = str(error)
             else:
                 reason = f"{where}: {error!r:.200}"
-            return [index, prefix, None, reason]
+            return index, prefix, None, reason
 
     def _encode_rng(self) -> Json:
         state = get_rng()

@@ -89,7 +89,7 @@ class SnapshotCache:
     """
 
     shared: tuple[TensorItem, ...]
-    meta: Mapping[str, object]
+    meta: Mapping[str, Any]
     results: dict[Hashable, Any] = field(default_factory=dict)
 
 
@@ -100,7 +100,7 @@ class CollectedState:
     The items alias the program's tensors, so they must be copied before the program modifies them.
 
     Attributes:
-        meta: The JSON metadata for the header, which describes each item.
+        meta: The entries of the ``schema.header.Header``, which describe each item.
         shared: The parameters and the optimizer state, which are identical on all replicas.
         own: The remaining, rank-local items.
         cache: The collector's cache, which applies only if ``shared`` is the very tuple that it holds.

@@ -119,3 +119,29 @@ class StoredMeta(TypedDict):
     extra_tensors: list[list[str]]
     states: list[tuple[str, Json]]
     extra_states: list[tuple[int, str, Json, str]]
+
+
+class Header(StoredMeta):
+    """All entries that a capture writes. The layout adds ``types``: the dtypes of the items that safetensors lacks.
+
+    Attributes:
+        torch: The version of torch.
+        items: The metadata of the parameters, the buffers and the optimizer states that ``optimizers`` lists.
+        changing_items: The metadata of all other items.
+        grads: The gradients, by the item names of their parameters. None stands for zeros.
+        schedulers: Per scheduler, its ``class`` and its encoded ``state``.
+        scalers: The same per gradient scaler.
+        generators: ``[device type, item name]`` for each torch generator of the program.
+        rng: The items that hold the global generators: ``cpu``, and ``cuda`` with the index of each device.
+        extra: An encoded ``metadata.StateMetadata``, or None in the states of ``lmres.enable`` and of a ``Manager``.
+    """
+
+    torch: str
+    items: dict[str, ItemMetadata]
+    changing_items: dict[str, ItemMetadata]
+    grads: Json
+    schedulers: list[Json]
+    scalers: list[Json]
+    generators: list[list[str]]
+    rng: Json
+    extra: object
