@@ -39,9 +39,10 @@ def read_code_history(source: StepSource) -> list[VersionSpan]:
     source.read(0, "own", _LENGTH_BYTES, memoryview(header))
     try:
         meta = json.loads(json.loads(header)["__metadata__"]["lmres"])
-        upgrade_notes(meta)
         if not isinstance(meta["extra"], str):
             return []
-        return msgspec.convert(json.loads(meta["extra"]), _Metadata).notes.code_versions[-MAX_SPANS:]
+        metadata = json.loads(meta["extra"])
+        upgrade_notes(metadata, meta["format"])
+        return msgspec.convert(metadata, _Metadata).notes.code_versions[-MAX_SPANS:]
     except (msgspec.ValidationError, AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
         raise StateError(f"the header of rank 0 is not valid: {error!s:.200}") from error

@@ -3,7 +3,6 @@
 This module imports no torch, because the command line reads the notes too. It checks no values: the reader does.
 """
 
-import json
 from typing import Any
 
 from lmres.migrations.findings import upgrade_actions, upgrade_finding
@@ -63,24 +62,20 @@ _KEPT_LEGACY_PREFIXES = (
 """The prefixes of the keys that are read from formats 1 to 4. Their other notes, some of them pickled, are dropped."""
 
 
-def upgrade_notes(meta: dict[str, Any]) -> None:
-    """Convert the notes and the findings in a snapshot's header in place, if its format is older than 16."""
-    if meta["format"] >= 16 or not isinstance(meta["extra"], str):
-        return
-    metadata = json.loads(meta["extra"])
-    if "learned" not in metadata:
+def upgrade_notes(metadata: dict[str, Any], stored_format: int) -> None:
+    """Convert the notes and the findings in a snapshot's metadata in place, if its format is older than 16."""
+    if stored_format >= 16 or "learned" not in metadata:
         return
     learned = metadata.pop("learned")
-    if meta["format"] < 5:
+    if stored_format < 5:
         learned = {key: value for key, value in learned.items() if key.startswith(_KEPT_LEGACY_PREFIXES)}
     notes = _to_fields(learned)
     if "verified" in notes:
         method, harmless = notes["verified"]
         notes["verified"] = [upgrade_actions(method), list(map(upgrade_finding, harmless))]
-    unsought = metadata.pop("unsought", "")
-    if unsought:
-        metadata["unsought"] = upgrade_finding(unsought)
-    meta["extra"] = json.dumps(metadata | {"notes": notes})
+    metadata["notes"] = notes
+    unsought = metadata.get("unsought")
+    metadata["unsought"] = upgrade_finding(unsought) if unsought else None
 
 
 def _to_fields(learned: dict[str, Any]) -> dict[str, Any]:

@@ -59,7 +59,6 @@ def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
         for step in steps:
             step(snapshot)
         meta["extra"] = json.dumps(snapshot.metadata)
-    upgrade_notes(meta)
     meta["format"] = FORMAT
 
 
@@ -115,6 +114,11 @@ def _from_format_14(snapshot: _Snapshot) -> None:
         set_blob(meta, tensors, "orders of the lists of the setup", msgspec.msgpack.encode(None))
 
 
+def _from_format_15(snapshot: _Snapshot) -> None:
+    """The notes were an untyped dict, and findings were sentences."""
+    upgrade_notes(snapshot.metadata, snapshot.meta["format"])
+
+
 _STEPS: dict[int, Callable[[_Snapshot], None]] = {
     7: _from_format_7,
     10: _from_format_10,
@@ -122,6 +126,7 @@ _STEPS: dict[int, Callable[[_Snapshot], None]] = {
     12: _from_format_12,
     13: _from_format_13,
     14: _from_format_14,
+    15: _from_format_15,
 }
 """The steps in their order, by the format that they read. ``notes`` has the step from format 15."""
 

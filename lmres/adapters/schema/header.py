@@ -94,12 +94,10 @@ class StateDictInfo(msgspec.Struct):
     slices: dict[str, SliceInfo] | None = None
 
 
-class StoredMeta(TypedDict):
-    """The header metadata that is kept of each rank's snapshot. ``collect`` writes it.
+class _Contents(TypedDict):
+    """The entries that describe the models, the optimizers and the program's own state.
 
     Attributes:
-        omits_constant_tensors: Whether a rank has stored only those tensors of its variables that have changed. This is
-            not written, but derived when the header is parsed.
         state_dicts: Per model, the encoded ``StateDictInfo``.
         settings: Per optimizer, the hyperparameters of each parameter group.
         changing: Per optimizer, the parameter states that ``optimizers`` omits, such as those with Python numbers.
@@ -109,7 +107,6 @@ class StoredMeta(TypedDict):
         extra_states: ``(root index, prefix, value, error)`` for each module with extra state.
     """
 
-    omits_constant_tensors: bool
     roots: list[RootMeta]
     state_dicts: list[Json]
     optimizers: list[OptimizerMeta]
@@ -121,7 +118,18 @@ class StoredMeta(TypedDict):
     extra_states: list[tuple[int, str, Json, str]]
 
 
-class Header(StoredMeta):
+class StoredMeta(_Contents):
+    """The entries that an export and a resize keep of each rank's header.
+
+    Attributes:
+        omits_constant_tensors: Whether a rank has stored only those tensors of its variables that have changed. This is
+            not written, but derived when the header is parsed.
+    """
+
+    omits_constant_tensors: bool
+
+
+class Header(_Contents):
     """All entries that a capture writes. The layout adds ``types``: the dtypes of the items that safetensors lacks.
 
     Attributes:
@@ -136,6 +144,7 @@ class Header(StoredMeta):
         extra: An encoded ``metadata.StateMetadata``, or None in the states of ``lmres.enable`` and of a ``Manager``.
     """
 
+    format: int
     torch: str
     items: dict[str, ItemMetadata]
     changing_items: dict[str, ItemMetadata]

@@ -29,9 +29,9 @@ def stored(**values) -> dict:
 
 
 def from_format_15(**values) -> SnapshotMetadata:
-    meta = {"format": 15, "extra": json.dumps({"set_up": {}, "used": {}, **values})}
-    old_notes.upgrade_notes(meta)
-    return SnapshotMetadata.decode(json.loads(meta["extra"]))
+    metadata = stored() | values
+    old_notes.upgrade_notes(metadata, 15)
+    return SnapshotMetadata.decode(metadata)
 
 
 def test_odd_values_survive():

@@ -1,6 +1,5 @@
 """Which attempt a worker makes after each sequence of failures."""
 
-import json
 from typing import get_args
 
 import msgspec
@@ -110,7 +109,7 @@ def test_a_strategy_that_was_stored_as_flags_becomes_the_attempt_with_these_opti
         "hides_checkpoints": strategy.hides == "checkpoints",
         "refused_folder": "out",
     }
-    meta = {"format": 15, "extra": json.dumps({"learned": {"the resume strategy that has worked": [7, flags]}})}
-    upgrade_notes(meta)
-    notes = msgspec.convert(json.loads(meta["extra"])["notes"], Notes)
+    metadata = {"learned": {"the resume strategy that has worked": [7, flags]}}
+    upgrade_notes(metadata, 15)
+    notes = msgspec.convert(metadata["notes"], Notes)
     assert notes.known_strategy == KnownStrategy(7, name, "out")
