@@ -104,14 +104,14 @@ def restore_engine_state(
 
 def describe_host_change(captured: ArrivingState, setup: SetupMetadata, hashes: StepHashes) -> str:
     """Return a clause such as "rank 1 has moved from a to b" if this rank's data may differ, or an empty string."""
-    notes = captured.metadata
-    old_node = notes.set_up.node
+    metadata = captured.metadata
+    old_node = metadata.set_up.node
     if old_node and old_node != setup.node:
         return f"rank {ranks.env_rank()} has moved from {old_node} to {setup.node}"
 
     # A replacement can have the old name, as a pod does. Its vault began empty, and had to fetch the snapshot.
     hints = hashes.retry_hints
-    is_fetched = captured.restored.source in ("peer", "replica") and not hashes.read(notes.process, "batches")
+    is_fetched = captured.restored.source in ("peer", "replica") and not hashes.read(metadata.process, "batches")
     if is_fetched or hints.previous.new_host:
         hints.record(new_host=True)
         return f"rank {ranks.env_rank()} runs on a new instance of {setup.node}"

@@ -267,7 +267,7 @@ class RestorePoint:
     def _record_findings(self, frame: FrameType, *, skipped_seek: bool) -> None:
         """Record the remaining reasons why the resume may not be exact, and log the blocked side effects."""
         attempt = self._attempt
-        notes = attempt.captured.metadata
+        metadata = attempt.captured.metadata
         findings = attempt.verifier.findings
         environment_changes = findings.environment_changes
 
@@ -276,21 +276,21 @@ class RestorePoint:
             if findings.differences and attempt.verifier.accept != "any":  # the old number of ranks loses nothing
                 raise ReshardRefused(f"{change}, and {join_findings(findings.differences)}")
             findings.equivalences.insert(0, f"{change}, so the global batch and the data order may differ")
-        if skipped_seek and notes.unsought and not self._has_written_position(frame):
-            findings.differences.append(notes.unsought)
+        if skipped_seek and metadata.unsought and not self._has_written_position(frame):
+            findings.differences.append(metadata.unsought)
         elif skipped_seek:  # the loops have got their positions back
-            findings.unverified.append(notes.unsought or Finding("loop_not_found"))
+            findings.unverified.append(metadata.unsought or Finding("loop_not_found"))
         findings.unverified += exactness_findings(attempt.engine.objects.roots)
         if attempt.engine.protection.refusal_reason:
             findings.unverified.append(Finding("quoted", (attempt.engine.protection.refusal_reason,)))
 
-        if attempt.contents.has_edited_source(notes.set_up):
+        if attempt.contents.has_edited_source(metadata.set_up):
             environment_changes.append("source")
-        if notes.set_up.machine != attempt.contents.setup_metadata.machine:
+        if metadata.set_up.machine != attempt.contents.setup_metadata.machine:
             environment_changes.append("machine")
-            if findings.host_change and notes.set_up.machine:
+            if findings.host_change and metadata.set_up.machine:
                 findings.machine_change = _describe_machine(
-                    notes.set_up.machine, attempt.contents.setup_metadata.machine
+                    metadata.set_up.machine, attempt.contents.setup_metadata.machine
                 )
 
         mover = self.writer.mover

@@ -242,4 +242,4 @@ def test_a_loop_that_is_not_seekable_is_reported(tmp_path: Path, source: str, na
 
 
 def test_a_loop_without_a_source_is_named() -> None:
-    assert mentions(watched(None, "for n in range(9):\n    step()")[1], "source", "<stdin>")
+    assert mentions(str(watched(None, "for n in range(9):\n    step()")[1]), "source", "<stdin>")
