@@ -1,4 +1,4 @@
-"""Render the signature and the docstring of a public name as plain Markdown, for the API page."""
+"""Render the signature and the docstring of a public name as plain Markdown, for the reference pages."""
 
 import ast
 import inspect
@@ -6,36 +6,58 @@ import pkgutil
 import re
 import sys
 import textwrap
+from collections.abc import Iterator
 
 WIDTH = 100
-NOT_CONSTRUCTED = {"lmres.adapters.session:Session"}
-"""Programs get these objects from a function, so the page omits their constructors."""
-WITH_MODULE_DOCSTRING = {"lmres.adapters.spi.framework:Framework"}
-"""The docstring of the module is the guide to using these names."""
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Example):\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 
 
 def describe(path: str) -> str:
-    """Return the section of a function or a class, given as ``module:name``."""
+    """Return the section of a function or a class, given as ``module:name``. A constructor is not shown."""
     value = pkgutil.resolve_name(path)
     (definition,) = ast.parse(inspect.getsource(value)).body
-    blocks = [f"### `{path.replace(':', '.')}`"]
-    if path in WITH_MODULE_DOCSTRING:
-        blocks.append(_markdown(inspect.getdoc(sys.modules[value.__module__])))
+    blocks = [_heading(path)]
     if isinstance(definition, ast.FunctionDef):
         return _joined([*blocks, _signature(definition.name, definition), _docstring(definition)])
 
-    methods = [each for each in definition.body if isinstance(each, ast.FunctionDef)]
-    for method in methods:
-        if method.name == "__init__" and path not in NOT_CONSTRUCTED:
-            blocks.append(_signature(definition.name, method))
     blocks.append(_docstring(definition))
-    for method in methods:
-        if not method.name.startswith("_") and ast.get_docstring(method):
-            is_property = any("property" in ast.unparse(each) for each in method.decorator_list)
-            blocks.append(f"#### `{definition.name}.{method.name}`")
-            blocks += ["" if is_property else _signature(method.name, method), _docstring(method)]
+    for method in _documented_methods(definition):
+        blocks.append(f"#### `{definition.name}.{method.name}`")
+        blocks += ["" if _is_property(method) else _signature(method.name, method), _docstring(method)]
     return _joined(blocks)
+
+
+def introduce(path: str) -> str:
+    """Return the heading of a class and the docstring of its module, which is the guide to using the class."""
+    module = sys.modules[pkgutil.resolve_name(path).__module__]
+    return _joined([_heading(path), _markdown(inspect.getdoc(module))])
+
+
+def summaries(path: str) -> Iterator[tuple[str, str]]:
+    """Yield the name of each documented method of a class, and the first line of its docstring."""
+    (definition,) = ast.parse(inspect.getsource(pkgutil.resolve_name(path))).body
+    for method in _documented_methods(definition):
+        yield f"`{method.name}`", _docstring(method).partition("\n")[0]
+
+
+def attributes(record: type) -> dict[str, str]:
+    """Return the text of each entry under ``Attributes:`` in the docstring of a class."""
+    sections = dict(_SECTION.findall(f"{inspect.getdoc(record)}\n"))
+    entries = re.split(r"\n(?=\S)", textwrap.dedent(sections["Attributes"]).strip())
+    return dict(" ".join(entry.replace("``", "`").split()).split(": ", 1) for entry in entries)
+
+
+def _heading(path: str) -> str:
+    return f"### `{path.replace(':', '.')}`"
+
+
+def _documented_methods(definition: ast.ClassDef) -> list[ast.FunctionDef]:
+    methods = (each for each in definition.body if isinstance(each, ast.FunctionDef))
+    return [method for method in methods if not method.name.startswith("_") and ast.get_docstring(method)]
+
+
+def _is_property(method: ast.FunctionDef) -> bool:
+    return any("property" in ast.unparse(each) for each in method.decorator_list)
 
 
 def _joined(blocks: list[str]) -> str:
@@ -44,7 +66,7 @@ def _joined(blocks: list[str]) -> str:
 
 def _signature(name: str, function: ast.FunctionDef) -> str:
     parameters = re.sub(r"^(self|cls)(, |$)", "", ast.unparse(function.args))
-    result = f" -> {ast.unparse(function.returns)}" if function.returns and function.name != "__init__" else ""
+    result = f" -> {ast.unparse(function.returns)}" if function.returns else ""
     # Break lines only between parameters.
     line = re.sub(r"(?<!,) ", "\0", f"{name}({parameters}){result}")
     lines = textwrap.fill(line, WIDTH, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)

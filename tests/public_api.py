@@ -23,17 +23,19 @@ class ApiSection:
         title: The heading.
         intro: The Markdown text below the heading.
         documented: The names that the page shows with their docstrings.
+        summarized: The classes that the page shows with their module's docstring, and a line for each method.
         listed: The names that the page only lists in a table.
     """
 
     title: str
     intro: str = ""
     documented: NamesByModule = field(default_factory=dict)
+    summarized: NamesByModule = field(default_factory=dict)
     listed: NamesByModule = field(default_factory=dict)
 
     def paths(self) -> list[str]:
         """Return all names of the section, as ``module:name``."""
-        return import_paths(self.documented) + import_paths(self.listed)
+        return import_paths(self.documented) + import_paths(self.summarized) + import_paths(self.listed)
 
 
 def import_paths(names_by_module: NamesByModule) -> list[str]:
@@ -49,8 +51,8 @@ SECTIONS = (
     ),
     ApiSection(
         title="An adapter for your own trainer",
-        intro="Import `Framework` from `lmres.adapters.frameworks.interface`.",
-        documented={"lmres.adapters.spi.framework": "Framework"},
+        intro="Import `Framework` from `lmres.adapters.frameworks.interface`. `help(Framework)` shows the signatures.",
+        summarized={"lmres.adapters.spi.framework": "Framework"},
         listed={
             "lmres.adapters.any_source": "any_source",
             "lmres.adapters.frameworks.interface": "Framework",
@@ -58,54 +60,35 @@ SECTIONS = (
         },
     ),
     ApiSection(
-        title="Quorum mode",
-        intro="This section and the next three have [torchft's names and module paths](../torchft.md).",
-        documented={
-            "lmres.quorum.manager": "Manager WorldSizeMode",
-            "lmres.quorum.optim": "Optimizer",
-            "lmres.quorum.ddp": "DistributedDataParallel",
-            "lmres.quorum.data": "DistributedSampler",
-            "lmres.quorum.local_sgd": "LocalSGD DiLoCo",
-        },
+        title="The torchft API",
+        intro=(
+            "These modules follow those of torchft, so use its documentation together with\n"
+            "[the differences](../torchft.md#differences-from-torchft). The docstrings, as in `help(Manager)`,\n"
+            'describe each argument. The "baby" groups for gloo and NCCL are aliases of the plain ones.'
+        ),
         listed={
             "lmres.quorum": (
                 "DiLoCo DistributedDataParallel DistributedSampler LocalSGD Manager Optimizer ProcessGroupBabyNCCL "
                 "ProcessGroupBabyXCCL ProcessGroupGloo ProcessGroupNCCL ProcessGroupXCCL "
                 "checkpointing coordination data ddp local_sgd manager optim process_group"
             ),
-            "lmres.quorum.collectives.unpickling": "NotLoadable",
-            "lmres.quorum.ddp": "PureDistributedDataParallel",
-            "lmres.quorum.local_sgd": "extract_local_tensor",
-            "lmres.quorum.optim": "OptimizerWrapper",
-        },
-    ),
-    ApiSection(
-        title="Process groups",
-        intro='The "baby" groups for gloo and NCCL are aliases of the plain ones. The XCCL groups raise an error.',
-        documented={
-            "lmres.quorum.process_group": (
-                "ProcessGroup ProcessGroupGloo ProcessGroupNCCL ProcessGroupDummy ProcessGroupWrapper "
-                "ErrorSwallowingProcessGroupWrapper ManagedProcessGroup ReconfigureOptions "
-                "create_store_client reconfigure_with_store"
-            ),
-        },
-        listed={
-            "lmres.quorum.process_group": (
-                "ProcessGroupBabyGloo ProcessGroupBabyNCCL ProcessGroupBabyXCCL ProcessGroupXCCL"
-            ),
-        },
-    ),
-    ApiSection(
-        title="Coordination",
-        documented={"lmres.quorum.coordination": "LighthouseServer LighthouseClient Quorum QuorumMember Timestamp"},
-    ),
-    ApiSection(
-        title="Checkpoint transports",
-        documented={"lmres.quorum.checkpointing": "CheckpointTransport HTTPTransport PGTransport"},
-        listed={
+            "lmres.quorum.checkpointing": "CheckpointTransport HTTPTransport PGTransport",
             "lmres.quorum.checkpointing.http_transport": "HTTPTransport",
             "lmres.quorum.checkpointing.pg_transport": "PGTransport",
             "lmres.quorum.checkpointing.transport": "CheckpointTransport",
+            "lmres.quorum.collectives.unpickling": "NotLoadable",
+            "lmres.quorum.coordination": "LighthouseServer LighthouseClient Quorum QuorumMember Timestamp",
+            "lmres.quorum.data": "DistributedSampler",
+            "lmres.quorum.ddp": "DistributedDataParallel PureDistributedDataParallel",
+            "lmres.quorum.local_sgd": "LocalSGD DiLoCo extract_local_tensor",
+            "lmres.quorum.manager": "Manager WorldSizeMode",
+            "lmres.quorum.optim": "Optimizer OptimizerWrapper",
+            "lmres.quorum.process_group": (
+                "ProcessGroup ProcessGroupGloo ProcessGroupNCCL ProcessGroupDummy ProcessGroupWrapper "
+                "ErrorSwallowingProcessGroupWrapper ManagedProcessGroup ReconfigureOptions "
+                "create_store_client reconfigure_with_store "
+                "ProcessGroupBabyGloo ProcessGroupBabyNCCL ProcessGroupBabyXCCL ProcessGroupXCCL"
+            ),
         },
     ),
     ApiSection(

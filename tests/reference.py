@@ -6,7 +6,6 @@ A page has some text of its own. What stands between ``<!-- generated: NAME -->`
 from __future__ import annotations
 
 import argparse
-import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
@@ -17,27 +16,17 @@ from lmres.adapters.interpose.table import OPTIONAL, TABLE
 from lmres.cli.main import build_parser
 from lmres.cli.run_selection import add_run_options
 from lmres.errors import AGENT_EXITS
+from lmres.observer.last_resume import LastResume
 from lmres.observer.metrics import METRICS
+from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.policy.schema import Policy
 from lmres.policy.section import Section
 from lmres.rendezvous import event_table, options, phases
-from tests import docstrings, public_api
+from tests import docstrings, fixed_limits, public_api
 
 PAGES = sorted((Path(__file__).parents[1] / "docs" / "reference").glob("*.md"))
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 OWN_TABLES = {"fault_detected": "a-fault", "plan_committed": "a-plan", "recovery_completed": "phases"}
-
-
-def patches_table() -> str:
-    lines = ["| patched object | mode | when | purpose | why a hook is not enough | name |", "| --- " * 6 + "|"]
-    for row in TABLE:
-        groups = itertools.groupby((each.rpartition(".") for each in row.targets), key=lambda parts: parts[0])
-        names = "; ".join(f"`{owner}`: " + ", ".join(f"`{each[2]}`" for each in found) for owner, found in groups)
-        name = f"`{row.name}`" if row.name else "essential"
-        lines.append(f"| {names} | {row.mode} | {row.when} | {row.purpose} | {row.reason} | {name} |")
-    lines += ["", "| name in `workers.disable` | what happens without it |", "| --- | --- |"]
-    lines += [f"| `{name}` | {loss} |" for name, loss in OPTIONAL.items()]
-    return "\n".join(lines) + "\n"
 
 
 def table(head: str, rows: Iterable[Sequence[str]]) -> str:
@@ -143,6 +132,27 @@ def exits_of_commands() -> Iterator[tuple[str, str]]:
                 yield f"`{name}`", help_text
 
 
+def patched_packages() -> str:
+    packages = sorted({target.partition(".")[0] for row in TABLE for target in row.targets}, key=str.lower)
+    return f"{shown(tuple(packages))}\n"
+
+
+def limits() -> str:
+    parts = []
+    for title, constants in fixed_limits.LIMITS.items():
+        rows = ((text, fixed_limits.formatted_value(constant)) for constant, text in constants.items())
+        parts.append(f"## {title}\n\n{table('limit, value', rows)}")
+    return "\n".join(parts)
+
+
+def json_keys(record: type) -> str:
+    """Return the table of the fields that a record's docstring describes."""
+    described = docstrings.attributes(record)
+    unknown = described.keys() - {declared.name for declared in fields(record)}
+    assert not unknown, f"the docstring of {record.__name__} describes fields that do not exist: {unknown}"
+    return meanings("key", described)
+
+
 def api() -> str:
     """Return the sections of the API page."""
     blocks = []
@@ -152,7 +162,9 @@ def api() -> str:
             blocks.append(section.intro)
         for path in public_api.import_paths(section.documented):
             blocks.append(docstrings.describe(path))
-        if section.documented and section.listed:
+        for path in public_api.import_paths(section.summarized):
+            blocks += [docstrings.introduce(path), table("member, purpose", docstrings.summaries(path)).rstrip()]
+        if (section.documented or section.summarized) and section.listed:
             blocks.append("### Related names")
         if section.listed:
             rows = [(shown(module), shown(tuple(names.split()))) for module, names in section.listed.items()]
@@ -181,7 +193,15 @@ TABLES: dict[str, Callable[[], str]] = {
         ),
     ),
     "metrics": metrics,
-    "patches": patches_table,
+    "patched packages": patched_packages,
+    "optional patches": lambda: table(
+        "name, what happens without it", ((f"`{name}`", loss) for name, loss in OPTIONAL.items())
+    ),
+    "fixed limits": limits,
+    "status of the run": lambda: json_keys(RunStatus),
+    "status of a node": lambda: json_keys(NodeStatus),
+    "status of a replica": lambda: json_keys(ReplicaStatus),
+    "status of the resume": lambda: json_keys(LastResume),
     "exits of agents": lambda: table(
         "code, meaning, what to do", ((str(int(code)), *texts) for code, texts in AGENT_EXITS.items())
     ),

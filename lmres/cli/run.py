@@ -35,7 +35,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="reserve N of the job's hosts as standbys that replace failed nodes",
     )
     parser.add_argument(
-        "--checkpoints", metavar="DIR", help="write checkpoints to this directory or bucket, shared by all hosts"
+        "--checkpoints", metavar="DIR", help="write checkpoints to this directory or bucket, best shared by all hosts"
     )
     parser.add_argument(
         "--report-only",

@@ -79,9 +79,17 @@ class NodeStatus:
     """The status of one node. Unknown values are None, 0 or empty.
 
     Attributes:
+        node_id: The name of the node, which ``lmres drain`` and ``lmres readmit`` accept.
+        role: ``active``, ``standby``, ``quarantined``, ``drained``, ``dismissed`` (told to exit), ``gone``, or
+            ``joined`` before the run starts.
+        slot: The position of an active node, which determines its ranks.
+        pid: The process id of the agent.
+        worker_pids: The process ids of the workers.
+        strikes: The number of recent crashes and hangs that count against the node.
         taken_out: Whether the node is drained or quarantined, and so gets no slot until it is readmitted.
-        heartbeat_moved: See ``LeaseAge.moved``.
-        state: The status of the node's vault.
+        heartbeat_moved: Whether a heartbeat arrived while the status was being read.
+        state: The status of the node's vault: its steps, its memory, and the reason for its snapshot interval
+            (``interval_choice``).
         unprotected: Why the node's workers train without restorable snapshots. Empty if they are protected.
         differences: How the node's packages, GPU driver and RDMA ports differ from those of most active nodes.
         facts: Details that the node's workers reported about themselves, by name.
@@ -131,6 +139,8 @@ class ReplicaStatus:
     """The status of one replica group in quorum mode.
 
     Attributes:
+        state: ``starting``, ``healing``, ``training``, ``leaving``, ``left_out``, ``recovering``, ``finished`` or
+            ``stopped``; ``lost`` or ``empty`` while it waits for a standby.
         reason: What happens next, if the replica is recovering or has a slot to fill.
         starts: The number of times that its workers were started.
         generation: The generation of its newest plan.
@@ -163,11 +173,14 @@ class RunStatus:
     """The complete status of a run, as printed by ``lmres status --json``.
 
     Attributes:
+        state: The state of the run, such as ``running``.
+        step: The newest completed step.
+        nodes: The status of each node.
+        replicas: The status of each replica, in quorum mode.
         advice: How to end the run's wait for a node or an update, or when a shrunken group will grow again.
-        plan: The newest plan.
+        plan: The newest plan. Its ``skipped`` has the ranges of steps whose optimizer updates are skipped.
         stop_requested: The reason of the stop request, if there is one.
-        overhead_budget: The allowed protection overhead as a fraction of the step time, or None if the snapshot
-            interval is fixed.
+        overhead_budget: The policy's ``checkpoint.overhead_budget``, or None if the snapshot interval is fixed.
         refused: The agents that could not join.
         not_covered: The failures that the run is not protected against, given its settings, standbys and snapshots.
         way_back: The outcome of the last resume.
@@ -180,7 +193,8 @@ class RunStatus:
         replayed_share: The fraction of the model that replay has checked (minimum over all ranks), or None if unknown.
         verified_age_s: The age of the newest state that replay has verified, to which the run returns after a wrong
             result. None if there is no such state, or if no active node captured it.
-        health: ``ok`` only if the run has succeeded, or is training without warnings.
+        health: ``ok`` only if the run has succeeded, or is training without warnings. Otherwise ``warning``,
+            ``stopped`` or ``failed``.
         warnings: The problems that need attention, most severe first.
         cost_share: The fraction of the time that protection costs in total, on the rank where it costs most.
             None until the steady cost of the current workers is known.
@@ -193,6 +207,8 @@ class RunStatus:
         stalled_s: For how long no node has ended a step, if that is unusually long.
         single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
         code: The code versions, or None before the first plan.
+        history: The steps over time, and the incidents among them.
+        losses: The loss curve.
         clocks: The clocks that differ from the one in ``history``.
         clock_note: Why the times do not match the observer's clock. Empty if they do.
     """

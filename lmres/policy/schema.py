@@ -92,8 +92,8 @@ class HeartbeatPolicy(Section):
 
     interval_s: Annotated[float, Meta(ge=0.01, le=MAX_SECONDS)] = setting(
         _DEFAULT_HEARTBEAT_S,
-        "Time between two heartbeats of an agent. Above 512 nodes (MIN of --nnodes), the value 0.5 becomes 1 s for"
-        " every 1,024 nodes, but at most a third of timeout_s. Any other value is used as it is.",
+        "Time between two heartbeats of an agent. The default grows in runs with more than 512 nodes; any other value"
+        " is used as it is.",
     )
     timeout_s: Annotated[float, Meta(ge=0.03, le=MAX_SECONDS)] = setting(
         15.0,
@@ -145,7 +145,7 @@ class Workers(Section):
         " as they are at the restart.",
     )
     disable: tuple[Intervention, ...] = setting(
-        (), "Optional interventions to turn off, by their names in the table of patches."
+        (), "Optional patches to turn off, by the names that lmres doctor --patches shows."
     )
     resume: Literal["auto", "declared"] = setting(
         "auto",
@@ -297,13 +297,12 @@ class Detection(Section):
     )
     hang_timeout_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] | Auto = setting(
         AUTO,
-        "Time without progress that counts as a hang. auto: at least 1 minute for an idle worker and 10 minutes for a"
-        " busy one; longer during startup, and if the run has had long pauses.",
+        "Time without progress that counts as a hang. auto: depends on whether the worker is stuck or busy, and on the"
+        " run's earlier pauses.",
     )
     record_collectives: Literal["sampled", "always"] = setting(
         "sampled",
-        "When each collective is recorded in Python, which takes 0.1 to 0.3 ms. sampled: in the first steps, after"
-        " steps have become slower, and at long intervals.",
+        "When each collective is recorded in Python, which slows a step down. sampled: only in some steps.",
     )
     straggler: Straggler = Straggler()
     corruption: Corruption = Corruption()
@@ -316,18 +315,18 @@ class Recovery(Section):
 
     accept: Literal["equivalent", "exact", "any"] = setting(
         "equivalent",
-        "Which differences a resume may have (restart mode only). equivalent: those that cannot bias the training;"
-        " exact: none; any: also an incomplete state, or a host with other data.",
+        "Which differences a resume may have. equivalent: those that cannot bias the training; exact: none (restart"
+        " mode only); any: also an incomplete state, or a host with other data.",
     )
     evidence_window_s: Seconds = setting(0.5, "How long to collect further fault reports before a recovery is planned.")
-    node_strikes: Count = setting(2, "Number of worker crashes and hangs after which a standby replaces their node.")
+    node_strikes: Count = setting(2, "Number of crashes and hangs of one node after which a standby replaces it.")
     strikes_window_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         3600.0, "Time after which a crash or hang no longer counts for node_strikes."
     )
     no_progress_limit: Count = setting(
         3,
-        "Number of identical failures without a new step that ends the run. The limit is five times as high for"
-        " external failures, such as a killed worker.",
+        "Number of identical failures without a new step that ends the run. The limit is higher for failures from"
+        " outside, such as a killed worker.",
     )
     on_no_standby: Literal["wait", "shrink", "fail"] = setting(
         "wait",
@@ -359,8 +358,7 @@ class Recovery(Section):
     )
     bad_numbers_limit: Count = setting(
         10,
-        "Maximum number of rollbacks for new NaNs or loss spikes within 1,000 steps. One more fault ends the run, but"
-        " after a NaN, on_nonfinite: auto first gives the program time to recover.",
+        "Maximum number of rollbacks for new NaNs or loss spikes within 1,000 steps.",
     )
     wait_for_update_s: Seconds = setting(
         0.0,

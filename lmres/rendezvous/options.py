@@ -116,10 +116,10 @@ WORKER_ENV_VARIABLES: Final = {
     "LMRES_NODE_ID": "the id of this node",
     "LMRES_SLOT": "this node's slot in the run",
     "LMRES_GENERATION": "the number of the current plan; initially 1",
-    "LMRES_RESUME_STEP": "the step from which the run resumes; initially 0",
+    "LMRES_RESUME_STEP": "the step from which the run resumes; 0 at first, and in quorum mode",
     "LMRES_STATE_DIR": "the agent's directory for events and logs",
     "LMRES_RESTART_CONTEXT": "path of a JSON file with the current plan",
-    "PYTHONHASHSEED": "fixed if a policy file is used, unless you set it, so sets keep their order across restarts",
+    "PYTHONHASHSEED": "fixed if the run has a policy, unless you set it, so sets keep their order across restarts",
 }
 
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")

@@ -1,6 +1,6 @@
 """Declarations of all the patches that lmres installs in a worker.
 
-``lmres doctor --patches`` and the manual display this table.
+``lmres doctor --patches`` displays this table, and the manual lists the optional patches.
 """
 
 from __future__ import annotations
