@@ -39,8 +39,7 @@ nav:
       - README.md
       - how-it-works.md
       - comparison.md
-      - troubleshooting.md
-      - security.md
+      - migrating.md
   - Guides:
       - guides/loop.md
       - guides/own-trainer.md
@@ -52,59 +51,42 @@ nav:
       - guides/kubernetes.md
       - guides/ssh.md
       - guides/update.md
-  - Concepts:
+  - Operation:
+      - launch.md
+      - doctor.md
+      - sizing.md
+      - drill.md
+      - security.md
+      - watching.md
+      - alerts.md
+      - checkpoints.md
+      - troubleshooting.md
+  - The training state:
       - state.md
       - resume.md
       - code.md
+      - resizing.md
+      - frameworks.md
+      - enable.md
+  - Failures:
       - failures.md
       - detection.md
       - bad-numbers.md
       - ending.md
-      - resizing.md
       - quorum.md
-  - Operation:
-      - launch.md
-      - doctor.md
-      - frameworks.md
-      - watching.md
-      - alerts.md
-      - checkpoints.md
-      - buckets.md
-      - drill.md
-      - sizing.md
-      - migrating.md
       - torchft.md
-      - enable.md
   - Reference:
       - reference/policy.md
       - reference/options.md
       - reference/cli.md
-      - reference/launch.md
-      - reference/status.md
       - reference/exit-codes.md
+      - reference/fixed-limits.md
+      - reference/status.md
       - reference/events.md
       - reference/metrics.md
       - reference/patches.md
       - reference/api.md
-      - reference/torchft.md
-      - reference/programs.md
-      - reference/glossary.md
-  - Detailed rules:
-      - reference/snapshots.md
-      - reference/resume-rules.md
-      - reference/code-rules.md
-      - reference/recovery.md
-      - reference/detectors.md
-      - reference/numerical-faults.md
-      - reference/shutdown.md
-      - reference/quorum-rules.md
-      - reference/export.md
-      - reference/schedulers.md
-      - reference/security-rules.md
-      - reference/drills.md
-      - reference/simulation.md
-  - Limits:
+  - What to expect:
+      - guarantees.md
       - limits.md
       - numbers.md
-      - reference/measurements.md
-      - guarantees.md

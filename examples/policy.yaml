@@ -8,7 +8,7 @@ schema_version: 1
 mode: restart
 
 # An agent without a heartbeat for timeout_s counts as lost, with its node.
-# The default timeout is 5 s. On one host there is no network that can stall, so 2 s are safe.
+# The default is longer. On one host there is no network that can stall, so 2 s are safe.
 heartbeat:
   interval_s: 0.25
   timeout_s: 2.0

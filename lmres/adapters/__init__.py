@@ -1,1 +1,1 @@
-"""The parts of lmres that run inside a worker process, alongside the user's program."""
+"""The core of lmres in a worker process: snapshots, detectors, and the resume of a program that declares its state."""

@@ -1,6 +1,6 @@
 """Frameworks with the options of their public GPU recipes resume exactly, and a node that computes wrongly is replaced.
 
-``docs/reference/programs.md`` lists the options.
+``docs/frameworks.md`` lists the options.
 ``packaging/test_current_frameworks.py`` has the cases for TorchTitan 0.4.
 """
 

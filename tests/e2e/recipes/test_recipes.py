@@ -303,7 +303,7 @@ def test_slurm_with_lmres_only_in_the_image(tmp_path: Path) -> None:
     folder, no_image = project(tmp_path / "trains", "slurm"), project(tmp_path / "no_image", "slurm")
     with (folder / "policy.yaml").open("a") as policy:
         policy.write(FORKED)
-    guide = (ROOT / "docs" / "reference" / "schedulers.md").read_text()
+    guide = (ROOT / "docs" / "guides" / "slurm.md").read_text()
     (on,) = re.findall(r"^inside\(\) .*?^}$", guide, re.MULTILINE | re.DOTALL)
 
     def log() -> str:

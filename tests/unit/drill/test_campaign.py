@@ -59,7 +59,7 @@ def test_the_shipped_campaigns() -> None:
 
 
 def test_the_page_lists_every_fault() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "reference" / "drills.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "drill.md").read_text(encoding="utf-8")
     for name, kind in FAULT_KINDS.items():
         (row,) = [line for line in page.splitlines() if line.startswith(f"| `{name}`")]
         assert (
