@@ -332,65 +332,110 @@ def _nothing_set_aside() -> Iterator[None]:
 
 
 MUTANTS: dict[str, Patch] = {
-    "one_ends_the_job": _replaced(preemption, "pending_shutdown", _one_ends_the_job),
-    "writer_forgotten": _replaced(preemption, "with_checkpoint", _writer_forgotten),
-    "files_not_waited_for": _replaced(preemption_state, "pending_writers", lambda view, head: ()),
-    "withdrawn_alarm_counts": _replaced(hang_reports, "first_alarm_revision", _alarmed_for_ever),
-    "waiting_rank_is_blamed": _replaced(hang_reports, "localize", _who_waits_is_blamed),
-    "unclear_hang_is_blamed": _replaced(hang_reports, "localize", _doubts_are_clear),
-    "reports_are_witnesses": _replaced(blame, "observed_faults", _reports_are_witnesses),
-    "unclear_finding_evicts": _replaced(vacancies, "nodes_to_replace", _anybody_is_replaced),
-    "slow_ones_have_failed": _replaced(blame, "observed_faults", _slow_ones_have_failed),
-    "unfit_standby_chosen": _replaced(StoreView, "unhealthy_reason", lambda self, node_id, **_: None),
-    "trust_is_not_asked": _replaced(decisions, "newest_trusted", lambda view, head: None),
-    "doubts_are_forgotten": _replaced(resuming, "next_suspect_ranges", lambda head, trusted: ()),
-    "workers_not_paused": _replaced(pausing, "unpaused_nodes", lambda view, head: ()),
-    "one_witness_is_enough": _replaced(peer_loss, "needed_witnesses", lambda view: 1),
-    "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_time_until_lost_ms", _left_without_lease),
-    "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "witnesses_if_lost", lambda *_: None),
-    "notes_outlive_heartbeats": _replaced(peer_loss, "_reports_since_heartbeat", _notes_outlive_heartbeats),
-    "holdings_not_waited_for": _replaced(decisions, "unreported_nodes", lambda view, but: ()),
-    "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda *_: True),
-    "newest_state_passed_over": _replaced(resuming, "choose_restore_step", _choose_the_last_but_one),
-    "banned_state_taken": _replaced(resuming, "choose_restore_step", _choose_banned),
-    "state_of_some_ranks": _replaced(resuming, "choose_restore_step", _choose_half),
-    "copies_elsewhere_overlooked": _replaced(resuming, "choose_restore_step", _give_up_at_once),
-    "safe_snapshot_overwritten": _replaced(GroupVerdict, "is_reusable", _own_buffer_only),
-    "resume_tried_for_ever": _replaced(fallback, "resume_failed", lambda *_, **__: False),
-    "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
-    "state_not_set_aside": _nothing_set_aside,
-    "silence_means_no_state": _replaced(recovery_rules, "incomplete_inventories", lambda view, known: {}),
-    "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
-    "rehearsal_without_pause": _replaced(recovery, "_decide_healthy", _rehearse_anywhere),
+    # the commit is no compare-and-set, or takes two requests
     "plan_without_compare": _replaced(StoreCache, "compare_and_set", _create_blindly),
     "plan_after_separate_look": _replaced(StoreCache, "compare_and_set", _create_after_look),
+    # a run may both succeed and stop
     "end_and_plan_not_exclusive": _replaced(StoreCache, "compare_and_set", _create_alone),
+    # an agent is declared lost although it has just sent a heartbeat
     "give_up_without_compare": _replaced(StoreCache, "declare_lost", _without_compares(StoreCache.declare_lost)),
+    # the last agent deletes a joining agent's registration
     "wipe_without_door": _replaced(StoreCache, "delete_run", _without_compares(StoreCache.delete_run)),
-    "no_gap_forgiveness": _replaced(LeaseTable, "_discount_read_gap", _forgive_nothing),
-    "lease_over_at_half_time": _replaced(LeaseTable, "is_expired", _half_timeout),
-    "late_on_plain_clock": _replaced(LeaseTable, "online_ms", lambda self, now_ms: now_ms),
-    "heard_is_forgiven": _replaced(LeaseTable, "last_seen", _moved),
-    "formed_before_all_ready": _replaced(Agent, "_publish_formed", _form_early),
-    "vague_evidence_at_once": _replaced(Decider, "_clock_readings", _all_confirmed),
-    "everybody_charged": _replaced(Agent, "_build_outcome", _all_charged),
-    "lost_agent_keeps_workers": _replaced(Agent, "_build_outcome", _lost_keep_working),
-    "acts_on_own_proposal": _replaced(Decider, "_schedule_commit", _act_on_proposal),
+    # writes do not compare the registration
     "displaced_agent_writes": _replaced(StoreCache, "_registration_compare", _unfenced),
+    # time in which the decider could not read counts against others
+    "no_gap_forgiveness": _replaced(LeaseTable, "_discount_read_gap", _forgive_nothing),
+    # the same for the time that a group may take to form
+    "late_on_plain_clock": _replaced(LeaseTable, "online_ms", lambda self, now_ms: now_ms),
+    # leases end early
+    "lease_over_at_half_time": _replaced(LeaseTable, "is_expired", _half_timeout),
+    # a dead member with a torn lease is never declared lost
+    "torn_lease_skipped": _replaced(LeaseTable, "observe", _torn_lease_skipped),
+    # unclear evidence does not wait for the other nodes
+    "heard_is_forgiven": _replaced(LeaseTable, "last_seen", _moved),
+    "vague_evidence_at_once": _replaced(Decider, "_clock_readings", _all_confirmed),
+    # a node is charged for a consequence
+    "broken_connection_blames": _replaced(blame, "charged_node", _blame_anybody),
+    # all nodes spend torch's restarts
+    "everybody_charged": _replaced(Agent, "_build_outcome", _all_charged),
+    # a group starts while old workers run
+    "formed_before_all_ready": _replaced(Agent, "_publish_formed", _form_early),
+    # an agent that was declared lost does not stop its workers
+    "lost_agent_keeps_workers": _replaced(Agent, "_build_outcome", _lost_keep_working),
+    # an agent that was declared lost returns with the same incarnation
     "same_incarnation_again": lambda: mock.patch(
         "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me
     ),
-    "foreign_records_believed": _replaced(StoreView, "_matches_key", lambda self, record, key: True),
-    "torn_lease_skipped": _replaced(LeaseTable, "observe", _torn_lease_skipped),
+    # an agent follows a plan before its commit
+    "acts_on_own_proposal": _replaced(Decider, "_schedule_commit", _act_on_proposal),
+    # two agents have one name
     "name_never_taken": _replaced(RunJoiner, "_claim_node_id", _name_always_free),
+    # the next plan forgets the quarantined nodes
     "quarantine_forgotten": _replaced(planning, "_is_still_quarantined", lambda view, item: False),
+    # a record under the key of another one is accepted
+    "foreign_records_believed": _replaced(StoreView, "_matches_key", lambda self, record, key: True),
+    # the run succeeds before all slots have ended
     "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _finish_early),
+    # a new standby restarts the group
     "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _standby_counts),
+    # each plan assigns all slots again
     "slots_by_name": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _slots_by_name),
+    # the first to register get the first slots
     "slots_by_arrival": _replaced(ordering, "first_slots", lambda members, config: list(members)),
-    "broken_connection_blames": _replaced(blame, "charged_node", _blame_anybody),
+    # a plan is made before all vaults have reported, or from old reports
+    "holdings_not_waited_for": _replaced(decisions, "unreported_nodes", lambda view, but: ()),
+    "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda *_: True),
+    # a newer state is overlooked
+    "newest_state_passed_over": _replaced(resuming, "choose_restore_step", _choose_the_last_but_one),
+    "copies_elsewhere_overlooked": _replaced(resuming, "choose_restore_step", _give_up_at_once),
+    # a plan names a state that not all ranks can get, or that has failed before
+    "state_of_some_ranks": _replaced(resuming, "choose_restore_step", _choose_half),
+    "banned_state_taken": _replaced(resuming, "choose_restore_step", _choose_banned),
+    # closed connections declare a live agent lost
+    "one_witness_is_enough": _replaced(peer_loss, "needed_witnesses", lambda view: 1),
+    "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_time_until_lost_ms", _left_without_lease),
+    "notes_outlive_heartbeats": _replaced(peer_loss, "_reports_since_heartbeat", _notes_outlive_heartbeats),
+    # closed connections have no effect
+    "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "witnesses_if_lost", lambda *_: None),
+    # a vault overwrites the safe snapshot
+    "safe_snapshot_overwritten": _replaced(GroupVerdict, "is_reusable", _own_buffer_only),
+    # a withdrawn alarm still counts
+    "withdrawn_alarm_counts": _replaced(hang_reports, "first_alarm_revision", _alarmed_for_ever),
+    # the rank that raised the alarm is blamed, or the first of several suspects
+    "waiting_rank_is_blamed": _replaced(hang_reports, "localize", _who_waits_is_blamed),
+    "unclear_hang_is_blamed": _replaced(hang_reports, "localize", _doubts_are_clear),
+    # a finding that is only reported counts as a failure
+    "reports_are_witnesses": _replaced(blame, "observed_faults", _reports_are_witnesses),
+    # a slow rank counts as a failed one
+    "slow_ones_have_failed": _replaced(blame, "observed_faults", _slow_ones_have_failed),
+    # an unclear finding quarantines a node that it mentions
+    "unclear_finding_evicts": _replaced(vacancies, "nodes_to_replace", _anybody_is_replaced),
+    # the health of a standby is ignored
+    "unfit_standby_chosen": _replaced(StoreView, "unhealthy_reason", lambda self, node_id, **_: None),
+    # the state of a suspect step is restored, at once or by a later plan
+    "trust_is_not_asked": _replaced(decisions, "newest_trusted", lambda view, head: None),
+    "doubts_are_forgotten": _replaced(resuming, "next_suspect_ranges", lambda head, trusted: ()),
+    # a signal to one node ends the whole job
+    "one_ends_the_job": _replaced(preemption, "pending_shutdown", _one_ends_the_job),
+    # no node writes the last rank's snapshot
+    "writer_forgotten": _replaced(preemption, "with_checkpoint", _writer_forgotten),
+    # agents end while vaults still write
+    "files_not_waited_for": _replaced(preemption_state, "pending_writers", lambda view, head: ()),
+    # a plan that no failure forces does not wait for the pause
+    "workers_not_paused": _replaced(pausing, "unpaused_nodes", lambda view, head: ()),
+    # a rehearsal restores the newest captured step
+    "rehearsal_without_pause": _replaced(recovery, "_decide_healthy", _rehearse_anywhere),
+    # a failed resume counts as a failure of the program
+    "resume_tried_for_ever": _replaced(fallback, "resume_failed", lambda *_, **__: False),
+    # a state is given up after one failed resume, or without a copy
+    "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
+    "state_not_set_aside": _nothing_set_aside,
+    # a node that has not reported counts as one without a state
+    "silence_means_no_state": _replaced(recovery_rules, "incomplete_inventories", lambda view, known: {}),
+    # pruning removes the files of other lineages
+    "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
 }
-"""Name to patch. ``README.md`` says what each breaks."""
+"""The patch of each planted bug, by its name."""
 
 
 @contextmanager
