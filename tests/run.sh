@@ -23,6 +23,7 @@
 #
 # tests/seconds.txt says which check runs a test. The tests are not shuffled. A test whose program is missing is
 # skipped and names the package; as root, .ci/run takes the same arguments and installs these first.
+# A check has one temporary folder. It removes the folder if all has passed, and otherwise names it.
 #
 # JOBS: the number of tests that run at a time (default 3). REPORTS: a folder for the results as JUnit files.
 # PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting, lint and generated tables.

@@ -11,11 +11,10 @@ import sys
 import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 from tests import environments
-from tests.check import features, journal, line_coverage, parts, seconds, shards
+from tests.check import features, journal, line_coverage, parts, seconds, shards, temporary
 
 STATE = Path(os.environ.get("LMRES_TESTS_STATE") or Path(sys.prefix, "check"))
 JOURNAL = STATE / "journal"
@@ -71,7 +70,7 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
 def pytest(*arguments: str | Path) -> bool:
     """Run pytest, and return whether it has found nothing wrong."""
     # -v undoes the -q of pyproject.toml. -r names what has failed and what was skipped.
-    command = [*PYTEST, "-v", "-rfEs", *PLUGIN, *arguments]
+    command = [*PYTEST, "-v", "-rfEs", *PLUGIN, temporary.pytest_option(), *arguments]
     if (code := subprocess.run(command, check=False).returncode) not in (0, 1, NO_TESTS):
         print(f"FAILED: pytest has ended with {code}, so tests may not have run. Repeat the check with --continue.")
     return code in (0, NO_TESTS)
@@ -214,11 +213,8 @@ def report_coverage(covered: dict[line_coverage.Statement, bool], *, is_gate: bo
     return is_good
 
 
-def main(words: Sequence[str]) -> int:
-    given = parse(words)
-    if rows := listing(given):
-        print("\n".join(rows))
-        return 0
+def run_and_summarize(given: argparse.Namespace, scratch: Path) -> tuple[bool, str]:
+    """Run the tests that the arguments select. Return whether all is good, and the last lines of the output."""
     STATE.mkdir(exist_ok=True)
     if not given.pytest:
         os.environ.update(ALL_SEEDS)
@@ -231,15 +227,15 @@ def main(words: Sequence[str]) -> int:
         return [each for each in journal.read(JOURNAL).values() if each.time >= began]
 
     measuring = line_coverage.measuring(STATE / "marks") if given.coverage else contextlib.nullcontext()
-    with TemporaryDirectory(prefix="lmres-tests-") as scratch, measuring as covered:
+    with measuring as covered:
         if given.pytest and given.renew:
-            is_good = run_under_load(given.pytest, Path(scratch)) and bool(results())
+            is_good = run_under_load(given.pytest, scratch) and bool(results())
         elif given.pytest:
             is_good = pytest(*given.pytest) and bool(results())
         elif given.failed:
-            is_good = run_failed(Path(scratch))
+            is_good = run_failed(scratch)
         else:
-            is_good = run_check(given, [each.test for each in results() if each.outcome == "passed"], Path(scratch))
+            is_good = run_check(given, [each.test for each in results() if each.outcome == "passed"], scratch)
     minutes = (time.monotonic() - started_s - _install_s) / 60
     print()
     if given.coverage:
@@ -252,7 +248,24 @@ def main(words: Sequence[str]) -> int:
         print("To run only what has failed, also after an edit: bash tests/run.sh --failed")
     if earlier := sum(each.time < time.time() - (time.monotonic() - started_s) for each in results()):
         print(f"{earlier} of these results are from an earlier run, perhaps of other code.")
-    print(f"This took {minutes:.1f} minutes, not counting the installation.\n{journal.table(results())}")
+    return is_good, f"This took {minutes:.1f} minutes, not counting the installation.\n{journal.table(results())}"
+
+
+def main(words: Sequence[str]) -> int:
+    given = parse(words)
+    if rows := listing(given):
+        print("\n".join(rows))
+        return 0
+    scratch = temporary.create()
+    is_good = False
+    try:
+        is_good, summary = run_and_summarize(given, scratch)
+    finally:
+        if is_good:
+            temporary.remove(scratch)
+        else:
+            print(f"The files of the tests, with the logs of their agents, are kept in {scratch}")
+    print(summary)
     return 0 if is_good else 1
 
 

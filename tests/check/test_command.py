@@ -48,6 +48,8 @@ def check(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     own = {"LMRES_TESTS_STATE": str(tmp_path / "state"), "JOBS": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    (tmp_path / "tmp").mkdir()
+    own["TMPDIR"] = str(tmp_path / "tmp")
     env = {**{k: v for k, v in os.environ.items() if k != "REPORTS"}, **own, "PYTEST_PLUGINS": "xdist.plugin"}
 
     def run(*words, **more):
@@ -67,6 +69,25 @@ def test_after_an_edit_only_what_has_failed_runs_again(check, tmp_path):
     code, last, printed = check("--continue")
     assert (code, last) == (0, "total: 2 passed, 0 failed, 0 skipped") and "= 2 passed" not in printed
     assert check("--full", "-k", "good")[0] == 64
+
+
+def test_a_check_removes_its_temporary_files_unless_it_fails(check, tmp_path):
+    (tmp_path / "tests/test_b.py").write_text(
+        "import os, pathlib, tempfile\n"
+        "def test_litters(tmp_path):\n"
+        "    pathlib.Path(tempfile.mkdtemp(), 'cache').touch()\n"
+        "    (tmp_path / 'agent.log').touch()\n"
+        "    (tmp_path / 'link').symlink_to(os.getcwd())\n"
+        "    tmp_path.chmod(0o500)\n"
+        "    assert 'FAILS' not in os.environ\n"
+    )
+    assert check("tests/test_b.py")[0] == 0
+    assert not list((tmp_path / "tmp").iterdir()) and (tmp_path / "tests/test_b.py").exists()
+
+    code, _, printed = check("tests/test_b.py", FAILS="1")
+    (kept,) = (tmp_path / "tmp").iterdir()
+    assert code == 1 and f"are kept in {kept}\n" in printed
+    assert list(kept.glob("*/cache")) and list(kept.glob("*/test_litters0/agent.log"))
 
 
 def test_seconds_are_renewed_and_a_killed_process_counts_for_the_coverage(check, tmp_path):
