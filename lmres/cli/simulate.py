@@ -134,10 +134,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def parse_rates(specs: Sequence[str]) -> dict[str, float]:
     """Parse the presets and ``KIND=RATE`` values of ``--rates`` into failure rates by kind. Later values win.
 
+    The whole run is lost at ``RUN_LOSS_RATE`` unless ``run_lost`` is given, because checkpoints depend on that rate.
+
     Raises:
         ConfigError: If a preset or kind is unknown, or a rate is invalid.
     """
-    rates: dict[str, float] = {}
+    rates = dict(RUN_LOSS_RATE)
     for spec in specs:
         kind, separator, value = spec.partition("=")
         if not separator and spec in RATES:

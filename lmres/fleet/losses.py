@@ -11,6 +11,7 @@ from typing import Final
 
 from lmres.fleet.faults import HOST_FAULT_KINDS
 from lmres.fleet.slots import Interruption
+from lmres.policy.schema import Policy
 from lmres.scout.hangs.timeout import AUTO_MIN_MS
 
 SOURCES: Final = (
@@ -23,10 +24,19 @@ SOURCES: Final = (
     "missing replicas",
     "slower steps",
 )
-DETECT_S: Final[Mapping[str, float]] = {"node_lost": 0.7, "process_crash": 0.1, "hang": AUTO_MIN_MS / 1000}
-"""Measured detection times by fault kind. For a hang, the minimum of ``detection.hang_timeout_s: auto`` is used."""
+CRASH_DETECT_S: Final = 0.1
+"""The measured time to detect a crashed worker."""
 QUORUM_SLOWDOWN: Final = 0.12
 """The relative increase in step time in quorum mode, where gradients pass through host memory. Measured on CPUs."""
+
+
+def detection_times(policy: Policy) -> dict[str, float]:
+    """Return the seconds from a fault to its detection, by fault kind.
+
+    A lost host is assumed to fall silent without closing its connections, as after a power failure. For a hang, the
+    minimum of ``detection.hang_timeout_s: auto`` is used.
+    """
+    return {"node_lost": policy.heartbeat.timeout_s, "process_crash": CRASH_DETECT_S, "hang": AUTO_MIN_MS / 1000}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from lmres.fleet.faults import DAY_S, HOST_FAULT_KINDS, Fault
-from lmres.fleet.losses import DETECT_S, SOURCES, Times, overhead_of, quorum_mode_losses, restarting
+from lmres.fleet.losses import SOURCES, Times, detection_times, overhead_of, quorum_mode_losses, restarting
 from lmres.fleet.slots import Interruption, interruptions
 from lmres.gemini.protocol.interval import (
     MAX_TRIAL_SAMPLES,
@@ -255,7 +255,7 @@ def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[T
         interval_s = step_s * tuner.choice.steps
 
     times = Times(
-        detect_s=DETECT_S,
+        detect_s=detection_times(run.policy),
         restart_s=run.restart_s,
         interval_s=interval_s,
         capture_s=tuner.choice.cost_s,
@@ -280,7 +280,7 @@ def _simulate_baseline(run: PlannedRun, runs: Sequence[Sequence[Fault]], standby
     mtbf_s = end_s * len(runs) / max(1, sum(map(len, stops_by_run)))
     interval_s = max(run.step_s, min(end_s, young_interval_s(write_s, mtbf_s)))
     times = Times(
-        detect_s=DETECT_S,
+        detect_s=detection_times(run.policy),
         restart_s=run.requeue_s + run.restart_s,
         interval_s=interval_s,
         capture_s=write_s,

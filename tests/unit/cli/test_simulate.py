@@ -55,6 +55,21 @@ def test_the_same_seed_gives_the_same_advice(capsys: Captured) -> None:
     assert first["best"] in first["rows"] and first["best"]["low"] <= first["best"]["goodput"] <= first["best"]["high"]
 
 
+def test_a_lost_host_is_detected_after_the_heartbeat_timeout(tmp_path: Path, capsys: Captured) -> None:
+    policy = tmp_path / "policy.yaml"
+    policy.write_text("schema_version: 1\nheartbeat.timeout_s: 60\n")
+    argv = ("--nodes", "16", "--standbys", "8", "--rates", "node_lost=0.01")
+    default, longer = (simulated(capsys, *argv, *more)["best"]["lost"] for more in ((), ("--policy", str(policy))))
+    assert default["detection"] == pytest.approx(16 * 0.01 * 15 / 86_400, rel=0.15)
+    assert longer["detection"] == pytest.approx(4 * default["detection"], rel=0.05)
+
+
+def test_single_rates_keep_the_loss_of_the_whole_run(capsys: Captured) -> None:
+    argv = ("--nodes", "16", "--standbys", "4", "--rates", "node_lost=0.01")
+    assert simulated(capsys, *argv)["durable_steps"]
+    assert not simulated(capsys, *argv, "run_lost=0")["durable_steps"]
+
+
 def test_quorum_mode_wins_where_hosts_are_lost_for_long_and_no_standby_is_there(capsys: Captured) -> None:
     argv = ("--nodes", "32", "--standbys", "0", "--replica-nodes", "2")
     assert simulated(capsys, *argv)["best"]["mode"] == "quorum"
