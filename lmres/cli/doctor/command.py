@@ -14,7 +14,7 @@ from lmres.adapters.interpose.table import OPTIONAL, TABLE
 from lmres.cli.command import number_in_range
 from lmres.cli.doctor import gpu, host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult, run_checks
-from lmres.cli.doctor.run import check_run, check_store_types, is_store_reachable
+from lmres.cli.doctor.run import check_run, check_store_types, is_run_private, is_store_reachable
 from lmres.cli.doctor.site import SiteSettings
 from lmres.cli.output import CommandOutput
 from lmres.cli.run_selection import add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
@@ -181,7 +181,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         return 0
 
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
-    if endpoint and resolve_run_id(arguments, os.environ):
+    run_id = resolve_run_id(arguments, os.environ)
+    if endpoint and run_id:
         run = select_run(arguments)
     else:
         run = None
@@ -209,7 +210,9 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "trials": lambda: _run_trials(policy, arguments.trial_limit),
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store is not None and is_store_reachable(store)),
             "secret": lambda: launch.check_secret(
-                resolve_rdzv_conf(arguments, os.environ).get("secret_file"), endpoint
+                resolve_rdzv_conf(arguments, os.environ).get("secret_file"),
+                endpoint,
+                lambda: bool(run_id) and store is not None and is_run_private(store),
             ),
             "store": lambda: check_store_types(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_loopback_endpoint(endpoint)),

@@ -7,6 +7,7 @@ therefore queries torch's registry in the current interpreter, and diagnoses the
 import re
 import shutil
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import metadata
 from importlib.metadata import entry_points
@@ -130,8 +131,15 @@ def is_loopback_endpoint(endpoint: str | None) -> bool:
     return False
 
 
-def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
-    """Check that the secret file is valid, and warn if a run with this endpoint may not be private."""
+def check_secret(file: str | None, endpoint: str | None, is_run_private: Callable[[], bool]) -> CheckResult:
+    """Check that the secret file is valid, and warn if a run with this endpoint may not be private.
+
+    Args:
+        file: The value of ``secret_file``, if it is given.
+        endpoint: The store's endpoint, if it is given.
+        is_run_private: Returns whether the selected run is live and private. Its agents may have found their secret
+            without ``secret_file``.
+    """
     if file is not None and file.lower() == NO_SECRET:
         return CheckResult("warn", f"secret_file is {NO_SECRET}, so {NO_SECRET_WARNING}", make_secret_advice())
     if file:
@@ -140,6 +148,8 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
         except ConfigError as error:
             return CheckResult("fail", str(error), "correct the file, or secret_file in --rdzv-conf")
         return CheckResult("ok", f"{file} is private")
+    if is_run_private():
+        return CheckResult("ok", "the live run has a secret, and each of its hosts has proven that it knows it")
 
     try:
         user_file = user_secret_file()

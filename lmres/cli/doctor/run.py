@@ -17,7 +17,7 @@ from lmres.errors import ConfigError, StoreDenied, StoreError, StoreSecretMismat
 from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
 from lmres.gemini.protocol.link_summary import describe_links
 from lmres.gemini.vault.replication.announcer import UNREACHABLE
-from lmres.observer.client import TIMEOUT_MS, NoSuchRun, Observer, RunAddress
+from lmres.observer.client import TIMEOUT_MS, NoSuchRun, Observer, RunAddress, secret_of
 from lmres.observer.run import run_policy
 from lmres.observer.status import NodeStatus
 from lmres.policy.load import load_policy
@@ -71,6 +71,13 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
     if policy_file is not None:
         findings["run_policy"] = check_same_policy(policy, policy_file)
     return findings
+
+
+def is_run_private(run: RunAddress) -> bool:
+    """Return whether the run is live, and no host has joined it without proving that it knows the secret."""
+    with suppress(NoSuchRun, ConfigError), Observer(run) as observer:
+        return observer.read().view.config is not None and secret_of(run).is_private
+    return False
 
 
 def is_store_reachable(run: RunAddress) -> bool:

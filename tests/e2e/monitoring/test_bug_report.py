@@ -1,6 +1,7 @@
 """``lmres report`` explains a live or an ended run, and holds none of its credentials."""
 
 import json
+import re
 import shutil
 import tarfile
 from pathlib import Path
@@ -41,6 +42,7 @@ def test_a_report_has_the_cause_and_no_planted_token(tmp_path: Path) -> None:
         }
 
     assert json.loads(live["status.json"])["nodes"] and "status.json" not in ended
+    assert re.search(r"^ok +secret +the live run has a secret", live["doctor.txt"], re.MULTILINE), live["doctor.txt"]
     assert "missing:" not in live["README.txt"] and "missing: the live status" in ended["README.txt"]
     for files in (live, ended):
         assert [name for name, text in files.items() if "PLANTED" in name + text] == []

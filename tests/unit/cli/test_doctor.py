@@ -63,8 +63,12 @@ def test_a_run_that_other_hosts_reach_needs_a_secret(
     file = tmp_path / "secret"
     make_secret(file)
     file.chmod(mode or 0o600)
-    found = check_secret(str(file) if mode else None, endpoint)
+    found = check_secret(str(file) if mode else None, endpoint, lambda: False)
     assert found.status == status and words in found.found + found.advice
+
+
+def test_a_live_run_that_is_private_needs_no_secret_file() -> None:
+    assert check_secret(None, "host0:29400", lambda: True).status == "ok"
 
 
 def test_a_time_limit_is_shown_with_what_is_lost_then() -> None:
