@@ -227,12 +227,12 @@ def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str
     if size.total == 1 and job.count > 1:
         line += f". It trains separately from the {pluralize(job.count - 1, 'other task')} of this job"
     if advice := _unused_checkpoints_advice(rendezvous):
-        line += f". It begins at step 0. {advice}"
+        line += f". {advice}"
     return line
 
 
 def _unused_checkpoints_advice(rendezvous: RendezvousChoice) -> str:
-    """Explain how to use the directory's checkpoints if this job will use none of them. Buckets are not checked."""
+    """If this job will use none of the directory's checkpoints, say what happens instead. Buckets are not checked."""
     folder = rendezvous.directory
     if not folder or is_url(folder):
         return ""
@@ -240,8 +240,13 @@ def _unused_checkpoints_advice(rendezvous: RendezvousChoice) -> str:
     if rendezvous.mode in modes:
         return ""
     if modes:
-        return f"To continue from this run's checkpoints instead, set 'mode: {modes[0]}' in the policy"
+        return (
+            "It cannot start, because this run's checkpoints were written in another mode. To continue from them, set"
+            f" 'mode: {modes[0]}' in the policy; to train from the beginning, pass another --id"
+        )
     with contextlib.suppress(OSError):  # the agent reports a directory that cannot be used
         if any(Path(folder).glob("*/step-*-g*")):
-            return "To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
+            return (
+                "It begins at step 0. To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
+            )
     return ""

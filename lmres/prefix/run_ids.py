@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.gemini.files.layout import HISTORY_NAME, JOB_LOCK_NAME, run_folder
+from lmres.gemini.files.layout import HISTORY_NAME, JOB_LOCK_NAME, has_steps, run_folder
 from lmres.gemini.files.storage import open_storage
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import referenced_env_variables, value_digests
@@ -51,7 +51,7 @@ def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str 
         name = job.name
     elif name and directory:
         earlier_id = earlier_run_id(name, command_digest(args))
-        if checkpoint_modes(directory, earlier_id):
+        if _has_files(directory, earlier_id):
             return earlier_id
         if _RANDOM_ID.fullmatch(name):
             name = "" if spans_jobs else job.name
@@ -116,12 +116,26 @@ def _option_value(argument: str) -> str:
     return value
 
 
-def checkpoint_modes(directory: str, run_id: str) -> list[str]:
-    """Return the modes in which this run has written checkpoints. Quorum mode has a folder for each replica group."""
-    modes = []
-    for mode, name in (("restart", run_id), ("quorum", f"{run_id}.0")):
+def _folder_names(run_id: str) -> dict[str, str]:
+    """Return the name under which a run writes files, by mode. In quorum mode, it is that of the first replica."""
+    return {"restart": run_id, "quorum": f"{run_id}.0"}
+
+
+def _has_files(directory: str, run_id: str) -> bool:
+    """Return whether the run has left checkpoints, or other files that its next job needs, in either mode."""
+    for name in _folder_names(run_id).values():
         folder = run_folder(directory, name)
         with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read
             if any(entry.name not in (JOB_LOCK_NAME, HISTORY_NAME) for entry in open_storage(folder).list(folder)):
+                return True
+    return False
+
+
+def checkpoint_modes(directory: str, run_id: str) -> list[str]:
+    """Return the modes in which this run has written checkpoints."""
+    modes = []
+    for mode, name in _folder_names(run_id).items():
+        with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read
+            if has_steps(directory, name):
                 modes.append(mode)
     return modes

@@ -142,8 +142,11 @@ def test_checkpoints_of_the_other_mode_are_pointed_out(typed, tmp_path):
     (tmp_path / "quorum.yaml").write_text("schema_version: 1\nmode: quorum\n")
     command = "--id mine --checkpoints ck -- torchrun t.py"
     summary = typed("", command)[2]
-    assert "begins at step 0" in summary and "set 'mode: quorum'" in summary
-    assert "begins at step 0" not in typed("", f"--policy quorum.yaml {command}")[2]
+    assert "cannot start" in summary and "set 'mode: quorum'" in summary and "begins at step 0" not in summary
+    summary = typed("", f"--policy quorum.yaml {command}")[2]
+    assert "cannot start" not in summary and "begins at step 0" not in summary
+    (run_folder(tmp_path / "ck", "unsaved.0") / ".outputs").mkdir(parents=True)
+    assert "cannot start" not in typed("", command.replace("mine", "unsaved"))[2]
 
 
 def test_the_store_host_is_held_back_unless_the_command_gives_it_a_rank(typed):
