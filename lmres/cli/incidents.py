@@ -157,10 +157,10 @@ def _describe_outcome(incident: Incident) -> str:
         if incident.action == "stop":
             return "the run was stopped"
         if incident.action == PENDING:
-            return "no plan yet"
+            return "no decision yet"
         return "the other replicas continue"
     if incident.result == "failed":
-        return "no step completed before the next recovery plan"
+        return "no step completed before the next incident"
     if incident.result is None or incident.total_s is None:
         return "no step reported yet"
     return f"{incident.result} in {incident.total_s:.2f} s"
@@ -218,7 +218,7 @@ def _describe_source(observation: Observation) -> str:
     if observation.reporter:
         text = f"seen by {observation.reporter}"
     else:
-        text = "from the plan"
+        text = "from the decision"
     if observation.pid is not None:
         text += f", pid {observation.pid}"
 
@@ -253,9 +253,9 @@ def _observation_lines(observation: Observation, width: int) -> list[str]:
 
 def _plan_lines(incident: Incident, width: int) -> list[str]:
     if incident.plan_id is None:
-        return wrap_item(f"no plan yet: {incident.decision}", width, depth=2)
+        return wrap_item(f"no decision yet: {incident.decision}", width, depth=2)
 
-    title = f"plan {incident.plan_id}"
+    title = "decision"
     if incident.plan_at_s is not None:
         title += f" at {incident.plan_at_s:+.2f} s"
     lines = wrap(f"{title}: {incident.action}", width=width, indent="  ")
@@ -298,11 +298,19 @@ def _describe_code(incident: Incident) -> str:
 
 def _slot_lines(incident: Incident, width: int) -> list[str]:
     lines: list[str] = []
+    others = []
     for move in incident.moves:
-        assignment = move.after or "empty"
-        if move.before is not None and move.before != move.after:
-            assignment = f"{move.before or 'empty'} -> {assignment}"
-        lines += wrap(f"slot {move.slot}: {assignment}", width=width, indent="    ")
+        if move.before is None or move.before == move.after:
+            others.append(move.after or "(vacant)")
+        elif not move.after:
+            lines += wrap_item(f"the place of {move.before} stays vacant", width, depth=4)
+        elif not move.before:
+            lines += wrap_item(f"{move.after} fills a vacant place", width, depth=4)
+        else:
+            lines += wrap_item(f"{move.after} takes the place of {move.before}", width, depth=4)
+    if others:
+        label = "other nodes" if lines else "nodes"
+        lines += wrap_item(f"{label}, in rank order: {', '.join(others)}", width, depth=4)
     lines += wrap(f"standby: {join_truncated(incident.standby, 20)}", width=width, indent="    ")
     return lines
 

@@ -29,7 +29,7 @@ from lmres.observer.history import LossHistory, StepHistory, format_lost_steps
 from lmres.observer.last_resume import LastResume
 from lmres.observer.run import TERMINAL_STATES, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
-from lmres.rendezvous.protocol.plan import format_names
+from lmres.rendezvous.protocol.plan import format_incident, format_names
 from lmres.rendezvous.protocol.quorum_history import describe_steps
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.hangs.in_force import HangTimeouts
@@ -140,7 +140,7 @@ def _summary_lines(status: RunStatus, width: int) -> list[str]:
     plan = status.plan
     if plan is not None:
         action = "growth" if plan.newcomers else plan.action
-        lines += wrap(f"generation  {status.generation} ({action}, plan {plan.plan_id})", width=width)
+        lines += labeled("last action", f"{action} ({format_incident(status.generation)})")
         lines += labeled("", f"reason at that time: {plan.reason}")
     if status.min_nodes is not None:
         lines.append(f"world size  {_format_world_size(status, status.min_nodes)}")
@@ -202,8 +202,6 @@ def _active_vaults(status: RunStatus) -> list[VaultSummary]:
 
 def format_mode(status: RunStatus) -> str:
     text = status.mode
-    if status.epoch is not None:
-        text += f", epoch {status.epoch}"
     if status.untrained_share is not None:
         text += f"; {describe_steps(status.steps_by_replicas, status.untrained_share)} ({status.untrained_batches})"
     return text
@@ -247,7 +245,7 @@ def format_resume(resume: LastResume) -> str:
             return "none: the training state is not saved"
         return resume.level
 
-    details = f"generation {resume.generation}"
+    details = format_incident(resume.generation)
     if resume.total_s is not None:
         details += f", {resume.total_s:.2f} s"
     if resume.steps_lost is not None:
@@ -488,15 +486,11 @@ def _format_step_interval(steps: int) -> str:
 
 
 def format_role(node: NodeStatus) -> str:
-    if node.role == "active":
-        if node.replica_state in (None, "training"):
-            activity = "active"
-        else:
-            activity = str(node.replica_state).replace("_", " ")
-        return f"{activity} slot {node.slot}"
-    if node.slot is None:
-        return node.role
-    return f"{node.role} (slot {node.slot})"
+    if node.role != "active":
+        return node.role if node.slot is None else f"{node.role}, not replaced"
+    if node.replica_state in (None, "training"):
+        return "active"
+    return f"replica {node.replica_state}".replace("_", " ")
 
 
 def format_rank_range(ranks: Sequence[int]) -> str:

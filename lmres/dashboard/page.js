@@ -11,7 +11,7 @@ const ACTION_LABELS = {
   replace: "node replaced",
   shrink: "fewer nodes",
   stop: "the run was stopped",
-  pending: "no plan yet",
+  pending: "no decision yet",
 };
 const HEALTH_ICONS = {ok: "●", warning: "▲", stopped: "■", failed: "✕"};
 const MAX_LEGEND_ITEMS = 6; // A chart's legend lists only the newest entries.
@@ -166,7 +166,7 @@ function actionText(incident) {
 }
 
 function resultSuffix(incident) {
-  if (incident.result === "failed") return ", no step completed before the next plan";
+  if (incident.result === "failed") return ", no step completed before the next incident";
   if (isSet(incident.result)) return `, ${incident.result} in ${formatSeconds(incident.total_s)}`;
   return "";
 }
@@ -270,7 +270,7 @@ function evidenceSection(incident) {
 function evidenceItem(item) {
   const details = [
     isSet(item.at_s) && `+${formatSeconds(item.at_s)}`,
-    item.reporter ? `seen by ${item.reporter}` : "from the plan",
+    item.reporter ? `seen by ${item.reporter}` : "from the decision",
     item.weight !== "unknown" && item.weight,
     isSet(item.pid) && `pid ${item.pid}`,
   ];

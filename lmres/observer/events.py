@@ -110,7 +110,7 @@ def split_into_jobs(events: Sequence[AgentEvent], run_id: str | None) -> tuple[s
         if run_ids:
             hint = suggest_name(run_id, run_ids)
         else:
-            hint = "they contain no faults and no recovery plans"
+            hint = "they contain no faults and no recoveries"
         raise ConfigError(f"--rdzv-id: no run {format_value(run_id)} in these events; {hint}")
 
     jobs: dict[str, list[AgentEvent]] = {}
@@ -196,7 +196,7 @@ def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     for replica, generation in newest_generations.items():
         faults = _faults_in(events, [(replica, generation)])
         incident_id = max(plans, default=generation) + 1
-        reason = "these events contain no plan for this failure"
+        reason = "these events contain no decision about this failure"
         pending = _incident_from_faults(faults, incident_id, reason, outputs.get((replica, generation), ()), replica)
         # A lost replica is an incident even in a finished run, because the other replicas continue without it.
         is_replica_lost = replica is not None and any(fault.failure_class == "node_lost" for fault in pending.evidence)

@@ -228,7 +228,7 @@ def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | No
     if role.name == "gone":
         return None, f"{node_id} has left the run; if it rejoins, {outcome}"
     if role.slot is None:
-        return None, f"{node_id} will not be assigned a slot; {outcome}"
+        return None, f"{node_id} will not be used for training; {outcome}"
 
     group_records = group_view(view, group_of(view, node_id))
     is_unprotected = any(record.reason for record in view.by_node(Unprotected, view.generation).values())
@@ -242,18 +242,18 @@ def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | No
     is_leaving = _is_leaving(view, group_records)
     timing = "at a step boundary" if is_leaving else "now"
     if replacement is not None:
-        return replacement, f"standby {replacement} takes slot {role.slot} of {node_id} {timing}; {outcome}"
+        return replacement, f"standby {replacement} takes the place of {node_id} {timing}; {outcome}"
     if group_records.group is None:
-        return None, f"there is no standby: {node_id} keeps slot {role.slot} and trains until one joins; then {outcome}"
+        return None, f"there is no standby: {node_id} keeps its place and trains until one joins; then {outcome}"
 
     if is_leaving or is_plan_due(decision):
         if group_records.group == 0 and policy is not None and policy.quorum.world == "fixed":
-            outcome += "; while the slot is empty, rank 0 saves nothing, not even at the end of training"
-        vacancy = f"slot {role.slot} is vacated {timing}"
+            outcome += "; while that place is vacant, rank 0 saves nothing, not even at the end of training"
+        vacancy = f"{node_id} leaves replica {group_records.group} {timing}"
         return None, f"there is no standby: {vacancy}, and the other replicas continue; {outcome}"
 
     reason = decision_reason(decision or forecast_decisions(view)[None])
-    return None, f"{node_id} keeps slot {role.slot} for now: {reason}; then {outcome}"
+    return None, f"{node_id} keeps its place for now: {reason}; then {outcome}"
 
 
 def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bool) -> str:
@@ -266,7 +266,6 @@ def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bo
         changed: Whether the request was written.
     """
     role_texts = {
-        "active": f"active in slot {role.slot}",
         "joined": "waiting for the run to start",
         "standby": "a standby",
     }
@@ -275,7 +274,7 @@ def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bo
         return f"nothing to do: {node_id} is {role_text}, neither drained nor quarantined"
 
     if role.name == "active":
-        message = f"{node_id} keeps slot {role.slot} and is no longer drained"
+        message = f"{node_id} keeps its place and is no longer drained"
         if has_leave_request(group_view(view, group_of(view, node_id))):
             message += "; its replica was already asked to leave the quorum, and will restart"
         return message
@@ -284,9 +283,8 @@ def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bo
     if role.name == "dismissed":
         return f"{node_id} may be used again, but its agent is exiting: {role.reason}"
 
-    for slot, replacement in _forecast_replacements(view).items():
-        if replacement == node_id:
-            return f"{node_id} may be used again, and takes slot {slot}"
+    if node_id in _forecast_replacements(view).values():
+        return f"{node_id} may be used again, and takes a place in the training at once"
     return f"{node_id} is {role_text} again"
 
 

@@ -257,7 +257,7 @@ def rehearsal_result(view: StoreView, request: Rehearsal, run_id: str, cutoff_te
 
     first_plan = plans[0]
     if not first_plan.rehearsal:
-        return _rehearsal_not_started(run_id, f"another plan was committed first: {first_plan.reason}")
+        return _rehearsal_not_started(run_id, f"another recovery began first: {first_plan.reason}")
 
     step = first_plan.recovery_step
     group = first_plan.parts[0].group if first_plan.parts else None
@@ -414,7 +414,7 @@ def rollback_result(view: StoreView, request: Rollback, run_id: str, cutoff_text
 
     first_plan = plans[0]
     if not first_plan.rollback:
-        reason = f"another plan was committed first ({first_plan.reason}); try again"
+        reason = f"another recovery began first ({first_plan.reason}); try again"
         return _rollback_not_started(run_id, request.step, reason, is_training=False)
 
     for attempts, reports, worst in _completed_attempts(view, plans):

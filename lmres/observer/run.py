@@ -141,7 +141,7 @@ def decision_reason(decision: Decision | None) -> str:
     """Describe what the agents are doing, without predicting their plan."""
     if isinstance(decision, Commit):
         cause = decision.plan.cause
-        deciding = "the agents are deciding on the next plan"
+        deciding = "the agents are deciding how to continue"
         return deciding if cause is None else f"{cause.headline()}; {deciding}"
     if isinstance(decision, Wait):
         return decision.reason
@@ -220,7 +220,7 @@ def run_state(view: StoreView) -> RunState:
     counts_steps = view.config is not None and view.config.policy is not None
     is_resuming = counts_steps and plan.generation > 1 and not recovery_reports(view, plan.generation)
     if is_resuming:
-        reason = f"generation {plan.generation} has started, but has not finished a step yet"
+        reason = "the workers have restarted, but have not finished a step yet"
         return RunState(name="running", reason=reason)
     return RunState(name="running", reason=decision.reason)
 

@@ -183,7 +183,7 @@ def update_result(view: StoreView, request: Update, run_id: str, cutoff_text: st
     if not plans:
         return _declined(run_id, f"it did not start {cutoff_text}") if cutoff_text else None
     if plans[0].trial is None or plans[0].code_version.number != request.version:
-        return _declined(run_id, f"another plan was committed first ({plans[0].reason}); try again")
+        return _declined(run_id, f"another recovery began first ({plans[0].reason}); try again")
 
     code = plans[0].code_version
     reason = f"its trial did not end {cutoff_text}"

@@ -76,5 +76,5 @@ class RunVaults:
         """
         coordinator = next((peer for peer in self.peers if peer.node_id == self.nodes[0]), None)
         if coordinator is None:
-            raise VaultAway(f"the node in slot 0 ({self.nodes[0]}) currently has no vault (snapshot process)")
+            raise VaultAway(f"the first node ({self.nodes[0]}) currently has no snapshot process")
         return StepHold(coordinator, step, run_id=self.name, secret=self.secret, in_memory=in_memory)

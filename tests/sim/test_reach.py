@@ -28,7 +28,7 @@ def sights(world: World) -> set[str]:
             found.add("reserve used")
         if plan.streak.count > 1:
             found.add("streak")
-        if plan.action == "replace" and any("keeps slot" in part for part in plan.reason.split("; ")):
+        if plan.action == "replace" and any("keeps its place" in part for part in plan.reason.split("; ")):
             found.add("kept because there is no standby")
         if world.states.on:
             found |= {f"state {source}" for source in plan.recovery_source.values()}

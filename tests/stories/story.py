@@ -6,6 +6,7 @@ The program trains until the story ends. So no fault comes too late, however bus
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -21,11 +22,12 @@ from lmres.observer.status import build_status
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.device.kit import PORTING
 from tests.device.tolerance import CLEAN_SEEDS, deviations, has_noise
-from tests.e2e.kit.cluster import Node, wait_until
+from tests.e2e.kit.cluster import Cluster, Node, wait_until
 from tests.e2e.kit.running import Run, clean_end, ends, running
 
 PROGRAM = str(Path(__file__).with_name("program.py"))
 PROMPT_STATUS = "tests.stories.prompt_status"
+INTERNAL_WORD = re.compile(r"\b((vault|slot|generation|plan|lease|fence|reserve)s?|inventory|inventories)\b", re.I)
 
 
 class Story(Run):
@@ -132,6 +134,14 @@ class Story(Run):
             assert found[rank].startswith(f"FINAL rank {rank} <cuda:"), "the model is on the device"
             wrong = deviations(found[rank], clean[rank], control[rank], is_noisy=has_noise(os.environ))
             assert not wrong, wrong
+
+
+def assert_no_internal_words(agents: Cluster, *outputs: str) -> None:
+    """The normal log of the agents, and these outputs of commands, need no knowledge of how lmres works."""
+    lines = [line for node in agents.nodes.values() for line in node.log_lines() if "[lmres " in line]
+    assert lines
+    lines += "\n".join(outputs).splitlines()
+    assert [line for line in lines if INTERNAL_WORD.search(line)] == []
 
 
 def launcher() -> tuple[str, ...]:

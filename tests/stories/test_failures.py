@@ -9,7 +9,7 @@ from lmres.observer.client import Observer, RunAddress
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.commands import incidents_in_files, lmres
 from tests.e2e.kit.corruption import corruptions
-from tests.stories.story import launcher, story
+from tests.stories.story import assert_no_internal_words, launcher, story
 from tests.support.messages import mentions
 from tests.support.processes import gone
 
@@ -43,7 +43,9 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
                 return choices[0] and choices[0].between_failures_s
 
             assert 150 <= run.wait("the interval's reason", expected_s) < 300, "ten minutes, and three failures"
+        outputs = [lmres(run.cluster, command) for command in ("status", "incidents")]
         run.end()
+        assert_no_internal_words(run.cluster, *outputs)
         assert [each[:2] for each in incidents_in_files(run.cluster)] == [("recovered", "exact")] * 3
 
 
@@ -70,6 +72,7 @@ def test_a_rank_hangs_another_is_frozen_and_then_an_agent(tmp_path):
         c.signal(signal.SIGCONT)
         assert c.wait_event("agent_parked")["generation"] == run.now and len(c.events("generation_started")) == 3
         run.end()
+        assert_no_internal_words(run.cluster)
 
 
 @pytest.mark.usefixtures("each_device")

@@ -12,7 +12,7 @@ from tests.contract.store.etcd_members import client_of, running_etcd
 from tests.e2e.kit.cluster import DEBUG, wait_until
 from tests.e2e.kit.commands import lmres, value_of
 from tests.e2e.kit.replicas import training
-from tests.stories.story import PROMPT_STATUS, launcher, story
+from tests.stories.story import PROMPT_STATUS, assert_no_internal_words, launcher, story
 
 
 @pytest.mark.usefixtures("each_device")
@@ -97,6 +97,7 @@ def test_replicas_are_killed_frozen_and_lost_while_the_others_train(tmp_path):
         run.end(lost)
         assert run.notes(1)[-1]["pid"] == last
         assert not run.agents.all_events("resume_degraded")
+        assert_no_internal_words(run.agents)
 
 
 @pytest.mark.usefixtures("each_device")

@@ -9,7 +9,7 @@ from tests.e2e.kit.cluster import signal_all, wait_until
 from tests.e2e.kit.commands import lmres, value_of
 from tests.e2e.kit.running import ends
 from tests.stored import kit
-from tests.stories.story import story
+from tests.stories.story import assert_no_internal_words, story
 from tests.support.messages import mentions
 from tests.support.s3_proxy import gate_before
 from tests.support.s3_server import running_s3
@@ -42,6 +42,7 @@ def test_sigterm_to_a_worker_to_an_agent_and_to_the_whole_job(tmp_path):
         run.cluster.assert_nothing_left(within_s=15)
         printed = run.printed()
         assert len(printed) <= max(printed) + 1, "at most one step was made again"
+        assert_no_internal_words(run.cluster)
     with job(tmp_path / "next", tmp_path / "files") as run:
         run.begin("a", "b")
         assert max(printed) - 1 <= run.plan(1)["recovery_step"] <= max(printed) + 1
@@ -75,6 +76,7 @@ def test_an_operator_rehearses_drains_rolls_back_and_stops(tmp_path):
         assert [node.wait_exit() for node in nodes] == [77, 77, 77]
         last = nodes[0].events("checkpoint_saved")[-1]
         assert (last["origin"], last["problem"]) == (run.now, "")
+        assert_no_internal_words(run.cluster)
     with job(tmp_path / "next", tmp_path / "files") as run:
         run.begin("a", "b")
         assert (run.plan(1)["recovery_step"], run.plan(1)["recovery_origin"]) == (last["step"], last["origin"])

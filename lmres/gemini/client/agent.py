@@ -299,7 +299,7 @@ class Vault:
             reason = str(error)
 
         with self._changed:
-            self._disconnect_reason = f"the vault (process {self.pid}) is gone: {self._kill_reason or reason}"
+            self._disconnect_reason = f"the snapshot process (pid {self.pid}) is gone: {self._kill_reason or reason}"
             self._changed.notify_all()
         if self._is_closing:
             return

@@ -260,7 +260,7 @@ class VaultSource(AbstractContextManager["VaultSource"]):
                 if not isinstance(error, StateError):
                     is_permanent = False
 
-        message = "; ".join([f"no vault can send {description} at step {self.key.step}", *problems])
+        message = "; ".join([f"no node can send {description} at step {self.key.step}", *problems])
         if is_permanent:
             raise StateError(message)
         raise TransferError(message)

@@ -155,26 +155,26 @@ def choose_restore_step(
         lacks_ranks = step.complete_checkpoint is None and len(step.by_rank) < len(saved_slots) * saved_local_size
         if len(rejections) >= _MAX_SHOWN and lacks_ranks:
             # This rejection is only counted, not shown. Finding the missing parts would scan all other keys.
-            rejections.append(f"{_describe_key(key)} is incomplete")
+            rejections.append(f"step {key.step} is incomplete")
             if not exclusion:
                 incomplete.append(key)
             continue
 
         exclusion = exclusion or find_replica_mismatch(index, key, saved_topology)
         if exclusion:
-            rejections.append(f"{_describe_key(key)} {exclusion}")
+            rejections.append(f"step {key.step} {exclusion}")
             continue
 
         remote_ranks = _locate_remote_ranks(index, step, saved_slots)
         missing = {rank: availability.missing for rank, availability in remote_ranks.items() if availability.missing}
         if missing:
-            rejections.append(f"{_describe_key(key)} {_describe_missing(missing)}")
+            rejections.append(f"step {key.step} {_describe_missing(missing)}")
             incomplete.append(key)
             continue
 
         if incompatible is not None:
             mismatch = _describe_topology_mismatch(incompatible.key, [incompatible.topology], topology)
-            reason = f"{mismatch}, which matches only the earlier {_describe_key(key)}"
+            reason = f"{mismatch}, which matches only the earlier step {key.step}"
             return NothingToRestore(reason=reason, is_state_lost=True, is_incompatible=True)
 
         if saved_slots is slots:
@@ -182,7 +182,15 @@ def choose_restore_step(
         else:
             source = _resized_slot_sources(step, remote_ranks, slots, local_world_size)
         other_topology = "" if saved_topology == topology else saved_topology
-        choice = _build_choice(step, remote_ranks, saved_slots, source, rejections, other_topology)
+        choice = _build_choice(
+            step,
+            remote_ranks,
+            saved_slots,
+            source,
+            local_world_size=local_world_size,
+            rejections=rejections,
+            other_topology=other_topology,
+        )
         return replace(choice, incomplete=tuple(incomplete))
 
     return replace(_nothing_to_restore(index, topology, rejections), incomplete=tuple(incomplete))
@@ -598,6 +606,8 @@ def _build_choice(
     remote_ranks: dict[int, _Availability],
     slots: Mapping[int, str],
     source: dict[int, RestoreSource],
+    *,
+    local_world_size: int,
     rejections: list[str],
     other_topology: str,
 ) -> RestoreChoice:
@@ -608,15 +618,12 @@ def _build_choice(
         remote_ranks: The availability of each rank whose node does not hold its snapshot.
         slots: The node id of each slot. If the world size has changed, the old slots with empty node ids.
         source: The source of each slot in the new group.
+        local_world_size: The number of ranks per node in the new group.
         rejections: The reasons why newer keys were skipped.
         other_topology: The key's topology if it differs from that of the new group, and otherwise empty.
     """
     key = step.key
-    descriptions = []
-    for name in _SOURCE_DISTANCE:
-        if source_slots := [slot for slot in source if source[slot] == name]:
-            descriptions.append(f"{_SOURCE_LABELS[name]}: {format_numbered('slot', source_slots)}")
-    details = f"from {', '.join(descriptions)}"
+    details = f"from {_describe_sources(source, local_world_size)}"
     if other_topology:
         details = f"saved by {describe_topology(other_topology)}; {details}"
     reason = f"step {key.step} ({details})"
@@ -658,14 +665,21 @@ def _nothing_to_restore(index: SnapshotIndex, topology: str, rejections: list[st
 
 def _describe_topology_mismatch(key: SnapshotKey, saved_topologies: list[str], topology: str) -> str:
     saved_by = _join_truncated([describe_topology(saved) for saved in saved_topologies])
-    return (
-        f"the newest state, {_describe_key(key)}, was saved by {saved_by}, "
-        f"but this job has {describe_topology(topology)}"
-    )
+    return f"the newest state, step {key.step}, was saved by {saved_by}, but this job has {describe_topology(topology)}"
 
 
-def _describe_key(key: SnapshotKey) -> str:
-    return f"step {key.step} captured in generation {key.origin}"
+def _describe_sources(source: Mapping[int, RestoreSource], local_world_size: int) -> str:
+    """Say where the slots get their state. If there are several sources, name the ranks of each."""
+    used = [name for name in _SOURCE_DISTANCE if name in source.values()]
+    if len(used) == 1:
+        return _SOURCE_LABELS[used[0]]
+
+    descriptions = []
+    for name in used:
+        first_ranks = (slot * local_world_size for slot in source if source[slot] == name)
+        ranks = [first + offset for first in first_ranks for offset in range(local_world_size)]
+        descriptions.append(f"{_SOURCE_LABELS[name]}: {format_numbered('rank', ranks)}")
+    return ", ".join(descriptions)
 
 
 def _describe_missing(missing: dict[int, tuple[str, ...]]) -> str:

@@ -97,7 +97,7 @@ class Saver:
 
         def start() -> None:
             if missing_ranks():
-                report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, missing_ranks()))}")
+                report(f"this node has no snapshot of {key} for rank {', '.join(map(str, missing_ranks()))}")
             elif directory is not None:
                 self._write_checkpoint(command, directory, report)
             elif is_ready():
@@ -237,7 +237,7 @@ class _WriteTask:
         self._persisted_ranks = self.catalog.persisted_ranks(self.command.key)
         self._memory = ExitStack()
         self._snapshots: dict[int, SnapshotToWrite] = {}
-        self._missing_ranks = dict.fromkeys(self.command.ranks, "this vault does not have its snapshot")
+        self._missing_ranks = dict.fromkeys(self.command.ranks, "this node does not have its snapshot")
         self.problems: list[str] = []  # one entry per failed directory
         self._running_jobs: dict[WriteJob, LoopExecutor] = {}
         self._current_job: WriteJob | None = None  # None once the task has finished or was cancelled
@@ -263,7 +263,7 @@ class _WriteTask:
         for name in copy.has:
             location = self._memory.enter_context(self.services.part_index.open_part(copy.part(name).digest))
             if location is None:
-                self._missing_ranks[copy.rank] = f"its {name} part is no longer in this vault"
+                self._missing_ranks[copy.rank] = f"its {name} part is no longer in this node's memory"
                 return
             fds[name] = location.segment.fd
         self._snapshots[copy.rank] = SnapshotToWrite(copy, fds)

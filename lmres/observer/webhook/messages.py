@@ -174,7 +174,7 @@ class MessageRules:
 
         if had_standby and not self._has_standby and not self._is_over:
             agents = pluralize(len(usable), "agent is", "agents are")
-            reason = f"{agents} left for {pluralize(num_slots, 'slot')}; start more agents"
+            reason = f"{agents} left for {pluralize(num_slots, 'place')}; start more agents"
             event = self._make_event("no_standby", now_s, generation=0, reason=reason)
             key = (token, "agents", *sorted(usable))
             message = Message(

@@ -469,7 +469,7 @@ class EpochConnector:
             self.newest.abort()
 
     def _exit_evicted(self) -> NoReturn:
-        log.error("this replica (slot %d) is no longer in the quorum, which continues without it; exiting", self.slot)
+        log.error("replica %d is no longer in the quorum, which continues without it; exiting", self.slot)
         has_several_ranks = len(self.membership.local_member.pulses) > 1
         if has_several_ranks:
             time.sleep(EVICTED_EXIT_DELAY_S)
@@ -582,7 +582,7 @@ class EpochConnector:
             self._evict_unreachable(epoch, store)
         time.sleep(RETRY_DELAY_S)
         if epoch.number == self.last_committed:
-            log.warning("the replicas failed to connect (membership epoch %d): %s; retrying", epoch.number, error)
+            log.warning("the replicas failed to connect (quorum %d): %s; retrying", epoch.number, error)
             self.membership.renew(epoch.number)
 
 

@@ -521,7 +521,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                         f"{self._all_slots_reason} before its training loop, but a joining replica runs that code"
                         " without the other replicas. Do that after the first step, or use mode: restart"
                     )
-                self._restart_all(group, f"{self._all_slots_reason}, but slot {missing_slot} is missing")
+                self._restart_all(group, f"{self._all_slots_reason}, but replica {missing_slot} is missing")
             if ProgramGroup._before_unit is not None:
                 ProgramGroup._before_unit(group, outputs)
             attempt(group)

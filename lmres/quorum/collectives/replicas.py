@@ -361,7 +361,7 @@ class QuorumSession:
 
         All replicas must call this at the same collective. Training resumes once all slots are filled.
         """
-        log.error("%s. All replicas restart from their newest state once all slots are filled", reason)
+        log.error("%s. All replicas restart from their newest state once none is missing", reason)
         self._program.before_restart_all()
         os._exit(RESTART_EXIT_CODE)
 

@@ -184,7 +184,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, world_size: int
         for method in filter(inspect.isfunction, vars(cls).values()):
             skip_compilation(inspect.unwrap(method).__code__, recursive=True)
 
-    when_imported(f"{_DCP}.state_dict_saver", _patch_dcp_save, "checkpoints are incomplete while a slot is missing")
+    when_imported(f"{_DCP}.state_dict_saver", _patch_dcp_save, "checkpoints are incomplete while a replica is missing")
     when_imported(f"{_DCP}.state_dict_loader", _patch_dcp_load, "a new replica cannot load a checkpoint")
     _patch_join(engine, replicas)
 

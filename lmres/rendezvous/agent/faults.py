@@ -237,7 +237,7 @@ class NodeFaults:
             elif kind not in self._muted:
                 self._muted.add(kind)
                 log.warning(
-                    "this fault was reported %d times in this generation, further reports are dropped: %s",
+                    "this fault was reported %d times since the workers started, further reports are dropped: %s",
                     MAX_SIMILAR_EVIDENCE,
                     cause.headline(),
                 )

@@ -413,7 +413,7 @@ class VaultController:
                 if command is not None and (command.step, command.origin) == (event.step, event.origin):
                     self._report_saved(event.problem)
             case vault_events.VaultDied():
-                self._report_saved("the vault died and its snapshots are lost")
+                self._report_saved("the snapshot process died and its snapshots are lost")
                 self._commands.put(self._poll_vault)
             case vault_events.SetAsideFinished():
                 self._report_set_aside(event)
@@ -475,7 +475,7 @@ class VaultController:
             self._report_problem(str(error))
             listing_error = ""
             if has_files:
-                listing_error = f"no vault can read the checkpoint files: {error}"
+                listing_error = f"no node can read the checkpoint files: {error}"
             inventory = replace(inventory, problem=str(error), unlisted=listing_error)
 
         self._inventory = inventory
@@ -571,7 +571,7 @@ class VaultController:
         try:
             vault = self._supervisor.vault
             if vault is None:
-                raise VaultError("the vault is gone and its snapshots are lost")
+                raise VaultError("the snapshot process is gone and its snapshots are lost")
             key = SnapshotKey(command.step, command.origin)
             fallbacks: tuple[str, ...] = ()
             if command.is_final:

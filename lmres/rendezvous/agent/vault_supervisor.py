@@ -30,7 +30,8 @@ COPY_NETWORK_WARNING = (
     " this host's network links"
 )
 UNPROTECTED_NOTICE = (
-    "Training continues without protection; starting a vault is retried periodically and at the next restart"
+    "Training continues without protection; starting the snapshot process is retried periodically and at the next"
+    " restart"
 )
 
 
@@ -183,16 +184,17 @@ class VaultSupervisor:
                 reason = event.reason
                 if event.killed:
                     reason = self.check_oom_kill(event.pid) or reason
-                self._report_outage(_Outage.TEMPORARY, f"{reason}. Starting a new vault; training continues")
+                self._report_outage(_Outage.TEMPORARY, f"{reason}. Starting a new one; training continues")
                 if self._backoff.is_crash_looping(now_ms()):
                     self._report_outage(
-                        _Outage.INDEFINITE, f"{self._backoff.starts} vaults died in a row. {UNPROTECTED_NOTICE}"
+                        _Outage.INDEFINITE,
+                        f"{self._backoff.starts} snapshot processes died in a row. {UNPROTECTED_NOTICE}",
                     )
             case vault_events.CopyNetworkFailed() if self._policy.checkpoint.copy_network is not None:
                 self.copy_network_warning = COPY_NETWORK_WARNING.format(event.reason)
             case vault_events.FirstSnapshotSafe() if self._reported_outage is not _Outage.NONE:
                 self._reported_outage = _Outage.NONE
-                reason = f"a new vault protects the state, from step {event.step} on"
+                reason = f"a new snapshot process protects the state, from step {event.step} on"
                 self.on_event(vault_events.ProtectionResumed(reason=reason))
         self.on_event(event)
 

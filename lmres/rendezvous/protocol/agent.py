@@ -566,9 +566,9 @@ class Agent:
         request = self._select_group_request()
         plan = self.group_records.newest_plan()
         if plan and not request.freeze:
-            status = f"generation {request.generation} is running"
+            status = "training is running"
         else:
-            status = "waiting for a plan"
+            status = "waiting for the agents' decision"
         self.reason = self._quarantine_reason() or status
 
         should_inspect = False

@@ -36,6 +36,11 @@ def format_names(names: Sequence[object]) -> str:
     return join_truncated(names, 32) if names else ""
 
 
+def format_incident(generation: int) -> str:
+    """Name a generation for users, who know it by the incident that began it (see ``lmres incidents``)."""
+    return f"incident {generation}" if generation > 1 else "job start"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExceptionInfo:
     """A serializable summary of an exception that a worker raised."""

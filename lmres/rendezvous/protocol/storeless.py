@@ -211,7 +211,7 @@ class StorelessGroup:
             return None
         plan = self.plan
         nodes = pluralize(len(plan.active), "node")
-        reason = f"{nodes} of generation {plan.generation} ended with exit code 0, while the store was lost"
+        reason = f"{nodes} ended with exit code 0, while the store was lost"
         files = None
         if self.state.has_stopped_itself:
             reason += "; the program exited before its last step, and the next job resumes it"

@@ -23,9 +23,9 @@ def test_advice_has_the_options_of_lmres_run_and_a_deleted_pod_returns_under_its
         site.wait("the recovery", lambda: site.events("recovery_completed"))
         site.finish([first, returned])
 
-        assert first.find(r"a node has left generation 1: .*host1.*SIGTERM")
-        assert first.find(r"plan g2\S* .*host1\S* has joined again, and keeps slot 1")
-        assert not first.find(r"fault in|\(drain\)|goes from")
+        assert first.find(r"a node has left the run: .*host1.*SIGTERM")
+        assert first.find(r"incident 2: .*host1\S* has joined again, and keeps its place")
+        assert not first.find(r"fault in|\(drain\)|takes the place of")
 
 
 def test_the_summary_names_the_host_of_the_failed_rank_and_has_no_traceback_of_torchrun(tmp_path):

@@ -1,6 +1,7 @@
 """Who may come in, by which endpoint, with which configuration."""
 
 import os
+import re
 import socket
 import subprocess
 from pathlib import Path
@@ -30,7 +31,9 @@ def test_more_than_max_the_same_name_and_other_policies_are_refused(tmp_path: Pa
         assert "recovery.node_strikes" in other.log and "5" in other.log and "2" in other.log
         wait_until("a reports the refusal", lambda: "node e on host" in a.log)
         assert mentions(a.log, "recovery.node_strikes", "e has 5", "has 2")
-        assert "plan " not in extra.log + other.log, "they report no plan of a run that they are not in"
+        assert not re.search("plan |incident |job start", extra.log + other.log), (
+            "they report no plan of a run that they are not in"
+        )
         # Nobody was disturbed.
         assert len(a.events("plan_committed")) == 1
         assert all(n.process.poll() is None for n in (a, b, s))

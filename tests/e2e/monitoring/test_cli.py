@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 from pathlib import Path
 from typing import Any
@@ -43,7 +44,8 @@ def look(c: Cluster) -> None:
         assert node["heartbeat_moved"] and node["heartbeat_age_s"] < 5
     assert value["step"] >= 3 and value["unreadable"] == []
     text = lmres(c, "status")
-    assert mentions(text, f"run {c.run_id}", f"{c.endpoint}: running") and "active slot 1" in text
+    assert mentions(text, f"run {c.run_id}", f"{c.endpoint}: running")
+    assert re.search(r"^b +active +1 ", text, re.MULTILINE)
     assert max(map(len, text.splitlines())) <= 100
     assert "no incidents" in lmres(c, "incidents")
     found = json.loads(lmres(c, "doctor", "--json", "--trial-limit=0", code=None))["checks"]

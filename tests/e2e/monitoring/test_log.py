@@ -64,7 +64,7 @@ def test_a_start_has_four_lines_and_a_recovery_five(tmp_path: Path, mode: str, n
         def recovers(generation: int, starts: Node, *cause: str) -> None:
             done = starts.wait_event("recovery_completed", generation=generation)
             logs.wait([starts], f"{done['total_s']:.2f} s", "from step", f"level {done['level']}")
-            logs.wait([*others, starts, standby], f"plan g{generation}", *cause)
+            logs.wait([*others, starts, standby], f"incident {generation}: ", *cause)
 
         most = 6 if mode == "quorum" else 5  # a donor logs the start and the end of the healing
         os.kill(victim.worker_pids(1)[-1], signal.SIGKILL)

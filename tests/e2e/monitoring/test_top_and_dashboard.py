@@ -108,7 +108,7 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     tab_to(page, "Drain b")
     press(page, "\ue007")
     press(page, "new memory\ue007")
-    wait_until("the answer", lambda: "standby c takes slot 1 of b" in text())
+    wait_until("the answer", lambda: "standby c takes the place of b" in text())
     wait_until("the drained node", lambda: "drained by the operator: new memory" in text())
     wait_until("the warning", lambda: "there is no standby" in page.find_element("tag name", "header").text)
     assert colour(page) == "amber"

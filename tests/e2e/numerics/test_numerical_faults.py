@@ -173,16 +173,18 @@ def test_a_spike_is_undone_although_a_worker_dies_in_it_and_the_program_has_save
 @pytest.mark.parametrize(
     ("program", "advice"),
     [
-        pytest.param((*POISONED, "--steps", "200"), "out of every replica's folder", id="spike"),
+        pytest.param((*POISONED, "--steps", "200"), "lmres rollback STEP --checkpoints DIR", id="spike"),
         pytest.param((PROGRAM, "--nan", "17"), "fix the cause, then restart the job", id="nan"),
     ],
 )
-def test_quorum_mode_advises_no_rollback(tmp_path: Path, program: tuple[str, ...], advice: str) -> None:
+def test_quorum_mode_advises_no_rollback_of_the_running_job(
+    tmp_path: Path, program: tuple[str, ...], advice: str
+) -> None:
     policy = "mode: quorum\nrecovery: {on_nonfinite: report}\n"
     with running(tmp_path, *program, policy=policy, **{**QUICK, "env": {"STEP_S": "0"}}) as run:
         for node in run.cluster.form("a", "b"):
             node.wait_exit()
-        assert advice in run.logs() and "lmres rollback" not in run.logs(), run.logs()
+        assert advice in run.logs() and "lmres rollback" not in run.logs().replace(advice, ""), run.logs()
 
 
 def test_by_default_a_spike_is_reported_once(tmp_path: Path) -> None:
@@ -192,4 +194,4 @@ def test_by_default_a_spike_is_reported_once(tmp_path: Path) -> None:
         (fault,) = run.cluster.nodes["b"].events("fault_detected")
         assert fault["failure_class"] == "bad_numbers" and "step 100" in fault["detail"] and not plans(run)
         assert float(ends(run.folder)[0]) > 4
-        assert "observed in generation 1" in run.cluster.nodes["b"].log and "fault in" not in run.logs()
+        assert "observed in the run" in run.cluster.nodes["b"].log and "fault in" not in run.logs()

@@ -164,7 +164,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         run.wait_standby()
         first, second = map(run.holder, pids)
         (standby,) = {"a", "b", "s"} - {first.name, second.name}
-        assert mentions(ask("drain", first.name), "slot 0", f"standby {standby}")
+        assert mentions(ask("drain", first.name), f"place of {first.name}", f"standby {standby}")
         run.wait_back(0, pids[0])
         assert "no standby" in ask("drain", second.name)
         wait_until("the second node is out of use", lambda: second.events("agent_parked"))
@@ -213,7 +213,7 @@ def test_sharded_replicas_save_and_load_distributed_checkpoints(tmp_path: Path) 
         (notes / "load").rename(notes / "save")
         (notes / "wait").touch()
         os.kill(pids[3], signal.SIGKILL)
-        wait_until("a save without slot 1", lambda: "but slot 1 is missing" in run.holder(pids[0]).log)
+        wait_until("a save without replica 1", lambda: "but replica 1 is missing" in run.holder(pids[0]).log)
         (notes / "wait").unlink()
         for rank, pid in enumerate(pids):
             run.wait_back(rank, pid)

@@ -13,7 +13,9 @@ def assert_ends_with(run: Run, nodes: list[Node], *, restores: int) -> None:
     """These nodes end well. After each restore, the whole state was that of the ranks before, to the bit."""
     assert [node.wait_exit() for node in nodes] == [0] * len(nodes), run.logs()
     assert sorted(ends(run.folder)) == list(range(len(nodes)))
-    lives = (re.findall(r"^STATE (\d+) (\w+)$", life, re.M) for life in re.split(r"plan g\d+-\w+: ", nodes[0].log))
+    lives = (
+        re.findall(r"^STATE (\d+) (\w+)$", life, re.M) for life in re.split(r"incident \d+: [a-z]+: ", nodes[0].log)
+    )
     first, *later = filter(None, lives)
     assert len(later) == restores, run.logs()
     known = dict(first)

@@ -21,7 +21,7 @@ def test_the_last_step_is_captured_whatever_the_interval(tmp_path: Path) -> None
 
 
 KEPT_OUTPUTS = (str(PROGRAMS / "kept_outputs.py"),)
-OVERDUE = "a failure would lose more steps than planned"
+OVERDUE = "a failure would lose more steps than intended"
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])

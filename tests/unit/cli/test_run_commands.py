@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -221,7 +222,8 @@ def test_status_of_a_running_run(run: Run) -> None:
     assert b.heartbeat_moved is False and c.heartbeat_age_s is None and c.ranks == ()
     assert value.plan.action == "start" and any("checkpoint" in line for line in value.not_covered)
     text = render_status(RUN, value, 100)
-    assert mentions(text, "run demo", "h:1: running") and "> 1.2 s" in text and "active slot 1" in text
+    assert mentions(text, "run demo", "h:1: running") and "> 1.2 s" in text
+    assert re.search(r"^b +active +1 ", text, re.MULTILINE)
 
 
 def test_status_of_a_smaller_group() -> None:
@@ -294,7 +296,7 @@ def test_states() -> None:
     plan = run.settle()
     assert run.status().state == "running" and "not finished" in run.status().reason
     run.recovered(plan.generation, "a", 2.0)
-    assert mentions(run.status().reason, "generation 2", "running") and "not finished" not in run.status().reason
+    assert mentions(run.status().reason, "training", "running") and "not finished" not in run.status().reason
     run.loses("b")
     value = run.status()
     assert value.state == "waiting_for_standby" and "for a standby" in value.reason
@@ -431,7 +433,7 @@ def test_an_incident_from_evidence_to_phases(run: Run) -> None:
         "recovered in 3.50 s",
         "signal 9",
         "<- first cause",
-        "slot 1: b",
+        "nodes, in rank order: a, b",
         "decide",
         "max-restarts on: b",
     ):
@@ -535,7 +537,7 @@ def test_a_fault_without_a_plan_in_the_events(tmp_path: Path) -> None:
     folder = write_events(tmp_path / "a", told_by(run, "a", 100.0))
     (found,) = incidents_of_events(choose_run(read_events([folder])[0], None)[1])
     assert (found.id, found.action) == (2, "pending")
-    assert "no plan yet" in "\n".join(incidents.render_timeline(found, 100))
+    assert "no decision yet" in "\n".join(incidents.render_timeline(found, 100))
 
 
 def test_no_events_at_all(tmp_path: Path, capsys: Captured) -> None:
@@ -567,11 +569,11 @@ def test_drain_without_a_standby_waits_and_can_be_taken_back() -> None:
     assert held.replaced_by is None and "until one joins" in held.message
     assert run.status().state == "running" and "training continues" in run.status().reason
     held = run.readmit("b")
-    assert "keeps slot 1" in held.message and mentions(run.status().reason, "generation 1", "running")
+    assert "b keeps its place" in held.message and mentions(run.status().reason, "training", "running")
 
 
 def test_drain_of_a_standby_and_of_one_that_is_gone(run: Run) -> None:
-    assert "not be assigned a slot" in run.drain("c").message and run.roles()["c"] == "drained"
+    assert "not be used for training" in run.drain("c").message and run.roles()["c"] == "drained"
     assert run.readmit("c").role == "standby"
     run.put(KEYS.key(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
     assert "has left" in run.drain("c").message

@@ -207,7 +207,7 @@ def test_an_action_needs_the_token(dashboard: Dashboard) -> None:
     assert ask(dashboard, "POST", "/hold", body, X_Lmres_Token="guess")[0] == 403
     token = {TOKEN_HEADER.replace("-", "_"): dashboard.token}
     status, text = ask(dashboard, "POST", "/hold", body, **token)
-    assert status == 200 and mentions(json.loads(text)["message"], "standby c", "slot 0", "of a")
+    assert status == 200 and mentions(json.loads(text)["message"], "standby c", "the place of a")
     nodes = json.loads(ask(dashboard, "GET", "/status", **token)[1])["status"]["nodes"]
     assert [node["node_id"] for node in nodes if node["taken_out"]] == ["a"]  # the page offers to readmit it
     for wrong in ('{"kind": "stop", "node_id": "a"}', "[", json.dumps({"kind": "drain", "node_id": "nobody"})):

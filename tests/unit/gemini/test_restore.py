@@ -48,7 +48,7 @@ def pick(*holdings: SnapshotInventory, slots: str = "ab", banned: Any = (), loca
 def test_if_one_copy_is_missing_an_older_common_step_is_chosen():
     found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5, has="shared")))
     assert isinstance(found, RestoreChoice) and found.step == 4
-    assert mentions(found.reason, "step 5", "generation 1", "incomplete", "rank 1")
+    assert mentions(found.reason, "step 5", "incomplete", "rank 1")
 
 
 def test_files_are_used_if_memory_has_no_copy():

@@ -1,5 +1,6 @@
 """A run in ``mode: quorum`` as status, drain and incidents show it. The planner makes its plans."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -43,7 +44,7 @@ def test_the_status_follows_a_replica_through_a_crash():
     assert run.states() == ("running", [("training", 1), ("starting", 2)])
     assert [n.step for n in run.status().nodes] == [STEP, None, None], "the lease is still that of the old workers"
     assert run.members(0, 1).states() == ("running", [("training", 1), ("healing", 2)])
-    assert "active slot 1" not in run.text()
+    assert re.search(r"^b +replica healing ", run.text(), re.MULTILINE)
     assert run.trains(0, 1).states() == ("running", [("training", 1), ("training", 2)])
 
 
@@ -51,9 +52,9 @@ def test_the_status_follows_a_replica_through_a_crash():
 def test_the_node_of_a_lost_replica_is_not_active(least, state):
     run = Replicas("abcd", active=4, replica_nodes=2, min_replicas=least).loses("c").members(0)
     assert run.states() == (state, [("training", 1), ("lost", 1)])
-    assert run.roles()["c"] == "gone" and mentions(run.text(), "lost slot 3", "waiting for a standby")
+    assert run.roles()["c"] == "gone" and mentions(run.text(), "replica lost", "waiting for a standby")
     shown = "\n".join(line for line, _ in top.render(live_view("demo", "h:1", run.status(), None, 1), [], 100, 50))
-    assert mentions(shown, "quorum", "lost slot 3") and "is running" not in shown + run.text()
+    assert mentions(shown, "quorum", "replica lost") and "is running" not in shown + run.text()
 
 
 def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
@@ -108,9 +109,9 @@ def test_slots_that_were_never_used_are_no_replicas():
     ("nodes", "least", "dead", "heir", "words"),
     [
         ("abs", 1, "", "s", "at a step boundary"),
-        ("ab", 1, "", None, "slot 0 is vacated at a step boundary"),
-        ("ab", 2, "", None, "keeps slot 0"),
-        ("abs", 1, "b", None, "keeps slot 0"),  # it has the only state, and the standby goes to the lost replica
+        ("ab", 1, "", None, "a leaves replica 0 at a step boundary"),
+        ("ab", 2, "", None, "a keeps its place"),
+        ("abs", 1, "b", None, "a keeps its place"),  # it has the only state, and the standby goes to the lost replica
     ],
 )
 def test_a_drain_says_what_the_agents_will_do(nodes, least, dead, heir, words):
@@ -123,7 +124,7 @@ def test_a_drain_says_what_the_agents_will_do(nodes, least, dead, heir, words):
         assert run.write(LeaveRequest(generation=1, group=0)).states()[1][0] == ("leaving", 1)
         assert run.members(1).settle().active[0].node_id == (heir or "")
         assert run.roles()["a"] == "drained" and run.both()[0].name == "0.2"
-        assert ("takes slot 0" in run.readmit("a").message) == (heir is None)
+        assert ("takes a place" in run.readmit("a").message) == (heir is None)
 
 
 @pytest.mark.parametrize(("nodes", "node", "warns"), [("ab", "a", True), ("ab", "b", False), ("abs", "a", False)])

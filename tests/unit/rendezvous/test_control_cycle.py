@@ -513,7 +513,7 @@ def test_a_new_node_does_not_replace_a_node_whose_registration_it_can_not_read(e
     assert mentions(newcomer.outcome.waiting_for, "registration of a", "cannot be read", "alive")
     let(a, b, newcomer, ms=1500)
     assert head(newcomer).generation == 1
-    assert mentions(newcomer.outcome.waiting_for, "generation 1", "running")
+    assert mentions(newcomer.outcome.waiting_for, "training", "running")
 
 
 def test_new_nodes_replace_a_dead_node_whose_registration_can_not_be_read(engine: StoreEngine) -> None:

@@ -119,7 +119,7 @@ def test_hard_vacancies_are_filled_before_soft_ones() -> None:
     story = started(nodes="abc", standbys="d").operator("drain", "a").goes("c")
     plan = story.commits()
     assert plan.active_map() == {"0": "a", "1": "b", "2": "d"}
-    assert mentions(plan.reason, "a keeps", "slot 0", "no standby")
+    assert mentions(plan.reason, "a keeps its place", "no standby")
 
 
 def test_a_node_never_holds_two_slots() -> None:

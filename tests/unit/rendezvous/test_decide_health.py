@@ -22,7 +22,7 @@ def test_two_unfit_nodes_and_one_standby() -> None:
     story = started(nodes="abc", standbys="d").health("a", "gpu: lost").health("b", "gpu: lost")
     plan = story.commits()
     assert plan.active_map() == {"0": "d", "1": "b", "2": "c"}
-    assert mentions(plan.reason, "keeps", "slot 1", "no standby")
+    assert mentions(plan.reason, "b keeps its place", "no standby")
 
 
 def test_the_health_of_an_earlier_incarnation_does_not_count() -> None:
@@ -93,7 +93,7 @@ def test_two_reasons_to_leave_one_slot_take_one_standby() -> None:
     plan = started(standbys="cd", node_strikes=1).health("b", "gpu: lost").exits("b", -9, step=3).commits()
     assert plan.active_map() == {"0": "a", "1": "c"} and plan.standby == ("d",)
     assert [q.node_id for q in plan.quarantined] == ["b"]
-    assert plan.reason.count("slot 1 goes from b") == 1
+    assert plan.reason.count("takes the place of b") == 1
 
 
 def test_a_node_can_be_dismissed_and_quarantined() -> None:

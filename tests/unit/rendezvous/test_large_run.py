@@ -218,7 +218,7 @@ def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> N
 
 def test_an_agent_that_does_not_decide_says_what_it_waits_for(engine: StoreEngine) -> None:
     *_, far, spare = running(engine, *(f"n{i:02d}" for i in range(34)), standbys=("spare",))
-    assert far.outcome.waiting_for == "generation 1 is running"
+    assert far.outcome.waiting_for == "training is running"
     put(
         engine,
         spare.agent.keys.key(NodeOverride, "spare"),

@@ -236,7 +236,7 @@ def test_the_log_calls_a_resume_exact_only_once_it_is_verified(kind, fields, res
         "still being compared" in caplog.text and "exact" not in caplog.text and agent.completed == [(True, "exact", 2)]
     )
     agent.say(kind, step=28, **fields)
-    (line,) = (line for line in caplog.messages if line.startswith("the comparison in"))
+    (line,) = (line for line in caplog.messages if "the comparison of the repeated steps" in line)
     assert f"ended: {result}" in line
 
 

@@ -176,10 +176,10 @@ class LossMonitor:
         return f"Without periodic checkpoints, no state from before it is kept (set {option_names().checkpoints})"
 
     def _advice_to_undo(self, fault: NumericalFault) -> str:
-        if self._engine.is_followed:  # quorum mode has no rollback
+        if self._engine.is_followed:  # quorum mode cannot roll back a running job, or skip updates
             return (
-                f"To undo it, stop the job, move the checkpoints after step {fault.since} out of every replica's"
-                " folder, and start the job again without the bad data"
+                "To undo it, stop the job, run 'lmres rollback STEP --checkpoints DIR' with a STEP up to"
+                f" {fault.since}, and start the job again without the bad data"
             )
         last_bad_step = fault.until if fault.kind == "spike" else "the last step of the bad data"
         return (

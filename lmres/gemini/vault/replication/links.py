@@ -66,7 +66,7 @@ class VaultLink:
         with socket.create_connection((self.peer.address, self.peer.port), _CONNECT_TIMEOUT_S) as sock:
             if sock.getsockname() == sock.getpeername():
                 # The socket has connected to itself on a free local port.
-                raise ConnectionRefusedError("no vault is listening on this port")
+                raise ConnectionRefusedError("no snapshot process is listening on this port")
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             perform_handshake(sock, VAULT, self.services.secret)
             return sock.dup()

@@ -34,7 +34,7 @@ class VaultQueryClient:
     """
 
     def __init__(self, peer: VaultPeer, *, run_id: str, secret: Secret | None, timeout_s: float) -> None:
-        self._name = f"the vault of {peer.node_id} at {peer.address}:{peer.port}"
+        self._name = f"the snapshot process of {peer.node_id} at {peer.address}:{peer.port}"
         try:
             self._sock = socket.create_connection((peer.address, peer.port), timeout=timeout_s)
         except OSError as error:

@@ -171,7 +171,7 @@ class HangMonitor:
     def _on_error(self, error: BaseException) -> None:
         if not self._is_closed:
             log.warning(
-                "hangs and stragglers are no longer detected in this generation: %r; training continues",
+                "hangs and stragglers are not detected until the workers restart: %r; training continues",
                 error,
                 exc_info=error,
             )

@@ -24,7 +24,7 @@ from lmres.rendezvous.protocol.levels import (
     least_exact,
     level_severity,
 )
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan, format_incident
 from lmres.rendezvous.protocol.records import Recovered, Stepped
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.failures import FAILURE_CLASSES, failure_traits
@@ -166,8 +166,8 @@ class RecoveryReporter:
             if self._owes_outcome:
                 self._owes_outcome = False
                 log.info(
-                    "the comparison in generation %d has ended with its workers: nothing has differed so far",
-                    attempt.plan.generation,
+                    "%s: the comparison of the repeated steps has ended with its workers: nothing has differed so far",
+                    format_incident(attempt.plan.generation),
                 )
 
     def on_group_formed(self, generation: int) -> None:
@@ -212,7 +212,11 @@ class RecoveryReporter:
             resume = attempt.result
             if self._owes_outcome and not resume.is_verifying:
                 self._owes_outcome = False
-                log.info("the comparison in generation %d has ended: %s", generation, resume.outcome_text)
+                log.info(
+                    "%s: the comparison of the repeated steps has ended: %s",
+                    format_incident(generation),
+                    resume.outcome_text,
+                )
             self.records = tuple(
                 _with_level(record, resume) if record.generation == generation else record for record in self.records
             )
@@ -330,8 +334,8 @@ class RecoveryReporter:
         )
         if timestamps.first_step_ms is None and self._context.attaches_to_workers:
             log.info(
-                "generation %d: the workers reported no optimizer step in %d s",
-                generation,
+                "%s: the workers reported no optimizer step in %d s",
+                format_incident(generation),
                 FIRST_STEP_TIMEOUT_MS // 1000,
             )
         elif phases["total_s"] is not None:
@@ -354,7 +358,7 @@ class RecoveryReporter:
         attempts = ""
         if timestamps.attempts > 1:
             attempts = f", after {timestamps.attempts} attempts"
-        log.info("%s %.2f s%s (generation %d%s)", headline, total_s, details, timestamps.generation, attempts)
+        log.info("%s %.2f s%s (%s%s)", headline, total_s, details, format_incident(timestamps.generation), attempts)
 
 
 def _public_reason(plan: Plan, resume: ReportedResume) -> str:

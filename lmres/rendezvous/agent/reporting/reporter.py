@@ -4,7 +4,8 @@ The control thread calls the reporter after each control cycle, and the worker m
 reporter makes no decisions. It delegates recoveries to ``recoveries.py``, and protection to ``protection.py``.
 
 The log tells the user whether the run is protected, what happened, and what to do. A healthy start and a recovery each
-log a few lines, regardless of the number of workers. Everything else is logged at ``debug`` level.
+log a few lines, regardless of the number of workers. Everything else is logged at ``debug`` level, and only those lines
+use internal terms such as vault, slot, generation and plan.
 """
 
 import logging
@@ -25,7 +26,7 @@ from lmres.rendezvous.agent.reporting.updates import UpdateReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome
 from lmres.rendezvous.protocol.events import PendingEvent
-from lmres.rendezvous.protocol.plan import Plan, sanitize_text
+from lmres.rendezvous.protocol.plan import Plan, format_incident, sanitize_text
 from lmres.rendezvous.protocol.planner.preemption import has_stopped_itself, slow_write_warning, was_stopped
 from lmres.rendezvous.protocol.planner.spares import spare_count
 from lmres.rendezvous.protocol.quorum_history import count_final_steps
@@ -48,12 +49,13 @@ CHECKPOINT_MISSED_WARNING = (
     " of that step"
 )
 SNAPSHOT_OVERDUE_WARNING = (
-    "a failure would lose more steps than planned: rank %d ran %d steps (%.1f s) without a snapshot, because no"
+    "a failure would lose more steps than intended: rank %d ran %d steps (%.1f s) without a snapshot, because no"
     " snapshot memory was free. Replication to other nodes is too slow, or the state is too large for the memory limit."
     " Training continues; 'lmres status' shows the lag, and this warning is not repeated"
 )
 RESERVE_MESSAGE = (
-    "this node is now excluded from training until no other node can fill a slot, or until 'lmres readmit %s': %s"
+    "this node is now excluded from training until it is needed and there is no standby, or until 'lmres readmit %s':"
+    " %s"
 )
 QUARANTINED_MESSAGE = "this node is now excluded from training until it is readmitted with 'lmres readmit %s': %s"
 _ESTIMATE_METHODS = {
@@ -233,11 +235,7 @@ class AgentReporter:
             self._logged_faults[replica, failure_class] = generation, fields["detail"]
             level = logging.WARNING
 
-        # Name the replica instead of its generation, because its plan may be older than the last logged plan.
-        if replica is None:
-            scope = f"generation {generation}"
-        else:
-            scope = f"replica {replica}"
+        scope = "the run" if replica is None else f"replica {replica}"
         if failure_class == "drain":  # Also the class of a node that was told to terminate, such as a deleted pod.
             log.log(level, "a node has left %s: %s", scope, fields["detail"])
             return
@@ -256,7 +254,8 @@ class AgentReporter:
         is_past = not self._has_seen_plan and generation < view.generation  # Committed before this agent joined.
         is_routine = is_past or (generation == 1 and not fields["recovery_step"])
         level = logging.DEBUG if is_routine else logging.INFO
-        log.log(level, "plan %s: %s: %s", fields["plan_id"], fields["action"], reason)
+        log.debug("plan %s is committed", fields["plan_id"])
+        log.log(level, "%s: %s: %s", format_incident(generation), fields["action"], reason)
 
     def _report_status(self, outcome: CycleOutcome) -> None:
         # Before the first plan, any waiting node may still become active.
@@ -421,10 +420,10 @@ class AgentReporter:
             case vault_events.OperationFailed() | vault_events.VaultUnavailable() | vault_events.NoMemoryForState():
                 self._report_vault_failure(event.reason, generation, _NO_RANK)
             case vault_events.ProtectionResumed() | vault_events.CheckpointsResumed():
-                log.info("vault: %s", event.reason)
+                log.info("protection: %s", event.reason)
                 emit("protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=event.reason)
             case vault_events.PruningFailed():  # The state is still protected.
-                log.warning("vault: %s", event.reason)
+                log.warning("checkpoints: %s", event.reason)
             case vault_events.CopyNetworkFailed() if self._context.policy.checkpoint.copy_network is None:
                 if self.is_first_time("link_failed"):
                     log.warning(LINK_FAILED_WARNING, sanitize_text(event.reason))
@@ -443,12 +442,12 @@ class AgentReporter:
                 self._report_check_coverage(event, generation)
             case vault_events.NoMemoryForAnchors():
                 reason = f"no memory for older snapshots, such as the last one checked for corruption: {event.reason}"
-                log.warning("vault: %s", reason)
+                log.warning("%s", reason)
                 emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
 
     def _report_vault_failure(self, reason: str, generation: int, rank: int) -> None:
         level = logging.DEBUG if self._skipped_files.explains(reason) else logging.WARNING
-        log.log(level, "vault: %s", reason, extra=rank_log_extra(generation, rank))
+        log.log(level, "protection: %s", reason, extra=rank_log_extra(generation, rank))
         self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
 
     def _report_check_coverage(self, event: vault_events.CheckCoverageChanged, generation: int) -> None:

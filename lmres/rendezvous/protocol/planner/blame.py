@@ -125,7 +125,7 @@ def has_lost_node(view: StoreView, plan: Plan) -> bool:
 
 def late_node_faults(view: StoreView, newest: Plan, late: frozenset[str]) -> list[ObservedFault]:
     """Return a fault for each live node that was not ready in time. The node counts as unfit until it is ready."""
-    detail = f"was not ready for generation {newest.generation} in time"
+    detail = "was not ready to start its workers in time"
     nodes = (n for n in newest.active if n.node_id in late and view.is_live(n.node_id, n.incarnation))
     return [
         ObservedFault("primary", view.revision, view.make_cause(n, "node_unhealthy", detail), fit=False) for n in nodes

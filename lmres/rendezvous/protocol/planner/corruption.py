@@ -176,7 +176,7 @@ def _causes_after_tiebreak(finding: _Finding) -> list[Cause]:
     if previous_plan is None or replaced is None:
         return []
     subject = _describe_subject(finding.difference.check, finding.difference.what)
-    detail = f"differed in {subject}; the difference disappeared after another node took slot {replaced.slot}"
+    detail = f"differed in {subject}; the difference disappeared after another node replaced {replaced.node_id}"
     return [finding.cause(replaced.slot * finding.local_world_size, previous_plan, detail)]
 
 

@@ -117,7 +117,7 @@ def _decide_generation(rules: RecoveryRules, newest: Plan) -> Decision:
         return plan_shutdown(rules, newest, shutdown, pause=pause, trial=view.open_trial())
 
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
-        reason = f"{pluralize(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
+        reason = f"{pluralize(len(newest.active), 'node')} ended with exit code 0"
         files = plan_final_checkpoint(rules, newest)
         if isinstance(files, Wait):
             return files

@@ -151,7 +151,7 @@ def recovery_plan(
         active=active,
         standby=tuple(m.node_id for m in view.usable_members() if m.node_id not in unavailable),
         quarantined=tuple(quarantined),
-        reason=_reason(view, case, slots, newest.first_slot),
+        reason=_reason(view, case, slots),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.is_conclusive else "inconclusive",
         cause=cause,
@@ -213,14 +213,13 @@ def _next_quarantined(view: StoreView, newest: Plan, slots: SlotChanges) -> list
     return quarantined
 
 
-def _reason(view: StoreView, case: RecoveryCase, slots: SlotChanges, first_slot: int) -> str:
+def _reason(view: StoreView, case: RecoveryCase, slots: SlotChanges) -> str:
     """Describe the failure, the slot changes and any restart delay, for the plan's reason.
 
     Args:
         view: The records read from the store.
         case: The recovery that is being planned.
         slots: The assignment of standbys to the vacant slots.
-        first_slot: The run-wide number of this group's slot 0.
     """
     parts = []
     if case.cause and case.cause.headline() not in case.fallback.reason:
@@ -229,21 +228,19 @@ def _reason(view: StoreView, case: RecoveryCase, slots: SlotChanges, first_slot:
         parts.append(case.remark)
 
     for v in slots.filled:
-        slot = first_slot + v.node.slot
         replacement = slots.chosen[v.node.slot].node_id
         if v.node.node_id == replacement:
-            parts.append(f"{replacement} has joined again, and keeps slot {slot}")
+            parts.append(f"{replacement} has joined again, and keeps its place")
         elif v.node.node_id:
-            parts.append(f"slot {slot} goes from {v.node.node_id} to {replacement}: {v.reason}")
+            parts.append(f"{replacement} takes the place of {v.node.node_id}: {v.reason}")
         else:
-            parts.append(f"{replacement} takes slot {slot}, which was empty")
+            parts.append(f"{replacement} fills a vacant place")
         if replacement in view.reserve_ids():
             parts.append(f"{replacement} was quarantined only for crashes or hangs, and there is no standby")
     has_one_node = view.config is not None and view.config.max_nodes == 1  # then no standby can ever join
     if not has_one_node:
         for v in slots.kept:
-            slot = first_slot + v.node.slot
-            parts.append(f"{v.node.node_id} keeps slot {slot} because there is no standby: {v.reason}")
+            parts.append(f"{v.node.node_id} keeps its place because there is no standby: {v.reason}")
     for v in slots.empty:
         parts.append(f"the remaining nodes continue without {v.node.node_id}, because there is no standby: {v.reason}")
     if slots.empty:

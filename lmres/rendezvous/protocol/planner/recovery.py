@@ -163,7 +163,7 @@ def _add_hang_diagnosis(rules: RecoveryRules, newest: Plan, problems: _Problems)
         return hang_faults
     faults = problems.faults + hang_faults
     if not faults and not problems.to_fill:
-        return Wait(reason=f"generation {newest.generation} is running; a rank is slow, but is not considered hung")
+        return Wait(reason="training is running; a rank is slow, but is not considered hung")
     return replace(problems, faults=faults)
 
 
@@ -231,7 +231,7 @@ def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
     is_pending = not is_formed or rehearsal_step is not None or restarts.pending_request(view, Rehearsal) is not None
     is_pending = is_pending or updates.pending_update(view) is not None
     is_steady = not (is_pending or may_grow or view.decode_errors or preemption.preempted_nodes(view, newest))
-    reason = f"generation {newest.generation} is running"
+    reason = "training is running"
     pause_at = rehearsal_step if checkpointing.enabled else None
     if pause_at is not None and newest.group is None:
         extra_steps = pausing.REHEARSED_STEPS

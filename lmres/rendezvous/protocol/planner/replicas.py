@@ -121,7 +121,9 @@ def decide_run(
         return _decide_start(run)
     has_parts = all(group.newest_plan() for group in group_views(view))
     if not has_parts or any(n.node_id in run_observed.unreadable for n in newest.active):
-        return {None: Wait(reason="unreadable plan or registration in the store; waiting for an agent to repair it")}
+        return {
+            None: Wait(reason="unreadable decision or registration in the store; waiting for an agent to repair it")
+        }
 
     if (awaited := view.awaited_update()) is not None:
         return replica_updates.decide_update_wait(run, newest, awaited)

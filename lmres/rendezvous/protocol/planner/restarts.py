@@ -173,7 +173,7 @@ def decline(context: PlannerContext, newest: Plan, request: RestartRequest, reas
         reason: Why the restart is not possible.
     """
     is_paused = not isinstance(request, Rollback) and pausing.max_step_limit(context.view, newest) > 0
-    return Wait(reason=f"generation {newest.generation} is running", pause=is_paused, record=request.declined(reason))
+    return Wait(reason="training is running", pause=is_paused, record=request.declined(reason))
 
 
 # -- rehearsals --------------------------------------------------------------------------------------------------------

@@ -105,7 +105,7 @@ def staged_changes(context: PlannerContext, newest: Plan, request: Update) -> St
         answer = replace(
             request.declined(""), outcome="unchanged" if is_unchanged else "checked", changed=first.changed
         )
-        return Wait(reason=f"generation {newest.generation} is running", record=answer)
+        return Wait(reason="training is running", record=answer)
 
     seek_ms = min(round(SEEK_SHARE * (newest.run_ms + context.observed.generation_ms)), MAX_SEEK_MS)
     start_ms = max(report.longest_start_ms for report in reports.values())

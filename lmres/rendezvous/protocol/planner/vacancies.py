@@ -137,7 +137,7 @@ def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFau
         name = node.node_id
         override = view.node_override(node.node_id)
         if not name:
-            reason = f"slot {newest.first_slot + node.slot} is empty"
+            reason = f"replica {newest.group} has a vacant place"
             vacant.append(Vacancy(node, reason, hard=True, failure_class=newest.failure_class))
         elif (lost := blame.node_loss_fault(view, node)) is not None:
             reason = f"{name} is gone ({unfit.get(name, lost.cause).detail})"
