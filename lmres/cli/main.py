@@ -57,7 +57,8 @@ COMMANDS = (
     Command(
         "rollback",
         "requests",
-        "roll a run or its next job back to a saved step, and set the newest state aside; exit 1 if that fails",
+        "roll a run or its next job back to a saved step, and set the newest state aside;"
+        " exit 1 if that fails in a running job",
     ),
     Command(
         "stop",
