@@ -114,11 +114,11 @@ def selection() -> argparse.ArgumentParser:
 def cli() -> str:
     parts, selecting = [], [action.dest for action in selection()._actions]
     for parser, text in commands(build_parser()):
-        takes = " Takes the options that [select a run](#select-a-run)." * (
-            "--rdzv-id" in parser._option_string_actions
-        )
+        selects = set(selecting) <= {action.dest for action in parser._actions}
+        takes = " Takes the options that [select a run](#select-a-run)." * selects
+        without = ("json", *selecting) if selects else ("json",)
         title = f"{'#' * len(parser.prog.split())} {parser.prog}"
-        parts.append(f"{title}\n\n{text[0].upper()}{text[1:]}.{takes}\n\n{arguments(parser, ('json', *selecting))}")
+        parts.append(f"{title}\n\n{text[0].upper()}{text[1:]}.{takes}\n\n{arguments(parser, without)}")
     return "\n\n".join(part.rstrip() for part in parts) + "\n"
 
 
