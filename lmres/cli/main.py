@@ -45,9 +45,7 @@ COMMANDS = (
     Command("status", "status", "show the state of a run and of each node"),
     Command("top", "top", "show a live view of a run in the terminal; press q to quit"),
     Command("dashboard", "dashboard", "show a live view of a run as a web page on this host"),
-    Command(
-        "incidents", "incidents", "list the incidents of a run, and show the evidence, recovery plan and timing of one"
-    ),
+    Command("incidents", "incidents", "list the incidents of a run, and show the evidence, decision and timing of one"),
     Command("drain", "requests", "take a node out of service until it is readmitted; a standby replaces it"),
     Command("readmit", "requests", "allow a drained or quarantined node to be used again"),
     Command(
