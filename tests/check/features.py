@@ -83,7 +83,7 @@ FEATURES = {
         */autoresume/variables */adapters/verification */adapters/compatibility */autoresume/untraced_setup
         */autoresume/unfinished_saves */autoresume/transactions */autoresume/saved_state */autoresume/large_state
         */adapters/scheduler_settings */autoresume/leftovers */autoresume/new_host */adapters/declared */fallback
-        */autoresume/attempts generated/*""",
+        */autoresume/attempts */autoresume/passive_ranks generated/*""",
     ),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),
     "resizing": Feature(

@@ -240,4 +240,4 @@ def _message_counts() -> MessageCounts | None:
 
 
 def _read_cuts(peer: int) -> list[_Cut]:
-    return [_Cut(step, MessageCounts(*counts), loop) for step, counts, loop in ranks.read_cuts(peer)]
+    return [_Cut(step, MessageCounts(*counts), StatementId(*loop)) for step, counts, loop in ranks.read_cuts(peer)]
