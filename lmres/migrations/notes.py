@@ -90,7 +90,10 @@ def _to_fields(learned: dict[str, Any]) -> dict[str, Any]:
             notes.setdefault("adapter_values", {})[key] = value
     if "known_strategy" in notes:
         command_digest, flags = notes["known_strategy"]
-        notes["known_strategy"] = [command_digest, _attempt_name(flags), flags.get("refused_folder", "")]
+        folder = flags["refused_folder"]
+        if not isinstance(folder, str):  # format 13 has a checksum, from which the folder's key cannot be derived
+            folder = ""
+        notes["known_strategy"] = [command_digest, _attempt_name(flags), folder]
     return notes
 
 

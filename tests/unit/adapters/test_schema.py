@@ -13,7 +13,7 @@ import torch
 from lmres.adapters.schema import findings
 from lmres.adapters.schema.findings import Finding, FindingCode, ResumeAction
 from lmres.adapters.schema.metadata import SetupMetadata, SnapshotMetadata, StateMetadata
-from lmres.adapters.schema.notes import LoggedStep, Notes, VerifiedResume
+from lmres.adapters.schema.notes import KnownStrategy, LoggedStep, Notes, VerifiedResume
 from lmres.adapters.steps.engine import StepEngine
 from lmres.autoresume.program import structure
 from lmres.migrations import notes as old_notes
@@ -99,6 +99,14 @@ def test_the_notes_of_format_15_become_fields_and_an_adapter_keeps_its_own():
     engine.restore_metadata(metadata.notes, [])
     assert engine.learned == {"folder": "run-3"}
     assert from_format_15(learned={}, unsought="").unsought is None
+
+
+@pytest.mark.parametrize("digest", [0, 3735928559])
+def test_a_strategy_of_format_13_is_kept_without_the_digest_of_its_folder(digest):
+    flags = {"is_cautious": True, "writes_objects_early": False, "hides_checkpoints": True, "refused_folder": digest}
+    metadata = stored() | {"learned": {"the resume strategy that has worked": [7, flags]}}
+    old_notes.upgrade_notes(metadata, 13)
+    assert SnapshotMetadata.decode(metadata).notes.known_strategy == KnownStrategy(7, "unsaved_cautious")
 
 
 @pytest.mark.parametrize(
