@@ -52,6 +52,12 @@ _DICT_FIELDS = {
     "rows of ": "lightning_rows",
 }
 """The fields whose entries were keys of their own, by the prefix of these keys."""
+_UNUSED_KEYS = (
+    "variables of the donor",
+    "first states of the added generators",
+    "added states that change before the forward pass",
+)
+"""The notes of formats up to 14 that nothing reads any more. They must not be taken for an adapter's values."""
 _KEPT_LEGACY_PREFIXES = (
     "time",
     "processes that wrote to",
@@ -86,7 +92,7 @@ def _to_fields(learned: dict[str, Any]) -> dict[str, Any]:
             notes[_FIELDS[key]] = value
         elif prefix is not None:
             notes.setdefault(_DICT_FIELDS[prefix], {})[key.removeprefix(prefix)] = value
-        else:
+        elif key not in _UNUSED_KEYS:
             notes.setdefault("adapter_values", {})[key] = value
     if "known_strategy" in notes:
         command_digest, flags = notes["known_strategy"]

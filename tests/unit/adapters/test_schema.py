@@ -101,6 +101,17 @@ def test_the_notes_of_format_15_become_fields_and_an_adapter_keeps_its_own():
     assert from_format_15(learned={}, unsought="").unsought is None
 
 
+def test_the_notes_that_nothing_reads_are_dropped():
+    learned = {
+        "variables of the donor": [4, {"main step": 1}],
+        "first states of the added generators": {"noise": "ab12"},
+        "added states that change before the forward pass": ["cursor"],
+    }
+    metadata = stored() | {"learned": learned}
+    old_notes.upgrade_notes(metadata, 14)
+    assert SnapshotMetadata.decode(metadata).notes == Notes()
+
+
 @pytest.mark.parametrize("digest", [0, 3735928559])
 def test_a_strategy_of_format_13_is_kept_without_the_digest_of_its_folder(digest):
     flags = {"is_cautious": True, "writes_objects_early": False, "hides_checkpoints": True, "refused_folder": digest}
