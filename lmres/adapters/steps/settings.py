@@ -57,7 +57,10 @@ def as_number(value: Any) -> Any:
 
 
 def initial_settings(objects: ProgramObjects) -> dict[str, object]:
-    """Return the initial settings of all optimizers and schedulers, by a display name like "lr of optimizer 0"."""
+    """Return the initial settings of all optimizers and schedulers, by an identifier like "lr of optimizer 0".
+
+    Snapshots store these identifiers, so their spelling is part of the stored format.
+    """
     return {
         f"{key}{PATH_SEPARATOR}{name}": value
         for name, _, settings in named_instances(objects)

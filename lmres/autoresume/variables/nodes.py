@@ -163,7 +163,10 @@ def reachable_nodes(graph: Graph, part: Part) -> Iterator[tuple[str, GraphNode]]
 
 
 def path_of(path: str, node: GraphNode, part_key: PartKey) -> str:
-    """Extend the display path of a node with the name of one of its parts."""
+    """Extend the path of a node with the name of one of its parts.
+
+    Messages show these paths, but the notes store some of them, so their spelling is part of the stored format.
+    """
     if type(part_key) is str:
         if path:
             name = part_key.lstrip("./:")

@@ -15,7 +15,9 @@ from lmres.adapters.schema.findings import Finding, FindingCode, ResumeAction
 from lmres.adapters.schema.metadata import SetupMetadata, SnapshotMetadata, StateMetadata
 from lmres.adapters.schema.notes import KnownStrategy, LoggedStep, Notes, VerifiedResume
 from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.settings import initial_settings
 from lmres.autoresume.program import structure
+from lmres.autoresume.variables.nodes import GraphNode, Kind, path_of
 from lmres.migrations import notes as old_notes
 from lmres.migrations.findings import upgrade_finding
 from tests.support.messages import mentions
@@ -163,3 +165,26 @@ def test_the_signatures_of_a_structure_keep_their_spelling():
         ("the optimizer", "a SGD (1 groups)"),
     ]
     assert (structure.LATE_OBJECT, structure.CUDA_GRAPH) == ("an object of the loop", "a CUDA graph")
+
+
+def test_the_names_of_settings_and_variables_keep_their_spelling():
+    """Messages show them, but snapshots store them too, and a resume compares them. A change needs a migration."""
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3)
+    objects = StepEngine(resume_step=0, on_step=print, on_problem=print).objects
+    for registry, instance, settings in (
+        (objects.optimizers, optimizer, {"lr": 0.1}),
+        (objects.schedulers, scheduler, {"gamma": 0.5}),
+    ):
+        registry.reset([instance], [0])
+        ((number, _, _),) = registry.entries()
+        registry.initial_settings[number] = settings
+    assert initial_settings(objects) == {"lr of optimizer 0": 0.1, "gamma of scheduler 0": 0.5}
+
+    scope = GraphNode(Kind.SCOPE, "")
+    holder = GraphNode(Kind.OBJECT, "builtins:dict")
+    variable = path_of(path_of("", scope, "__main__:train"), scope, "state")
+    assert path_of(variable, holder, "cursor") == "train.state.cursor"
+    assert path_of(variable, holder, ("rows",)) == "train.state['rows']"
+    assert path_of(variable, holder, 2) == "train.state[2]"
+    assert path_of("train ", scope, 0) == "train.<loop>"
