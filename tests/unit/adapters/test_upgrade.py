@@ -15,13 +15,14 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.schema.header import FORMAT
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from lmres.migrations import snapshots
-from lmres.migrations.legacy import conversion
+from lmres.migrations.legacy import conversion, frameworks
 from lmres.migrations.legacy.loops import for_loops, has_values
 from lmres.migrations.legacy.notes import LegacyMetadata
 from lmres.migrations.legacy.paths import restore_plain, write_paths
@@ -188,3 +189,33 @@ def test_a_later_format_is_refused(tmp_path):
     now, later = (json.dumps(f'"format":{number}')[1:-1].encode() for number in (FORMAT, FORMAT + 1))
     with pytest.raises(CaptureError, match=f"format {FORMAT + 1}.* 1 to {FORMAT}.*newer"):
         read(memoryview(bytes(own).replace(now, later)), shared)
+
+
+def test_each_framework_gets_its_counters_from_the_step():
+    class Engine(SimpleNamespace):
+        zero_optimization_stage = None
+
+    class OptimizerParamScheduler:
+        num_steps = 0
+
+    engine = Engine(global_steps=0, micro_steps=0, global_samples=0, lr_scheduler=None, fp16_enabled=lambda: False)
+    engine.gradient_accumulation_steps = lambda: 2
+    engine.train_batch_size = lambda: 8
+    scheduler = OptimizerParamScheduler()
+    titan = SimpleNamespace(step=1)
+    state = SimpleNamespace(logging_steps=5)
+    trainer = SimpleNamespace(state=state, args=SimpleNamespace(gradient_accumulation_steps=2))
+    running = [
+        ("main", {"engine": engine, "scheduler": scheduler}),
+        ("train_step", {"self": titan}),
+        ("_inner_training_loop", {"self": trainer, "update_step": 0, "batch_samples": [0, 1], "steps_in_epoch": 10}),
+    ]
+    counters = {type(each).__name__: frameworks.move_to(each, 7, running) for each in FRAMEWORKS}
+    for each in FRAMEWORKS:
+        frameworks.after_move(each, running)
+
+    assert (engine.global_steps, engine.micro_steps, engine.global_samples) == (7, 14, 56)
+    assert scheduler.num_steps == 7
+    assert (titan.step, counters["TorchTitan"].steps) == (8, 7)
+    assert (state.global_step, counters["Transformers"].epoch, counters["Transformers"].batches) == (7, 1, 4)
+    assert counters["Lightning"] == counters["Ddp"] == frameworks.Counters()
