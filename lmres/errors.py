@@ -31,18 +31,18 @@ AGENT_EXITS = {
         "fix the problem that the error message names",
     ),
     ExitCode.QUARANTINED: (
-        "this node was quarantined, and the policy says `quarantined: exit`; or a worker cannot be killed",
-        "check the host; the run continues without it",
+        "this node was quarantined or drained, and the policy says `quarantined: exit`; or a worker cannot be killed",
+        "check the host; this code does not mean that the run has ended",
     ),
     ExitCode.INFRASTRUCTURE_LOST: (
-        "infrastructure failed or is being preempted: the store, the network, a server that the program uses,"
-        " the checkpoint directory, a host without a replacement, or in quorum mode rank 0 at the end of training;"
+        "infrastructure failed or is being preempted, such as the store, the network, a server that the program uses,"
+        " a GPU, the checkpoint directory, or a host that was not replaced in time;"
         " or `lmres` itself failed, for example during a resume",
         "start the same command again on all hosts (requeue the job)",
     ),
     ExitCode.NO_PROGRESS: (
         "no progress: the program itself keeps failing",
-        "fix the program first; do not requeue. With `recovery.wait_for_update_s`, a run waits for `lmres update`"
+        "fix the program first; do not requeue. With `recovery.wait_for_update_s`, a run can wait for `lmres update`"
         " before it ends",
     ),
     ExitCode.STOPPED: ("stopped on request, by `lmres stop` or Ctrl-C (SIGINT)", "do not requeue"),

@@ -32,7 +32,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help=f"fault campaign: {', '.join(BUILTIN_CAMPAIGNS)}, or the path of a YAML file",
     )
     parser.add_argument("trace", metavar="FILE", nargs="?", help="fault trace to replay (default: the built-in trace)")
-    parser.add_argument("--policy", metavar="FILE", help="policy file to use instead of the campaign's policy")
+    parser.add_argument("--policy", metavar="FILE", help="policy file to test (default: the campaign's policy)")
     parser.add_argument(
         "--minutes",
         metavar="MINUTES",

@@ -41,16 +41,14 @@ class Command(NamedTuple):
 
 
 COMMANDS = (
-    Command("run", "run", "run a training command with fault tolerance; returns the command's exit code"),
+    Command("run", "run", "run a training command with fault tolerance"),
     Command("status", "status", "show the state of a run and of each node"),
     Command("top", "top", "show a live view of a run in the terminal; press q to quit"),
     Command("dashboard", "dashboard", "show a live view of a run as a web page on this host"),
     Command("incidents", "incidents", "list the incidents of a run, and show the evidence, decision and timing of one"),
-    Command("drain", "requests", "take a node out of service until it is readmitted; a standby replaces it"),
+    Command("drain", "requests", "take a node out of service until it is readmitted"),
     Command("readmit", "requests", "allow a drained or quarantined node to be used again"),
-    Command(
-        "rehearse", "requests", "test the resume: restart the workers and repeat three steps; exit 1 unless it is exact"
-    ),
+    Command("rehearse", "requests", "test the resume with a real restart of workers; exit 1 unless it is exact"),
     Command("save", "requests", "write a checkpoint now, while training continues; exit 1 unless it is complete"),
     Command(
         "rollback",
@@ -66,12 +64,14 @@ COMMANDS = (
     Command(
         "update",
         "update",
-        "switch a run to the edited files on disk without losing a step; exit 1 if that is refused or rolled back",
+        "switch a run to the edited files on disk; exit 1 if that is refused, fails or does not end in time",
     ),
     Command("checkpoints", "checkpoints", "list or verify the saved steps, or export one for plain PyTorch"),
     Command("doctor", "doctor.command", "check this host and the installed plugin; exit 1 if a check fails"),
     Command("report", "report.command", "write one archive about a live or an ended run, for a bug report"),
-    Command("bench", "bench", "kill a worker and a node of a temporary run, and time the recoveries"),
+    Command(
+        "bench", "bench", "kill a worker and a node of a temporary run, and time the recoveries; exit 1 if one fails"
+    ),
     Command(
         "drill",
         "drill",

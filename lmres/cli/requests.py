@@ -81,7 +81,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
                 metavar="N",
                 default=0,
                 type=number_in_range(int, 0, 10**9),
-                help="skip the optimizer updates of the next N steps, also in later recoveries and jobs (default: 0)",
+                help="in restart mode: skip the optimizer updates of the next N steps, also in later jobs (default: 0)",
             )
             parser.add_argument(
                 "--checkpoints",
@@ -102,7 +102,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
             help="how long to wait for the result (default: 900 s)",
         )
 
-    parser.add_argument("--reason", metavar="TEXT", help="reason, shown by lmres status and in the logs")
+    parser.add_argument("--reason", metavar="TEXT", help="reason to record with the request")
     add_run_options(parser)
 
 

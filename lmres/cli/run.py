@@ -25,7 +25,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--id",
         metavar="NAME",
-        help="run id; a later job with the same id resumes the run (default: from the command or the scheduler's job)",
+        help="run id, by which a later job finds the saved state (default: from the command or the scheduler's job)",
     )
     parser.add_argument(
         "--standbys",

@@ -23,13 +23,19 @@ if TYPE_CHECKING:
 def add_run_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that select a run. ``select_run`` reads them."""
     group = parser.add_argument_group("run selection (same as for torchrun; optional on a host that runs lmres run)")
-    group.add_argument("--rdzv-endpoint", metavar="HOST:PORT", help="rendezvous endpoint (default: PET_RDZV_ENDPOINT)")
-    group.add_argument("--rdzv-id", metavar="RUN", help="run id (default: PET_RDZV_ID, or 'none')")
-    group.add_argument("--store-type", metavar="TYPE", help="store type (default: store_type in --rdzv-conf, or tcp)")
+    group.add_argument(
+        "--rdzv-endpoint",
+        metavar="HOST:PORT",
+        help="rendezvous endpoint (default: PET_RDZV_ENDPOINT, or that of this host's run)",
+    )
+    group.add_argument("--rdzv-id", metavar="RUN", help="run id (default: PET_RDZV_ID, this host's run, or 'none')")
+    group.add_argument(
+        "--store-type", metavar="TYPE", help="store type (default: from --rdzv-conf or this host's run, or tcp)"
+    )
     group.add_argument(
         "--rdzv-conf",
         metavar="CONF",
-        help="rendezvous configuration; only the store settings are used (default: PET_RDZV_CONF)",
+        help="rendezvous configuration, as given to torchrun (default: PET_RDZV_CONF)",
     )
 
 

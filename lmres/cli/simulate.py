@@ -71,7 +71,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="RATE",
         default=["llama3"],
         help=f"failure rates: {', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; "
-        "later values override earlier ones (default: llama3)",
+        "later rates override earlier ones, and add to the trace (default: llama3)",
     )
     rate_source.add_argument(
         "--events",
@@ -85,7 +85,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--repair-hours",
         default=REPAIR_S / 3600,
         type=number_in_range(float, 0.001, 1e6, "hours"),
-        help="mean time to repair a host (default: 132)",
+        help="mean time to repair a host, except for the faults of the trace (default: 132)",
     )
     parser.add_argument("--step-s", default=5.0, type=parse_seconds, help="seconds per optimizer step (default: 5)")
     parser.add_argument(
@@ -115,7 +115,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--bench",
         metavar="FILE",
         type=input_path,
-        help="read the restart time from the saved output of 'lmres bench --json'",
+        help="estimate the restart time from the saved output of 'lmres bench --json'",
     )
     parser.add_argument(
         "--replica-nodes",

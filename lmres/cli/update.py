@@ -38,7 +38,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=parse_seconds,
         help="roll back if the new code completes no step for this long (default: from the times of the running code)",
     )
-    parser.add_argument("--reason", metavar="TEXT", help="reason, shown by lmres status and in the logs")
+    parser.add_argument("--reason", metavar="TEXT", help="reason to record with the request")
     add_run_options(parser)
     parser.add_argument(
         "program_arguments",
