@@ -64,30 +64,30 @@ RDZV_CONF_KEYS: Final = {
     "slot_variables": "`true`: set the Slurm, MPI and DeepSpeed environment variables for each worker's rank",
     "node_id": "name of this node; give each agent a unique one if several run on one host",
     "failure_domain": "the unit that fails together, such as a rack (default: the node); snapshot copies are placed in"
-    " different domains",
+    " different domains if possible",
     "state_dir": "directory for events, logs and sockets (default: under `$XDG_RUNTIME_DIR` or the temp directory)",
     "secret_file": "file with a secret shared by all agents (mode 0600; may be group-readable on a read-only mount), or"
     " `none` to run without a secret (default: an automatic secret)",
     "ports": "port range, such as `29400-29440`, for this agent, its vault and rank 0's store (default: any port)",
     "store_type": describe_types(),
-    "is_host": "whether this agent hosts the store (default: the agent that can bind the endpoint's port). With etcd,"
+    "is_host": "whether this agent hosts the store (default: an agent on the endpoint's host). With etcd,"
     " only `false` has an effect: this host runs no etcd member",
-    "hold_back_store_host": "whether the host of the `tcp` store is the first to become a standby (default: `true`,"
+    "hold_back_store_host": "whether the host of the `tcp` store is the first to become a standby (normally `true`,"
     " unless it has a `--node-rank`)",
     "timeout": "how long an agent waits for the store to start (torchrun sets 900 s)",
-    "read_timeout": "how long a running agent tolerates a store that does not respond (60 s more than `join_timeout`)",
+    "read_timeout": "how long an agent that cannot train waits for a lost store (60 s more than `join_timeout`)",
     "join_timeout": "how long an agent waits for enough nodes, or for a standby (600 s)",
-    "elastic_min_nodes": "makes the run elastic, as with `c10d`: every node that joins trains, and the group may start"
-    " with or shrink to this many nodes. MIN of `--nnodes` is then the number of training nodes to wait for at startup",
+    "elastic_min_nodes": "makes the run elastic, with at least this many training nodes."
+    " MIN of `--nnodes` is then the number of training nodes to wait for at startup",
     "elastic_standbys": "how many nodes of an elastic run are reserved as standbys (0)",
     "last_call_timeout": "how long a run that has enough nodes to start waits for more: 30 s if it is elastic, and"
-    " 15 s for a node that can train instead of the store's host",
-    "restarts_without_state": "how many times the program may be restarted from the beginning (default: as many as"
+    " up to 15 s for a node that can train instead of the store's host",
+    "restarts_without_state": "how many times crashes may restart the program from the beginning (default: as many as"
     " `--max-restarts` allows)",
     "check_identity": "`true`: refuse to load this run id's checkpoints if the program sets up a different training",
     "check_site": "`false`: join without testing the addresses, checkpoint directory and clock against another host",
-    "master_port": "the port on which the program expects torchrun's `TCPStore`; it gets rank 0's store instead",
-    "launch_group": "agents with the same value exit immediately if their run ids or group sizes differ",
+    "master_port": "in restart mode: a `TCPStore` that the program opens on this port connects to rank 0's store",
+    "launch_group": "agents with the same value exit if their run ids or group sizes differ",
     "same_command": "`true`: the agents of a `launch_group` must also have the same worker command",
     **{key: option.description for key, option in STORE_OPTIONS.items()},
     "lm_resiliency_restart_context_path": "where the agent writes the plan as JSON; a missing directory is created",
@@ -100,8 +100,8 @@ RDZV_CONF_KEYS: Final = {
 ENV_VARIABLES: Final = {
     "LMRES_ATTACH": "under a wrapper script: `1` if this process trains, `0` if not; does not apply to child processes",
     "LMRES_ALONE": "`1`: do not set `RANK` and related variables for a run's only worker, as with `lmres run --alone`",
-    "LMRES_LEAVE_CODE": "exit code (1 to 255) to use instead of 1, 77 or 143 when an agent exits but another agent"
-    " can continue the run: after a signal, or when only this agent's restarts are used up",
+    "LMRES_LEAVE_CODE": "exit code (1 to 255) to use instead of 1, 77 or 143 when another agent can continue the"
+    " run, in this job or the next: after a signal, or when only this agent's restarts are used up",
     "LMRES_SET_ASIDE_IN": "where `lmres-set-aside/` is created (default: the agent's working directory)",
     "LMRES_STORE_ENDS_WITH_AGENT": "`1` if the store process cannot outlive its agent, as in a systemd unit or a pod"
     " with `shareProcessNamespace`; `0` if it can. Detected automatically by default",
@@ -109,7 +109,7 @@ ENV_VARIABLES: Final = {
     " `TORCHFT_LIGHTHOUSE`",
     "LMRES_QUORUM_CONF": "`--rdzv-conf` keys (etcd access or a secret) for the store of `lmres.quorum` without agents",
     "LMRES_QUORUM_LOCAL_ADDR": "the equivalent of `--local-addr` for `lmres.quorum` without agents",
-    "LM_RESILIENCY_MACHINE_ID_PATH": "the file from which the default `node_id` is derived",
+    "LM_RESILIENCY_MACHINE_ID_PATH": "the file with the machine id, on which the default `node_id` depends",
 }
 WORKER_ENV_VARIABLES: Final = {
     "LMRES_RUN_ID": "the id of the run",
@@ -119,7 +119,7 @@ WORKER_ENV_VARIABLES: Final = {
     "LMRES_RESUME_STEP": "the step from which the run resumes; 0 at first, and in quorum mode",
     "LMRES_STATE_DIR": "the agent's directory for events and logs",
     "LMRES_RESTART_CONTEXT": "path of a JSON file with the current plan",
-    "PYTHONHASHSEED": "fixed if the run has a policy, unless you set it, so sets keep their order across restarts",
+    "PYTHONHASHSEED": "fixed if the run has a policy, unless you set it, so strings keep their hashes in a restart",
 }
 
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")

@@ -21,20 +21,20 @@ ESSENTIAL = ""
 """The name of a patch that cannot be turned off by itself."""
 OPTIONAL = {
     "breakpoints": "A `breakpoint()` in the loop stops a resume at a prompt that cannot be seen.",
-    "build_locks": "After an interrupted build of a C++ extension, the next workers wait for its lock file forever.",
+    "build_locks": "After an interrupted build of a C++ extension, the next workers can hang on its lock file.",
     "deferred_reads": "A restarted program reads its whole DCP checkpoint, although the snapshot replaces it.",
-    "fast_connect": "Each restart takes up to a second longer.",
+    "fast_connect": "The ranks can take longer to connect after a restart.",
     "group_timeouts": "A long pause can count as a hang, although the program's own timeout allows it.",
-    "leftovers": "A setup that fails on a lock or a working file of a killed worker ends the run.",
-    "lightning_loggers": "After a restart, Lightning's loggers start a new version folder, or a new CSV file.",
+    "leftovers": "A setup that fails on a lock or a working file of a killed worker can end the run.",
+    "lightning_loggers": "After a restart, Lightning's loggers can start a new version folder, or a new CSV file.",
     "peer_errors": "When a rank dies, the other ranks get an exception, which the program may handle.",
     "pinned_tracebacks": "Tracebacks show the lines on disk, which may differ from those that run.",
-    "precompiled_headers": "A standby's first compiled step on the CPU takes some seconds longer.",
-    "repeated_file_ops": "The program fails if it creates or removes a path again, or removes one from a lost host.",
-    "signal_deferral": "Signal handlers are not wrapped, so a signal to all processes loses the steps since the last"
-    " snapshot.",
+    "precompiled_headers": "A standby's first compiled step on the CPU can take some seconds longer.",
+    "repeated_file_ops": "Creating or removing a path again, or removing one from a lost host, can fail.",
+    "signal_deferral": "Signal handlers are not wrapped, so a signal to all processes can lose the steps since the"
+    " last snapshot.",
     "tensorboard": "TensorBoard gets the data points of repeated steps twice.",
-    "trackers": "Each restart starts a new run in W&B or MLflow.",
+    "trackers": "Each restart starts a new run in W&B or MLflow, unless the program resumes a run itself.",
 }
 """What is lost without each optional intervention, by its name in the policy's ``workers.disable``."""
 
