@@ -45,8 +45,8 @@ def enable(
 
     Raises:
         TypeError: If an argument has the wrong type.
-        ValueError: If an argument has an invalid value.
-        ConfigError: If the checkpoints in the directory do not match the program.
+        ValueError: If this process has already enabled checkpointing.
+        ConfigError: If the directory is invalid or inaccessible, or its checkpoints cannot be restored.
     """
     from lmres.adapters.session import attached_session
 

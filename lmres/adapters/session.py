@@ -34,7 +34,7 @@ class Session:
 
     @property
     def resume_step(self) -> int:
-        """The step from which this generation of workers resumed, or 0 on a fresh start.
+        """The step from which this worker resumed. It is 0 on a fresh start, and in quorum mode.
 
         A program that calls ``restore`` starts its loop at the step which that method returns. Any other program may
         start at this one, or lmres advances the loop to it.
@@ -43,7 +43,7 @@ class Session:
 
     @property
     def generation(self) -> int:
-        """The generation of the plan that started this worker: 1 on the first start, and 0 without an agent."""
+        """The generation of the plan that started this worker, from 1. Without an agent, the number of resumes."""
         return int(os.environ.get("LMRES_GENERATION", "0"))
 
     @property
@@ -104,13 +104,14 @@ class Session:
 
         This restores the models, optimizers, schedulers, gradient scalers, global random generators and registered
         objects. Call it once on all ranks, directly before the loop. The program must then call ``end_step``.
+        In quorum mode, both calls only check their argument, and this one returns ``step``.
 
         Args:
             step: The step of the program's own checkpoint, if it has loaded one. If that is newer than the snapshot,
                 nothing is restored.
 
         Returns:
-            The number of completed steps, which is the same on all ranks.
+            The number of completed steps.
 
         Raises:
             TypeError: If ``step`` is no integer.
@@ -127,10 +128,9 @@ class Session:
         return agree_on_own_step(step, has_snapshot=False)
 
     def end_step(self, step: int) -> None:
-        """Declare that ``step`` steps are complete. Snapshots hold the state of such a call, and of no other moment.
+        """Declare that ``step`` steps are complete. A resume continues from the state of such a call.
 
         Call this on all ranks, at a point from which the program could continue if ``restore`` returned ``step``.
-        Its arguments are checked like those of ``restore``.
         """
         if type(step) is not int or step < 0:
             step = step_number("end_step", step)
@@ -139,9 +139,9 @@ class Session:
             attachment.calls.end_step(step, sys._getframe(1))
 
     def checkpoint(self) -> None:
-        """Capture the state before the next step. Call this in the same step on all ranks.
+        """Request an extra snapshot at a following step boundary. Call this in the same step on all ranks.
 
-        With ``end_step``, that is the state of the next call or, between two steps, of the previous one.
+        Directly after ``end_step``, it requests a snapshot of the step that has just ended.
         """
         attachment = self._inner.attachment
         if attachment is not None:

@@ -9,7 +9,7 @@ four groups:
    of tensors, optimizers and so on come from the torch objects.
 4. *Replay*: how to recompute part of the model in order to compare replicas.
 
-The methods are called in the training process, between steps. They must not draw random numbers or start a collective.
+The methods run in the training process. They must not draw random numbers or start a collective.
 
 **Writing a custom adapter.** Subclass ``Framework`` and name the class in the policy: ``adapter:
 package.module:Class``. The class is imported from your program's import path, and takes precedence over the built-in
@@ -22,16 +22,16 @@ using these tools:
   library. ``object`` must have ``state_dict`` and ``load_state_dict``. Call this before the first training forward
   pass, with the same names in every run.
 - ``engine.phase`` is ``"setup"``, ``"seek"`` while the worker resumes, or ``"live"``.
-- ``engine.outside()`` returns whether the current call comes from the program, as opposed to lmres or torch.
+- ``engine.outside()`` returns whether the training thread is calling, and is outside the code of lmres.
 - ``with engine.ours:`` runs framework code whose forward passes and steps must not be counted.
 - ``engine.learned["key"]`` stores a plain value that depends on the environment, such as an unused directory name.
-  After a restart, the value is available before the program starts.
+  The value is saved with each snapshot, and is available again when a worker resumes from it.
 - ``engine.is_lost(path)`` returns whether a file was written during steps that are now being repeated.
 - ``with any_source():`` marks broadcasts of tensors that are identical on every rank, so that quorum mode can continue
   if the source rank is lost (see ``adapters.any_source``).
 - ``engine.refuse("reason")`` ends protection when the program uses something that cannot be restored.
 
-If one of your patches fails, the program keeps training, but no state is captured or restored. For a patch that is not
+If ``patch`` raises an exception, the program keeps training, but no state is captured. For a patch that is not
 essential, pass a lower ``cost`` to ``after_import`` (see ``spi.compatibility``).
 """
 
