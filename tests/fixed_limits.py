@@ -9,7 +9,7 @@ import pkgutil
 LIMITS = {
     "Starting a job": {
         "prefix.choice:DEFAULT_RESTARTS": "restarts that `lmres run` allows each host without `--max-restarts`",
-        "prefix.roll_call:ROLL_CALL_TIMEOUT_S": "how long `lmres run` waits to compare its command with other hosts",
+        "prefix.roll_call:ROLL_CALL_TIMEOUT_S": "time for all hosts to start `lmres run` and compare their commands",
         "rendezvous.protocol.planner.resume:CHECKPOINT_SCAN_TIMEOUT_MS": (
             "how long a new job waits for its checkpoint directory, unless you set a longer `read_timeout`"
         ),
@@ -17,7 +17,7 @@ LIMITS = {
         "store.tcp.server:MAX_CONNECTIONS": "connections to the default store, if its limit on open files allows them",
     },
     "Recoveries": {
-        "link.attempts:MAX_FAILURES": "failed resumes in a row until a snapshot is given up",
+        "link.attempts:MAX_FAILURES": "most failed resumes in a row until a snapshot is given up",
         "rendezvous.protocol.planner.fallback:EXTERNAL_LIMIT_FACTOR": (
             "factor on `recovery.no_progress_limit` for failures from outside, such as a killed worker"
         ),
@@ -36,16 +36,16 @@ LIMITS = {
         "scout.hangs.timeout:LONG_TIMEOUT_MIN_MS": "long hang timeout, before it adapts to the program",
         "scout.hangs.timeout:SETUP_TIMEOUT_MS": "setup timeout",
         "scout.hangs.timeout:GROUP_TIMEOUT_MAX_MS": "longest timeout of a process group that the long timeout adopts",
-        "scout.hangs.timeout:AWAITED_MAX_MS": "how long the last attempt waits for a worker that shows signs of work",
+        "scout.hangs.timeout:AWAITED_MAX_MS": "longest wait of the last attempt for a worker that shows signs of work",
         "adapters.detectors.watch.sampling:COUNTED_STEPS": "steps after a start in which each collective is recorded",
         "adapters.detectors.replay.parts:MAX_SEPARATE_PARTS": (
             "modules of a model above which identical ones share a replay"
         ),
         "rendezvous.protocol.planner.corruption:MAX_REPEATED_MS": (
-            "training that a run without any checkpoint repeats from step 0 after silent corruption"
+            "most training that a run without any checkpoint repeats from step 0 after silent corruption"
         ),
         "scout.health.rules:TREND_READINGS": (
-            "bad readings in a row after which low memory or network errors make a host unhealthy"
+            "bad readings in a row that low memory or network errors need to make a host unhealthy"
         ),
         "scout.health.probes.run:MIN_TIMEOUT_S": "least time that `detection.health.command` gets",
         "adapters.detectors.numbers.damage:GRACE_STEPS": "grace period for non-finite values, in steps",
@@ -89,7 +89,7 @@ LIMITS = {
         "gemini.files.before_spike:NEWEST_KEPT": "latest loss spikes whose checkpoints are kept, besides the first",
         "policy.yaml_nodes:MAX_CHARS": "characters in a YAML policy",
         "adapters.bootstrap.crash:MAX_ERROR_CHARS": "characters of an exception's message that are examined",
-        "system.credentials:MIN_CHARS": "length below which a string is not treated as a credential",
+        "system.credentials:MIN_CHARS": "length below which a credential's value is not searched for in text",
         "rendezvous.agent.event_log:MAX_BYTES": "size at which the file of events is rotated",
         "observer.jobs:MAX_INCIDENTS": "incidents of a job that are kept beside its checkpoints",
         "observer.archive:MAX_JOBS": "jobs of a run whose incidents the commands read",

@@ -97,7 +97,7 @@ class HeartbeatPolicy(Section):
     )
     timeout_s: Annotated[float, Meta(ge=0.03, le=MAX_SECONDS)] = setting(
         15.0,
-        "A silent agent whose connections are still open counts as lost after this long; at least 3 * interval_s.",
+        "Usual time after which a silent agent whose connections are open counts as lost; at least 3 * interval_s.",
     )
 
     def interval_for(self, nodes: int) -> float:
@@ -124,15 +124,15 @@ class Workers(Section):
     """Worker processes."""
 
     stop_grace_s: Seconds = setting(
-        5.0, "Time from SIGTERM to SIGKILL when a worker and its child processes are stopped."
+        5.0, "Usual time from SIGTERM to SIGKILL for a worker. The --shutdown-timeout of torchrun overrides it."
     )
     save_grace_s: Seconds = setting(
         60.0,
-        "How long a worker that is writing the program's own checkpoint, or handling the error about a dead peer, may "
-        "continue before it is stopped.",
+        "How long a restart waits for a worker that is writing the program's own checkpoint, or handling the error"
+        " about a dead peer.",
     )
     warm: bool = setting(
-        True, "Fork restarted workers from a process that has already imported what the program needs."
+        True, "If possible, fork restarted workers from a process that has already imported what the program needs."
     )
     preload: bool = setting(
         False,
@@ -169,7 +169,7 @@ class Durable(Section):
         " whichever comes first applies. null: by steps only.",
     )
     keep: Count = setting(
-        2, "Number of durable checkpoints to keep. With detection.corruption.replay, up to two more are kept."
+        2, "Number of newest durable checkpoints to keep. Some older ones stay too, such as for corruption checks."
     )
     keep_every: Count | None = setting(
         None, "Write a checkpoint at every multiple of this many steps, and never prune it; null: none."
@@ -205,10 +205,10 @@ class Checkpoint(Section):
     interval_steps: Count | Auto = setting(
         AUTO,
         "Optimizer steps between two snapshots; auto: derived from the cost of a snapshot and the run's failure rate,"
-        " within overhead_budget.",
+        " aiming at overhead_budget.",
     )
     max_interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
-        None, "Maximum training time between two snapshots, regardless of their cost; null: no limit."
+        None, "Limit on the snapshot interval in training time, which overrides overhead_budget; null: no limit."
     )
     overhead_budget: Fraction = setting(
         0.01,
@@ -216,7 +216,7 @@ class Checkpoint(Section):
         " monitoring.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
-        2, "Copies of each snapshot in host memory, in different failure domains, including the host's own copy."
+        2, "Wanted copies of each snapshot, including the host's own; in different failure domains if possible."
     )
     memory_limit_fraction: Fraction = setting(0.5, "Fraction of the host's available memory that snapshots may use.")
     max_copy_gbps: Annotated[float, Meta(ge=0.01, le=1e6)] | None = setting(
@@ -224,8 +224,8 @@ class Checkpoint(Section):
     )
     copy_network: Line | None = setting(
         None,
-        "Comma-separated interfaces or subnets for snapshot transfers, such as ib,10.1.0.0/16; null: the fastest"
-        " network that two hosts share.",
+        "Comma-separated interfaces or subnets for snapshot transfers, such as ib,10.1.0.0/16; null: chosen by"
+        " measurement.",
     )
     durable: Durable = Durable()
 
@@ -251,21 +251,19 @@ class Straggler(Section):
     """Ranks that are slower than their peers."""
 
     slowdown: Annotated[float, Meta(gt=1, le=1e6)] = setting(
-        1.5, "A rank that is this many times slower than its peers is a straggler."
+        1.5, "How many times slower than its peers a rank must be to count as a straggler."
     )
     windows: Count = setting(3, "Consecutive time windows in which a rank must be slow to count as a straggler.")
-    action: Reaction = setting("report", "Report the rank only, or replace its node.")
+    action: Reaction = setting("report", "Report the rank only, or replace its node if possible.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Corruption(Section):
     """Wrong results or flipped bits that raise no error."""
 
-    interval_steps: Count = setting(
-        10, "Minimum number of steps between two replays. The replicas' states are also compared at every snapshot."
-    )
+    interval_steps: Count = setting(10, "Minimum number of steps between two replays.")
     replay: bool = setting(True, "Periodically recompute a module of the model, and compare the results between ranks.")
-    action: Reaction = setting("replace", "Report the rank only, or replace its node.")
+    action: Reaction = setting("replace", "Report the rank only, or recover, and replace its node if possible.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -277,7 +275,7 @@ class HealthPolicy(Section):
     )
     checks: tuple[HealthCheckName, ...] = setting(DEFAULT_CHECKS, "Built-in checks to run.")
     command: Line | None = setting(
-        None, "Shell command to run as a health check; a nonzero exit code marks the host as unhealthy."
+        None, "Shell command to run as a health check; an exit code other than 0, 126 or 127 marks the host unhealthy."
     )
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -292,13 +290,12 @@ class Detection(Section):
     enabled: bool = setting(True, "Look for hangs, stragglers, corruption and unhealthy hosts.")
     action: Literal["act", "report"] = setting(
         "act",
-        "report: hangs, stragglers, corruption, unhealthy hosts, NaN and loss spikes are only reported, whatever their"
-        " own settings say. Crashes and lost hosts are still recovered.",
+        "report: hangs, stragglers, corruption, unhealthy hosts, NaN and loss spikes are only reported, except in the"
+        " trial of an update. Crashes and lost hosts are still recovered.",
     )
     hang_timeout_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] | Auto = setting(
         AUTO,
-        "Time without progress that counts as a hang. auto: depends on whether the worker is stuck or busy, and on the"
-        " run's earlier pauses.",
+        "Time without progress that counts as a hang during training; auto: adapts to the program.",
     )
     record_collectives: Literal["sampled", "always"] = setting(
         "sampled",
@@ -318,29 +315,30 @@ class Recovery(Section):
         "Which differences a resume may have. equivalent: those that cannot bias the training; exact: none (restart"
         " mode only); any: also an incomplete state, or a host with other data.",
     )
-    evidence_window_s: Seconds = setting(0.5, "How long to collect further fault reports before a recovery is planned.")
-    node_strikes: Count = setting(2, "Number of crashes and hangs of one node after which a standby replaces it.")
+    evidence_window_s: Seconds = setting(0.5, "Longest wait for further fault reports before a recovery is planned.")
+    node_strikes: Count = setting(2, "Crashes and hangs blamed on one node after which a standby replaces it.")
     strikes_window_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         3600.0, "Time after which a crash or hang no longer counts for node_strikes."
     )
     no_progress_limit: Count = setting(
         3,
-        "Number of identical failures without a new step that ends the run. The limit is higher for failures from"
+        "Identical failures of the program without a new step that end the run. The limit is higher for failures from"
         " outside, such as a killed worker.",
     )
     on_no_standby: Literal["wait", "shrink", "fail"] = setting(
         "wait",
         "What to do when a node is lost and there is no standby: wait up to join_timeout, continue with fewer nodes,"
-        " or end the run. With elastic_min_nodes, wait means shrink, unless recovery.accept is exact.",
+        " or end the run. With elastic_min_nodes, wait means shrink, unless recovery.accept is exact. In quorum mode,"
+        " the other replicas need not wait.",
     )
     grow: bool = setting(True, "Add standbys to a group that has shrunk, without losing a step.")
     grow_after_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
-        60.0, "How long a standby waits before the group grows; standbys that join meanwhile are added too."
+        60.0, "Minimum time that the first standby waits before the group grows."
     )
     quarantined: Literal["park", "exit"] = setting("park", "What the agent of a quarantined node does: wait, or exit.")
     leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         25.0,
-        "Time in which an agent saves the state and exits after a signal; keep it below the scheduler's grace period.",
+        "Time in which an agent saves the state and exits after SIGTERM; keep it below the scheduler's grace period.",
     )
     on_nonfinite: Literal["auto", "retry", "skip", "report"] = setting(
         "auto",
@@ -365,7 +363,7 @@ class Recovery(Section):
         "If a bug in the program would end the run, how long to keep the snapshots and wait for lmres update instead.",
     )
     rehearse_at_step: Count | None = setting(
-        None, "Restart the workers once at this step, and repeat three steps to verify the resume; null: never."
+        None, "Step after which the run rehearses one recovery, to test the resume; null: never."
     )
 
 
