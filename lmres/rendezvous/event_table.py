@@ -37,8 +37,7 @@ COMMON_FIELDS = {
 _AGENT_FIELDS = {"address": "", "reason": ""}
 _REASON_FIELDS = {"reason": ""}
 _PROTECTION_FIELDS = {
-    "adapter": "the reporting component: `python`, `pytorch`, a framework or `manager` in a worker; `vault`, `agent`,"
-    " `scout`, `corruption`, `health` or `all`",
+    "adapter": "the reporting component, such as `pytorch`, a framework, `vault`, `agent`, `scout` or `health`",
     "parts": "the affected features, such as `checkpoint`, `hang`, `straggler`, `corruption` or a health check",
     "reason": "",
     "rank": "if applicable",
@@ -50,7 +49,7 @@ _FAULT_FIELDS = {
     "verdict": "`attributed`, or `inconclusive` if the failure is known but the rank at fault is not",
     "evidence": "a list of objects, each with its `reporter`. Most have `weight` (`primary` for a cause, `secondary`"
     " for a consequence, or `ambiguous`), `host`, `pid`, `exit_status`, `step`, `output` and `exception` (`type`,"
-    " `message`, `last_lines`). After a hang or a desync there is one for each worker, with its progress and stack",
+    " `message`, `last_lines`). For a hang or a desync, they can instead give the progress and stack of each worker",
     "detail": "a one-line, human-readable summary",
     "trouble": "only for `bad_numbers`: `nonfinite`, `spike`, or `shift` (a jump in the loss that looks like a change"
     " in the data)",
@@ -69,8 +68,8 @@ _PLAN_FIELDS = {
     "active": "the node in each slot; in quorum mode this covers all replicas and omits empty slots",
     "standby": "the ids of the standby nodes",
     "quarantined": "the ids of the quarantined nodes",
-    "recovery_step": "the step that all ranks restore, 0 if none; in quorum mode, the step of the replicas that keep"
-    " training",
+    "recovery_step": "the step that the ranks restore, or that a `stop` saves; 0 if none. In quorum mode, it can be"
+    " the step of the replicas that keep training",
     "recovery_origin": "distinguishes snapshots of the same step from different generations",
     "recovery_source": "for each slot, the planned `source` (see `checkpoint_restored`), or `none`",
     "trust": "`verified` if the restored state passed a check for silent data corruption, otherwise `unverified`;"
@@ -94,13 +93,12 @@ _PLAN_FIELDS = {
 }
 _RECOVERY_FIELDS = {
     "cause": "a one-line, human-readable summary",
-    "level": f"{_format_choices(*LEVELS)}; empty if no step was observed, in which case the event is written"
-    " immediately without a policy, and after 120 s with one",
-    "exact": "whether the resume was exact",
+    "level": f"{_format_choices(*LEVELS)}; empty if unknown, as in a run without a policy",
+    "exact": "whether the resume is exact so far; a later `resume_degraded` corrects this",
     "reason": "why the resume was not exact",
     "steps_lost": "the number of steps that are repeated; `null` if unknown",
     "verified": "what was compared with the run before the restart, and matched: `weights` (fingerprints),"
-    " `batches` (hashes) or `none`. It is never `none` at the level `exact`",
+    " `batches` (hashes) or `none`",
     **{name: f"seconds until {end}" for name, end in PHASE_ENDS.items()},
     "start_parts": "a breakdown of the seconds from worker start to the first step; `null` if no worker reported one",
     "healed_from": "quorum mode: the replica that provided the training state",
@@ -139,7 +137,7 @@ AGENT_EVENTS = {
         dict.fromkeys(("rank", "pid", "wrapper_pid", "command"), ""),
     ),
     "warm_workers_ready": EventDescription(
-        "the next start on this node will be warm", {"workers": "the number of warm workers"}
+        "this node has warm workers for its next start", {"workers": "the number of warm workers"}
     ),
     "compiled_received": EventDescription("a standby received compiler caches", {"from_node": "", "bytes": ""}),
     "quorum_changed": EventDescription(
@@ -147,7 +145,7 @@ AGENT_EVENTS = {
         {"quorum_id": "the membership epoch", "members": "the replica numbers", "reason": ""},
     ),
     "collective_estimated": EventDescription(
-        "quorum mode: a reduction or gather of the program lacked a replica; once for each source line",
+        "quorum mode: a reduction or gather of the program lacked a replica; repetitions are omitted",
         {
             "source": "the source line, with its callers and the library code that it called",
             "result": "what was estimated, such as `sum`, `maximum` or `gather`",
@@ -175,8 +173,7 @@ AGENT_EVENTS = {
 }
 RECOVERY_EVENTS = {
     "fault_detected": EventDescription(
-        "the agent learned of a fault on any node. With more than 32 agents, only the first eight report all faults;"
-        " the others report the cause of each plan",
+        "the agent learned of a fault on any node. With more than 32 agents, most report only the cause of each plan",
         _FAULT_FIELDS,
     ),
     "last_output": EventDescription(
@@ -184,7 +181,7 @@ RECOVERY_EVENTS = {
         {"rank": "", "lines": "the last lines of output"},
     ),
     "plan_committed": EventDescription(
-        "the agent read a new plan. An agent that joins late also reports earlier plans, but not their faults",
+        "the agent read a new plan. An agent that joins late also reports recent plans, but not their faults",
         _PLAN_FIELDS,
     ),
     "checkpoint_restored": EventDescription(
@@ -202,13 +199,12 @@ RECOVERY_EVENTS = {
         "a worker completed its first optimizer step of this generation", {"rank": "", "step": ""}
     ),
     "recovery_completed": EventDescription(
-        "all workers of this node completed a step after a recovery, or finished because no step was left. Not"
-        " written for an attempt that fails",
+        "a recovery ended on this node, normally because all its workers completed a step",
         _RECOVERY_FIELDS,
     ),
     "resume_degraded": EventDescription(
         "the resume level is below `exact`, after a recovery or when a new job resumes from a checkpoint",
-        {"from": "`exact`, or the previous recovery's level if the new level is even lower"}
+        {"from": "the previous level if that was better, otherwise `exact`"}
         | dict.fromkeys(("to", "step", "reason", "steps_lost"), ""),
     ),
     "growth_declined": EventDescription(
@@ -227,7 +223,7 @@ RECOVERY_EVENTS = {
             "overridden": "the changed settings that a checkpoint or the restored state replaced; also empty with new"
             " arguments",
             "not_restored": "the parts of the state that were left out or reset; also empty with new arguments",
-            "problem": "how the version failed, if it could not be rolled back; otherwise empty",
+            "problem": "empty unless the version is kept without having passed its trial",
         },
     ),
     "update_rolled_back": EventDescription(
@@ -250,7 +246,7 @@ STATE_EVENTS = {
         _SNAPSHOT_KEY_FIELDS | {"checks": "`state`, `replay`, or both"},
     ),
     "checkpoint_saved": EventDescription(
-        "the vault saved a snapshot because its node is being preempted or the run is ending",
+        "the vault tried to save a snapshot because its node is being preempted or the run is ending",
         _SNAPSHOT_KEY_FIELDS | {"problem": "empty on success"},
     ),
     "own_checkpoint_torn": EventDescription(
@@ -258,8 +254,7 @@ STATE_EVENTS = {
         {"moved_to": "empty if it was deleted because its disk is full"},
     ),
     "checkpoint_set_aside": EventDescription(
-        "a snapshot was written to files because the run abandoned it, the store was lost, or a run without a durable"
-        " directory ended",
+        "the vault tried to write a snapshot to files that would otherwise be lost, such as one that the run abandoned",
         _SNAPSHOT_KEY_FIELDS | dict.fromkeys(("ranks", "directory", "folder", "problem"), ""),
     ),
     "protection_armed": EventDescription("snapshots or a detector became active, or active again", _PROTECTION_FIELDS),

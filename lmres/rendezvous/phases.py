@@ -17,8 +17,8 @@ PHASE_ENDS = {
     "stop_s": "the old workers have exited",
     "rendezvous_s": "the new worker group is formed",
     "start_s": "the new workers have started, imported their modules and reached their first forward pass",
-    "restore_s": "the position in the training loop and the training state are restored. The beginning of the seek to"
-    " that position (all of it without `detection.enabled`) counts as `start_s`",
+    "restore_s": "the position in the training loop and the training state are restored. Some or all of the seek to"
+    " that position counts as `start_s`",
     "first_step_s": "the workers have completed their first optimizer step",
     "total_s": "the first optimizer step, counted from the failure",
 }
