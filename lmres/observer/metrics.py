@@ -52,11 +52,11 @@ METRICS = (
     # Node
     Metric("lmres_mode", "1 for the mode of the run, 0 for the other.", {"mode": MODES}),
     Metric("lmres_role", "1 for this node's current role, 0 for the others.", {"role": ROLES}),
-    Metric("lmres_slot", "Slot that this node holds; in quorum mode, the slot of its replica."),
+    Metric("lmres_slot", "Slot that this node holds; in quorum mode, the number of its replica."),
     Metric("lmres_generation", "Number of the newest recovery plan; in quorum mode, the newest for this replica."),
     Metric("lmres_restarts_left", "Worker restarts that this agent has left (see --max-restarts)."),
     Metric("lmres_heartbeat_age_seconds", "Time since the store last responded to this agent."),
-    Metric("lmres_waiting_for_node", "1 while the run waits for an agent to join."),
+    Metric("lmres_waiting_for_node", "1 while the run waits for a standby, or searches for its saved state."),
     Metric("lmres_waiting_for_update", "1 while the run waits for lmres update, because the program keeps failing."),
     # Training progress
     Metric("lmres_step", "Newest step completed by a worker on this node."),
@@ -64,8 +64,8 @@ METRICS = (
     Metric("lmres_training_seconds_total", "Time spent in new and in repeated steps.", {"steps": STEP_KINDS}),
     Metric("lmres_active_seconds_total", "Time during which this node was active (held a slot)."),
     Metric("lmres_goodput_ratio", "Fraction of this node's active time spent in new steps, since the agent started."),
-    Metric("lmres_loss", "Loss of the newest step, reported by one node of the run; absent if it is not finite."),
-    Metric("lmres_update_size", "Root mean square of the newest step's update, over a sample of the parameters."),
+    Metric("lmres_loss", "Loss of a recent step, reported by one node of the run; absent if it is not finite."),
+    Metric("lmres_update_size", "Root mean square of a recent step's update, over a sample of the parameters."),
     Metric("lmres_skipped_steps", "Steps whose optimizer updates are skipped, including those of earlier jobs."),
     Metric("lmres_code_version", "Number of the code version that the workers run; each job starts at 1."),
     Metric("lmres_updates_total", "Code updates that restarted the workers.", {"outcome": ("accepted", "rolled_back")}),
@@ -93,11 +93,11 @@ METRICS = (
     Metric("lmres_steps_lost_total", "Steps lost in the recoveries of this node."),
     Metric(
         "lmres_recovery_level",
-        "1 for the resume level of this node's last recovery, 0 for the other levels.",
+        "1 for the level of this node's last resume, 0 for the other levels.",
         {"level": tuple(LEVELS)},
     ),
     # Snapshots and checkpoints
-    Metric("lmres_unprotected", "1 while this node trains without restorable snapshots."),
+    Metric("lmres_unprotected", "1 while this node trains without restorable snapshots, although they are enabled."),
     Metric(
         "lmres_kept_step",
         "Newest step that is in memory for all ranks (restorable), agreed among the replicas (verified), "
@@ -115,7 +115,7 @@ METRICS = (
     Metric("lmres_safe_after_seconds", "Maximum time until a snapshot could survive a node loss, in the last minute."),
     Metric("lmres_verified_age_seconds", "Age of the newest state that has passed replay."),
     Metric("lmres_state_copies", "In-memory copies of this node's newest snapshot, including the local one."),
-    Metric("lmres_state_copies_wanted", "Number of in-memory snapshot copies that the policy requests."),
+    Metric("lmres_state_copies_wanted", "Target for lmres_state_copies: checkpoint.replicas, or less with few nodes."),
     Metric("lmres_vault_memory_bytes", "Memory used by this node's vault, the process that holds its snapshots."),
     Metric(
         "lmres_vault_memory_limit_bytes", "Memory limit of this node's vault, the process that holds its snapshots."
@@ -128,7 +128,7 @@ METRICS = (
     Metric("lmres_protection_startup_seconds", "One-time overhead of lmres in the first steps of the current workers."),
     # Quorum mode
     Metric("lmres_quorum_replicas", "Number of replicas in the quorum."),
-    Metric("lmres_quorum_changes_total", "Changes of the quorum's membership."),
+    Metric("lmres_quorum_changes_total", "Changes of the quorum's membership, including reconnections."),
     Metric("lmres_quorum_epoch", "Number of the newest membership epoch (the quorum id)."),
     Metric("lmres_quorum_starts", "Number of times that this replica's workers were started."),
     Metric("lmres_quorum_heals_from", "Replica from which this replica is currently receiving the training state."),

@@ -86,11 +86,11 @@ class NodeStatus:
         pid: The process id of the agent.
         worker_pids: The process ids of the workers.
         strikes: The number of recent crashes and hangs that count against the node.
-        taken_out: Whether the node is drained or quarantined, and so gets no slot until it is readmitted.
+        taken_out: Whether the node is drained or quarantined.
         heartbeat_moved: Whether a heartbeat arrived while the status was being read.
         state: The status of the node's vault: its steps, its memory, and the reason for its snapshot interval
             (``interval_choice``).
-        unprotected: Why the node's workers train without restorable snapshots. Empty if they are protected.
+        unprotected: Why the node's workers train without restorable snapshots, although these are enabled, or empty.
         differences: How the node's packages, GPU driver and RDMA ports differ from those of most active nodes.
         facts: Details that the node's workers reported about themselves, by name.
         hang_timeouts: The hang timeouts of the node's workers, and their reasons.
@@ -174,7 +174,7 @@ class RunStatus:
 
     Attributes:
         state: The state of the run, such as ``running``.
-        step: The newest completed step.
+        step: The current step of the training.
         nodes: The status of each node.
         replicas: The status of each replica, in quorum mode.
         advice: How to end the run's wait for a node or an update, or when a shrunken group will grow again.
@@ -183,7 +183,7 @@ class RunStatus:
         overhead_budget: The policy's ``checkpoint.overhead_budget``, or None if the snapshot interval is fixed.
         refused: The agents that could not join.
         not_covered: The failures that the run is not protected against, given its settings, standbys and snapshots.
-        way_back: The outcome of the last resume.
+        way_back: The outcome of the last resume; in quorum mode, the worst among the replicas.
         lag: The worst snapshot lag among the active nodes, or None until a snapshot is safe.
         epoch: The membership epoch, in quorum mode.
         steps_by_replicas: The number of steps that each number of replicas has trained, in quorum mode.
@@ -191,9 +191,8 @@ class RunStatus:
             number of replicas is not fixed.
         untrained_share: The skipped batches as a fraction of all batches.
         replayed_share: The fraction of the model that replay has checked (minimum over all ranks), or None if unknown.
-        verified_age_s: The age of the newest state that replay has verified, to which the run returns after a wrong
-            result. None if there is no such state, or if no active node captured it.
-        health: ``ok`` only if the run has succeeded, or is training without warnings. Otherwise ``warning``,
+        verified_age_s: The age of the newest state that replay has verified, or None if unknown.
+        health: ``ok`` only if the run has succeeded, or is running without warnings. Otherwise ``warning``,
             ``stopped`` or ``failed``.
         warnings: The problems that need attention, most severe first.
         cost_share: The fraction of the time that protection costs in total, on the rank where it costs most.
