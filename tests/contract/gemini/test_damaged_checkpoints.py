@@ -26,6 +26,7 @@ from tests.support.s3_server import (
 from tests.unit.autoresume.enable_kit import (
     Program,
     fixture_new_process,  # noqa: F401
+    written,
 )
 
 DATA, MANIFEST = "rank-000000.safetensors", "rank-000000.json"
@@ -64,7 +65,7 @@ def step_3(directory: str) -> StoragePath:
     for step in (2, 3):
         program.train(step)
         program.session._files.wait()
-    program.session.detach()
+    written().detach()  # the end of the outer loop has captured step 3 again
     return layout.step_folder(layout.run_folder(directory, RUN_ID), layout.scan(directory, RUN_ID).copies[0].key)
 
 
