@@ -29,13 +29,12 @@ from lmres.rendezvous.protocol.planner import (
     planning,
     preemption,
     recovery,
+    restart_plan,
+    state_waits,
     vacancies,
 )
 from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
-from lmres.rendezvous.protocol.planner import (
-    rules as recovery_rules,
-)
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import StoreView
@@ -326,7 +325,7 @@ def _nothing_set_aside() -> Iterator[None]:
     """Neither a stop plan nor a restart sets a snapshot aside."""
     with (
         mock.patch.object(final_files, "key_to_set_aside", lambda newest, state: None),
-        mock.patch.object(recovery_rules, "key_to_set_aside", lambda newest, state: None),
+        mock.patch.object(restart_plan, "key_to_set_aside", lambda newest, state: None),
     ):
         yield
 
@@ -431,7 +430,7 @@ MUTANTS: dict[str, Patch] = {
     "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
     "state_not_set_aside": _nothing_set_aside,
     # a node that has not reported counts as one without a state
-    "silence_means_no_state": _replaced(recovery_rules, "incomplete_inventories", lambda view, known: {}),
+    "silence_means_no_state": _replaced(state_waits, "incomplete_inventories", lambda view, known: {}),
     # pruning removes the files of other lineages
     "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
 }
