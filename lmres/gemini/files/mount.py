@@ -105,11 +105,13 @@ def mode_for(path: Path, mode: int) -> int:
 
 
 def _is_set_up_for_group(folder: Path) -> bool:
-    """Return whether a folder passes a group on to new files, or gives this process's group more than everyone."""
+    """Return whether a folder passes a group on to new files, or admits this process's group and nobody else.
+
+    The mode 0775 shows no such intent, because a plain ``mkdir`` gives it under the common umask 002.
+    """
     status = folder.stat()
-    group_bits = (status.st_mode & stat.S_IRWXG) >> 3
-    has_group_privilege = status.st_gid == os.getegid() and group_bits & ~status.st_mode
-    if has_group_privilege or (group_bits and status.st_mode & stat.S_ISGID):
+    admits_only_own_group = status.st_gid == os.getegid() and not status.st_mode & stat.S_IRWXO
+    if status.st_mode & stat.S_IRWXG and (admits_only_own_group or status.st_mode & stat.S_ISGID):
         return True
     try:
         return bool(os.getxattr(folder, "system.posix_acl_default"))

@@ -14,6 +14,7 @@ from lmres.store.address import StoreAddress
     ("directory_mode", "name", "modes"),
     [
         (0o755, "run", [0o700, 0o700, 0o600]),
+        (0o775, "run", [0o700, 0o700, 0o600]),
         (0o1777, "run", [0o700, 0o700, 0o600]),
         (0o770, "run", [0o750, 0o750, 0o640]),
         (0o2755, "run", [0o750, 0o750, 0o640]),
