@@ -56,7 +56,7 @@ METRICS = (
     Metric("lmres_generation", "Number of the newest recovery plan; in quorum mode, the newest for this replica."),
     Metric("lmres_restarts_left", "Worker restarts that this agent has left (see --max-restarts)."),
     Metric("lmres_heartbeat_age_seconds", "Time since the store last responded to this agent."),
-    Metric("lmres_waiting_for_node", "1 while the run waits for a standby, or searches for its saved state."),
+    Metric("lmres_waiting_for_node", "1 while the run waits for a standby."),
     Metric("lmres_waiting_for_update", "1 while the run waits for lmres update, because the program keeps failing."),
     # Training progress
     Metric("lmres_step", "Newest step completed by a worker on this node."),
@@ -296,8 +296,9 @@ class MetricsAggregator:
             else:
                 self._vault_gauges = _snapshot_gauges(lease.keeping, lease.step)
 
+        is_waiting = outcome.alert and outcome.needs_standby
         gauges = _unlabeled(
-            lmres_slot=slot, lmres_restarts_left=inputs.restarts_left, lmres_waiting_for_node=outcome.alert
+            lmres_slot=slot, lmres_restarts_left=inputs.restarts_left, lmres_waiting_for_node=is_waiting
         )
         levels = [report.level for report in inputs.reports if isinstance(report, Recovered) and report.level]
         gauges["lmres_recovery_level"] = _one_hot(levels[-1], LEVELS) if levels else {}

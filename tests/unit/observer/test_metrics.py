@@ -84,6 +84,14 @@ def test_a_value_has_the_labels_that_its_metric_declares() -> None:
             )
 
 
+@pytest.mark.parametrize("needs_standby", [True, False])
+def test_only_a_wait_that_a_standby_would_end_is_a_wait_for_a_node(needs_standby: bool) -> None:
+    figures = MetricsAggregator()
+    outcome = CycleOutcome(status="active", waiting_for="x", next_cycle_ms=500, alert=True, needs_standby=needs_standby)
+    figures.add_cycle(outcome, CycleInputs(now_ms=0, waiting=True, workers_generation=2, restarts_left=3), 0)
+    assert figures.values(0)["lmres_waiting_for_node"] == {(): needs_standby}
+
+
 def test_standbys_spend_no_time_in_training() -> None:
     figures = MetricsAggregator()
     for now_ms in (0, 500, 1_000):
