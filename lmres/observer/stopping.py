@@ -33,7 +33,7 @@ def stop_and_wait(observer: Observer, reason: str, timeout_s: float, *, discard:
     status = _final_status(seen[0], observer.run.run_id)
 
     has_directory = Checkpointing.from_policy(run_policy(seen[0].view.config)).directory is not None
-    problem = _checkpoint_problem(status) if has_directory else ""
+    problem = _checkpoint_problem(status, has_directory=has_directory)
     outcome = status.reason if status.state in TERMINAL_STATES else "their logs have the result"
     message = f"all agents left the run after {waited_s:.1f} s: {outcome}"
     if problem:
@@ -49,14 +49,16 @@ def stop_and_wait(observer: Observer, reason: str, timeout_s: float, *, discard:
     )
 
 
-def _checkpoint_problem(status: RunStatus) -> str:
-    """Return why the checkpoint directory may lack the run's last state, or an empty string if it has that state."""
+def _checkpoint_problem(status: RunStatus, *, has_directory: bool) -> str:
+    """Return why the run's last state may not be in its files, or an empty string.
+
+    A run without a checkpoint directory need not write its state, but a write that it has tried must succeed.
+    """
     if status.state not in TERMINAL_STATES:
-        return "it is unknown whether the final checkpoint was written"
+        return "it is unknown whether the final checkpoint was written" if has_directory else ""
     has_no_writers = status.state == "stopped" and status.plan is not None and not status.plan.writers
-    if status.warnings or (has_no_writers and (status.step or 0) > (status.durable_step or 0)):
-        return "the final checkpoint was not written"
-    return ""
+    is_behind = has_directory and has_no_writers and (status.step or 0) > (status.durable_step or 0)
+    return "the final checkpoint was not written" if status.warnings or is_behind else ""
 
 
 def _final_status(snapshot: RunSnapshot, run_id: str) -> RunStatus:
