@@ -5,8 +5,9 @@
     python -m benchmarks.finish_chart FILE.json FILE.svg
 
 It needs root, iproute2 and a quiet machine. ``--rival`` gives the interpreters that have ``torchft-nightly`` and
-``nvidia-resiliency-ext``; install the same build of torch there, because each of their restarts imports it. Each run is
-added to the file when it ends, and the same command continues an interrupted measurement. ``--runs 0`` only prints.
+``nvidia-resiliency-ext``; install the same build of torch there, because each of their restarts imports it. torchft's
+nightly of 2026-10-26 needs OpenTelemetry 1.39. Each run is added to the file when it ends, and the same command
+continues an interrupted measurement. ``--runs 0`` only prints.
 
 **The job.** Three hosts share nothing but a network and one directory (``tests/e2e/kit/separate_hosts.py``). Two train
 a perceptron with 13 MB of state over gloo, and one is a spare. A step is mostly a sleep of 0.25 s that stands for the
@@ -26,7 +27,8 @@ No fault hits the host of the store or the lighthouse. A launcher that exits is 
 **The settings** are each product's defaults or those of its documentation, and the output states them. The exception
 is ``--timeout``: it is every product's hang timeout, and a heartbeat timeout that is longer by default is lowered to
 it. Under torchrun and NVRx the program writes checkpoints, at the interval that Young's formula gives for the measured
-cost of a save and the schedule's rate of faults. ``lmres`` is not told that rate.
+cost of a save and the schedule's rate of faults. ``lmres`` is not told that rate, and ``lmres-tuned`` takes its
+snapshots at that same interval.
 
 **The table** has medians with their ranges, in seconds. ``lost`` is the time beyond that of plain torchrun without
 faults or checkpoints. A fault is charged with all time lost until the next one, including the cost of saves and
@@ -87,12 +89,13 @@ def open_results(options: argparse.Namespace, folder: Path) -> dict[str, Any]:
 
 
 def describe(name: str, product: Product) -> dict[str, str]:
-    """Return a product's version and settings. Raises ValueError if it is not installed."""
-    look = f"from importlib.metadata import version; print(version({product.package!r}), version('torch'))"
+    """Return a product's version and settings. Raises ValueError if it cannot be imported."""
+    module = product.package.removesuffix("-nightly").replace("-", "_")
+    look = f"import {module}, importlib.metadata as m; print(m.version({product.package!r}), m.version('torch'))"
     done = subprocess.run([product.python, "-c", look], capture_output=True, text=True, timeout=60, check=False)
     if done.returncode != 0:
-        raise ValueError(f"{product.python} lacks {product.package} or torch; give --rival {name}=PYTHON, or --only")
-    version, torch = done.stdout.split()
+        raise ValueError(f"{done.stderr}{product.python} cannot import {module}; give --rival {name}=PYTHON, or --only")
+    version, torch = done.stdout.split()[-2:]
     return {"version": version, "torch": torch, "settings": product.settings, "command": product.line}
 
 

@@ -50,6 +50,7 @@ def products(pythons: Mapping[str, str], timeout_s: int, save_every: int) -> dic
     return {
         BASELINE: _torchrun("train.py", "no checkpoints", _DEFAULT_SILENCE_S["torchrun"]),
         "lmres": _lmres("restart", "train.py", timeout_s),
+        "lmres-tuned": _lmres("restart", "train.py", timeout_s, f"checkpoint.interval_steps: {save_every}"),
         "lmres-quorum": _lmres("quorum", "train.py --quorum", timeout_s),
         "torchrun": _torchrun(saving, f"{saves}; the spare's launcher starts the moment a host is lost", timeout_s),
         "torchft": _torchft(pythons.get("torchft", sys.executable), timeout_s),
@@ -57,9 +58,9 @@ def products(pythons: Mapping[str, str], timeout_s: int, save_every: int) -> dic
     }
 
 
-def _lmres(mode: str, program: str, timeout_s: int) -> Product:
+def _lmres(mode: str, program: str, timeout_s: int, *more: str) -> Product:
     silence_s = min(timeout_s, _DEFAULT_SILENCE_S["lmres"])
-    policy = [f"mode: {mode}", f"detection.hang_timeout_s: {timeout_s}", f"heartbeat.timeout_s: {silence_s}"]
+    policy = [f"mode: {mode}", f"detection.hang_timeout_s: {timeout_s}", f"heartbeat.timeout_s: {silence_s}", *more]
     return Product(
         python=sys.executable,
         package="lmres",

@@ -16,10 +16,11 @@ KINDS = {"kill": "killed worker", "power": "host loses power", "hang": "hang"}
 REPLICAS = 2
 """The hosts that train. Each contributes one batch to a full step."""
 BASELINE = "no-faults"
-OURS = ("lmres", "lmres-quorum")
+OURS = ("lmres", "lmres-tuned", "lmres-quorum")
 LABELS = {
     BASELINE: "no faults",
     "lmres": "lmres",
+    "lmres-tuned": "lmres, rivals' interval",
     "lmres-quorum": "lmres, quorum mode",
     "torchrun": "torchrun + checkpoints",
     "torchft": "torchft",
