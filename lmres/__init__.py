@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from lmres.adapters.session import Session
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 __all__ = ["__version__", "enable", "session"]
 
 
