@@ -1,5 +1,6 @@
 """What an agent orders of its vault, with real vaults: which are killed, and standbys that come late."""
 
+import errno
 import itertools
 import os
 import signal
@@ -270,8 +271,13 @@ def test_the_end_of_an_earlier_order_is_not_that_of_the_newest(agent: Agent) -> 
     assert (saved.step, saved.problem != "") == (2, True), "the vault has no such state"
 
 
-def test_a_full_disk_does_not_end_the_vault(agent: Agent, caplog: pytest.LogCaptureFixture) -> None:
-    (agent.folder / "vault.new").mkdir()  # as if it could not be written
+def test_a_full_disk_does_not_end_the_vault(
+    agent: Agent, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(path: Path, data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("lmres.rendezvous.agent.vault_controller.write_atomically", fail)
     agent.safe.bind_to_run("token")
     agent.settle()
     assert agent.safe._supervisor.vault is not None and vault_events.OperationFailed not in agent.told
