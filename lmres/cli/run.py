@@ -21,7 +21,9 @@ from lmres.prefix.supervisor import Supervisor
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--policy", metavar="FILE", help="policy file (default: the default policy)")
+    parser.add_argument(
+        "--policy", metavar="FILE", help="policy file (default: policy in --rdzv-conf, or the default policy)"
+    )
     parser.add_argument(
         "--id",
         metavar="NAME",

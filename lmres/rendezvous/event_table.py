@@ -53,9 +53,9 @@ _FAULT_FIELDS = {
     "detail": "a one-line, human-readable summary",
     "trouble": "only for `bad_numbers`: `nonfinite`, `spike`, or `shift` (a jump in the loss that looks like a change"
     " in the data)",
-    "reaction": "only for `bad_numbers`, and under `detection.action: report`: `recover` if a recovery follows,"
+    "reaction": "only for `bad_numbers`, and together with `would_have`: `recover` if a recovery follows,"
     " `report` if training continues",
-    "would_have": "only under `detection.action: report`: what `lmres` would have done otherwise",
+    "would_have": "only if training continues under `detection.action: report`: what `lmres` would have done otherwise",
 }
 _PLAN_FIELDS = {
     "plan_id": "the id of the plan",

@@ -137,7 +137,7 @@ class Framework:
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        """Install the adapter's patches. Called before the program runs, so the framework may not be imported yet."""
+        """Install the adapter's patches. Called when torch is imported, so the framework may not be imported yet."""
 
     def after_import(
         self,
