@@ -273,7 +273,7 @@ def check_plan(view: StoreView, plan: Plan) -> None:
     assert plan.generation == head.generation + 1
     assert plan.reason
     if plan.action == "stop":
-        assert plan.exit_code in (1, 75, 76)
+        assert plan.exit_code in (1, 75, 76, 77)
         assert plan.active == head.active
         return
     assert plan.exit_code is None

@@ -327,7 +327,8 @@ class States:
         if (certifier := max(certifiers, key=lambda each: each.origin, default=None)) is None:
             return None
         wrong = ReplayResult(step=0, part=self.chance.randrange(PARTS), parts=PARTS, what="a part", digest="")
-        certifier.replays._on_mismatch(SnapshotKey(self.world.program.step, certifier.origin), ((0,), (1,)), wrong)
+        key = SnapshotKey(self.world.program.step, certifier.origin)
+        certifier.replays._on_mismatch(key, {0: "one digest", 1: "another"}, wrong)
         return certifier.group.findings[0].trusted
 
     def listed(self, plan: Plan, rank: int) -> set[SnapshotKey]:
