@@ -41,9 +41,8 @@ def test_workers_keep_a_grace_period_that_is_longer_than_the_lease(
     connection = StoreConnection(Mock(), "127.0.0.1", "i")
     torchs = WorkerSpec(local_world_size=1, role="default", event_handler="null", launch=None)
     site = SiteCheck(options, connection, node_id="n", state_dir=tmp_path, directory=None, wake=lambda: None)
-    loop = ControlLoop(
-        options, None, Lifecycle(30.0), connection, site=site, state_dir=tmp_path, events=Mock(), worker_spec=torchs
-    )
+    more = {"site": site, "state_dir": tmp_path, "events": Mock(), "worker_spec": torchs, "launch": Mock()}
+    loop = ControlLoop(options, None, Lifecycle(30.0), connection, **more)
     loop.start(lambda *_: None)
     try:
         loop.workers.begin_generation(1, 1, {})
