@@ -10,7 +10,7 @@ from tempfile import mkdtemp
 
 def create() -> Path:
     """Create the folder, and make it the temporary folder of the processes that start afterwards."""
-    folder = Path(mkdtemp(prefix="lmres-"))
+    folder = Path(mkdtemp(prefix="check-"))  # some tests expect no "lmres" in paths or output
     folder.chmod(0o755)  # some tests start processes as another user
     os.environ["TMPDIR"] = str(folder)
     return folder
