@@ -1,5 +1,6 @@
 """The resume needs no more device memory than the program itself, and ends bit for bit as the clean run."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -88,7 +89,8 @@ def test_a_damaged_training_does_not_go_on(nursery: Nursery, tmp_path: Path, wor
     assert {note[2] for note in resumed.noted("failure")} == {"Unproved"} and not any(resumed.last_words)
 
 
-def test_a_container_that_is_too_large_to_be_captured_is_compared(nursery: Nursery, tmp_path: Path) -> None:
-    Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), "ddp", "hoards").is_state(
-        STEP, "hoard (a list) could not"
-    )
+def test_a_long_list_of_tensors_on_the_device_is_restored(nursery: Nursery, tmp_path: Path) -> None:
+    trial = Trial(nursery, tmp_path, str(kit.PROGRAMS / "hungry.py"), "ddp", "hoards")
+    clean, _, resumed = trial.is_exact(STEP)
+    hoards = [re.findall(r"hoard of .*", "".join(life.out)) for life in (clean, resumed)]
+    assert hoards[0] and hoards[1] == hoards[0]

@@ -4,8 +4,8 @@
 length. ``accumulates``: two batches a step, with autocast and a gradient scaler. ``wide``: the gradients exceed
 the logits. ``reads``: the program computes with its gradients. ``views``: these lie in DDP's buckets. ``late``:
 ``zero_grad`` follows the forward. ``permuted``: the logits are not contiguous. ``shuffles``: the device draws the order
-of the batches. ``loader``: a data loader gives large batches that are on the device. ``hoards``: a long list has
-more of the losses than can be captured. ``LIMIT`` is the size of the device's memory. ``SHIFT`` changes the
+of the batches. ``loader``: a data loader gives large batches that are on the device. ``hoards``: a long list keeps
+expanded views of the losses. ``LIMIT`` is the size of the device's memory. ``SHIFT`` changes the
 tokens, and no variable shows it.
 """
 
@@ -93,6 +93,8 @@ def main():
         if "late" not in HABITS:
             optimizer.zero_grad()
         print(f"batch {number}: {loss.item():.9f}")
+    if hoard:
+        print(f"hoard of {len(hoard)}: {[view[-1].item() for view in hoard[::1024]]}")
     print("PEAK", fakecuda.stats["peak"], file=sys.stderr)
     finish(rank, model, optimizer)
 
