@@ -492,7 +492,7 @@ FIRST_SEEDS = {
     "unfit_standby_chosen": 46,
     "vague_evidence_at_once": 55,
     "waiting_rank_is_blamed": 19,
-    "wipe_without_door": 376,
+    "wipe_without_door": 709,
     "withdrawn_alarm_counts": 79,
     "witnesses_are_not_heard": 237,
     "workers_not_paused": 34,
