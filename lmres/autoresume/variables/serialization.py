@@ -8,6 +8,7 @@ import torch
 from lmres.adapters.capture.tensors import DTYPE_NAMES, DTYPES, as_bytes, unexpand
 from lmres.autoresume.variables import nodes, withheld
 from lmres.autoresume.variables.baseline import Baseline
+from lmres.autoresume.variables.compare import match_nodes
 from lmres.autoresume.variables.nodes import Graph, GraphNode
 from lmres.autoresume.variables.setup_strings import SetupStrings
 from lmres.autoresume.variables.walk import walk
@@ -51,9 +52,11 @@ def serialize_objects(
         stored[name] = DTYPE_NAMES[on_host.dtype], list(on_host.shape), as_bytes(on_host)
 
     if has_baseline:
-        graph = baseline.strings.conceal(result.graph)
+        # ``restore_objects`` recreates lists and dicts, so after a resume the baseline knows only their locations.
+        predecessors = {new: old for old, new in match_nodes(baseline.graph, result.graph).items()}
+        graph = baseline.strings.conceal(result.graph, predecessors)
     else:
-        graph = SetupStrings(result.graph, only_credentials=True).conceal(result.graph, is_baseline=True)
+        graph = SetupStrings(result.graph, only_credentials=True).conceal(result.graph, {}, is_baseline=True)
     return nodes.encode((graph, stored)), result.graph
 
 

@@ -14,7 +14,7 @@ So names only add protection. They never decide whether a difference is found.
 import copy
 import itertools
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TypeAlias
 
 from lmres.autoresume.variables import loop_credentials, nodes
@@ -59,7 +59,7 @@ class SetupStrings:
 
     def encode(self, graph: Graph, *, is_baseline: bool = False) -> bytes:
         """Serialize a graph, or the baseline itself, with placeholders."""
-        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+        concealed = self._conceal_by_owner(graph, {}, is_baseline=is_baseline)
         self._credentials.add_from_loop(concealed)
         encoded = nodes.encode(concealed)
         if placeholders := self._credentials.found_in(encoded):
@@ -67,18 +67,27 @@ class SetupStrings:
             return nodes.encode(concealed)
         return encoded
 
-    def conceal(self, graph: Graph, *, is_baseline: bool = False) -> Graph:
-        """Return a copy of a graph, or of the baseline itself, with placeholders."""
-        concealed = self._conceal_by_owner(graph, is_baseline=is_baseline)
+    def conceal(self, graph: Graph, predecessors: Mapping[int, int], *, is_baseline: bool = False) -> Graph:
+        """Return a copy of a graph with placeholders.
+
+        Args:
+            graph: The graph to store.
+            predecessors: The baseline's node at the location of each node. An object that has replaced an owner
+                counts as that owner.
+            is_baseline: Whether ``graph`` is the baseline itself.
+        """
+        concealed = self._conceal_by_owner(graph, predecessors, is_baseline=is_baseline)
         self._credentials.add_from_loop(concealed)
         if self._credentials.has_any and (placeholders := self._credentials.found_in(nodes.encode(concealed))):
             _conceal_everywhere(concealed, placeholders)
         return concealed
 
-    def _conceal_by_owner(self, graph: Graph, *, is_baseline: bool) -> Graph:
+    def _conceal_by_owner(self, graph: Graph, predecessors: Mapping[int, int], *, is_baseline: bool) -> Graph:
         concealed = list(graph)
         for index, node in enumerate(graph):
             owner = index if is_baseline or index == _ROOT else node.first
+            if owner is None:
+                owner = predecessors.get(index)
             if owner in self._by_owner:
                 _conceal_in_owner(concealed, index, self._by_owner[owner])
         return concealed

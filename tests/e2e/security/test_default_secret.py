@@ -139,7 +139,7 @@ def test_credentials_are_in_nothing_that_lmres_writes_and_may_change_between_job
 
     previous_umask = os.umask(0o022)
     try:
-        with job(0, env={"STEP_S": "0.3", "HOLD_AT": "6"}) as first:
+        with job(0, env={"STEP_S": "1", "HOLD_AT": "6"}) as first:
             first.kill_when_held("a", "b")
             assert first.cluster.nodes["a"].wait_event("recovery_completed")["level"] == "exact"
             lmres(first.cluster, "stop", "--wait")

@@ -35,6 +35,14 @@ def test_a_string_of_the_setup_comes_from_the_new_setup_whatever_its_name(text):
     assert vars(restored) == vars(setup(text)) | {"step": 5}
 
 
+def test_a_string_of_the_setup_stays_withheld_after_a_restore():
+    _, data = stored(setup(OLD), lambda program: setattr(program, "step", 5))
+    everything, data = stored(setup(OLD), lambda program: restore_objects(data, {"program": program}))
+    assert OLD.encode() not in everything
+    restore_objects(data, {"program": (restored := setup(OLD))})
+    assert vars(restored) == vars(setup(OLD)) | {"step": 5}
+
+
 def test_the_strings_of_the_loop_are_stored_even_if_the_setup_has_them_too():
     def train(program):
         program.log.append({"model": program.hub})
