@@ -77,7 +77,8 @@ def test_a_slow_store_gets_the_same_steps_from_all_ranks(url: str) -> None:
     train(program, 1)
     program.session._files.write_s = 1e6
     train(program, 5)
-    assert saved(url) == [1]
+    program.session._files.wait()  # the end of the loop saves the last step
+    assert saved(url) == [5, 1]
 
 
 def test_a_failure_is_said_once_and_removes_no_step(url: str, gate: Gate, capsys: pytest.CaptureFixture[str]) -> None:
