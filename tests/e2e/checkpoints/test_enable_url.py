@@ -62,13 +62,16 @@ def test_a_store_that_does_not_answer_holds_up_no_step(
     monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 0.0)
     program.session._files.write_s = 0.0
     gate.hold("^PUT")
-    program.train(20)
-    assert program.session._files.is_writing and saved(url) == [1]
-    assert capsys.readouterr().err.count("too slow") == 1
-    gate.release()
+    for _ in range(1):  # the end of the outermost loop would wait for the store, to save the last step
+        program.train(20)
+        assert program.session._files.is_writing and saved(url) == [1]
+        assert capsys.readouterr().err.count("too slow") == 1
+        gate.release()
+        program.session._files.wait()
+        assert saved(url) == [2, 1]
+        monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 120.0)
+        program.train(21)
     program.session._files.wait()
-    monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 120.0)
-    train(program, 21)
     assert saved(url) == [21, 2]
 
 
