@@ -18,8 +18,8 @@ from typing import Any
 
 from benchmarks.finish_score import BASELINE, KINDS, LABELS, OURS, Outcome, Run, baseline_s, losses, outcomes
 
-WIDTH = 860
-BARS_LEFT = 180
+WIDTH = 880
+BARS_LEFT = 200
 BARS_WIDTH = 480
 BARS_TOP = 84
 ROW_HEIGHT = 36
