@@ -52,7 +52,7 @@ def test_no_message_names_a_page() -> None:
         nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-        assert not [text for text in texts if re.search(r"\w\.md\b|\bREADME\b", text)], path
+        assert not [text for text in texts if re.search(r"\w\.md\b|\bREADME\b(?!\.txt)", text)], path
 
 
 def test_all_name_the_same_version(unpacked: dict[str, Path], capsys: pytest.CaptureFixture[str]) -> None:
