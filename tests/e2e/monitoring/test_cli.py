@@ -62,8 +62,8 @@ def run_the_commands_of_the_docs(c: Cluster) -> None:
     folder.mkdir()
     ours = {"host0:29400": c.endpoint, "FIRST_NODE:29400": c.endpoint, "my-run": c.run_id, "JOB": c.run_id}
     ours |= {"policy.yaml": str(c.policy), "/path/to/state/*": str(c.nodes["a"].state_dir)}
-    ours |= {name: str(folder / Path(name).name) for name in ("/etc/lmres-secret", "incidents.html", "recoveries.json")}
-    ours |= {name: str(folder / name) for name in ("worker.toml", "report.tar.gz")}
+    files = ("/etc/lmres-secret", "incidents.html", "recoveries.json", "worker.toml", "report.tar.gz")
+    ours |= {name: str(folder / Path(name).name) for name in files}
     (folder / "worker.toml").write_text("schema_version = 1\n")
     pages = (page for page in PAGES if page.parent.name != "guides")  # test_guides.py follows those
     calls = (words for page in pages for words in commands(page, "lmres") if words[0] not in TESTED_ELSEWHERE)
