@@ -22,11 +22,9 @@ from tests.generated import choices as restart_choices
 from tests.generated.quorum import case as quorum_case
 from tests.generated.quorum import choices as quorum_choices
 from tests.generated.quorum import runner as quorum_runner
-from tests.generated.runner import Result, Runner
+from tests.generated.runner import IMPORTED, Result, Runner
 
 OUTCOMES = ("equal", "stopped", "different", "invalid")
-IMPORTED = ("lmres.cli.run", "lmres.cli.status", "lmres.cli.doctor.command", "lmres.prefix.rewrite", "sqlite3")
-"""Each forked command would import them again."""
 SHOWN_DETAILS = 6
 
 Program = restart_choices.Program | quorum_choices.Program

@@ -60,7 +60,8 @@ def copy_packages(case: Path) -> None:
     shutil.copytree(Path(__file__).with_name("site-packages"), case / "site-packages")
 
 
-def write_case(program: Program, case: Path) -> None:
+def write_case(program: Program, case: Path, source: str = "") -> None:
+    """Fill the folder of a case. ``source`` takes the place of the generated text of the program."""
     copy_packages(case)
     (case / "data").mkdir()
     chance = random.Random(program.seed)
@@ -78,7 +79,7 @@ def write_case(program: Program, case: Path) -> None:
     (case / "policy.yaml").write_text(policy)
     for name in ("clean", "work"):
         (case / name).mkdir()
-        (case / name / "train.py").write_text(source_of(program))
+        (case / name / "train.py").write_text(source or source_of(program))
         if wrapper := snippets.FOLDERS[program["folder"]].wrapper:
             (case / name / "train.sh").write_text(f"set -eo pipefail\n{wrapper}\n")
         if program["folder"] == "backup":

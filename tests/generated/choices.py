@@ -74,6 +74,11 @@ class Program:
         return [name for name in self["outputs"].split("+") if name]
 
     @property
+    def layer(self) -> str:
+        """The layer of ``tests/environments.py`` that has the program's libraries, or an empty name."""
+        return ""
+
+    @property
     def actions(self) -> list[str]:
         return FAULTS[self["fault"]][1].split()
 

@@ -7,6 +7,7 @@ under a wrapper script start cold.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -16,14 +17,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.e2e.kit.forked import AGENT, ForkedProcess, start_python
+from tests.e2e.kit.forked import AGENT, COMPILER, ForkedProcess, start_python
 from tests.e2e.kit.relay import Relay
 from tests.generated import oracle
 from tests.generated.case import (
@@ -44,6 +45,21 @@ JOB_TIMEOUT_S = 150
 _MODULES = {"python": [], "lmres": ["-m", "lmres.cli.main"], "torchrun": AGENT}
 _PORTS = range(20000, 29000, 4)
 """Below the ports that the kernel assigns, so that none is taken between its choice and its use."""
+IMPORTED = ("lmres.cli.run", "lmres.cli.status", "lmres.cli.doctor.command", "lmres.prefix.rewrite", "sqlite3")
+"""Each forked command would import them again."""
+_LAYER_IMPORTS = {
+    "": (),
+    "trackers": (COMPILER,),
+    "frameworks": ("HF_HUB_OFFLINE=1", COMPILER, "torchmetrics"),
+    "libraries": (
+        "HF_HUB_OFFLINE=1",
+        "JE_ARROW_MALLOC_CONF=background_thread:false",  # a process with PyArrow's thread could not be forked
+        COMPILER,
+        *("pandas", "scipy.stats", "datasets"),
+        *(f"sklearn.{name}" for name in ("cluster", "decomposition", "linear_model", "mixture", "preprocessing")),
+    ),
+}
+"""What is imported once for the programs of each layer of ``tests/environments.py``."""
 
 Process = ForkedProcess | subprocess.Popen[bytes]
 
@@ -67,24 +83,37 @@ class Result:
     seconds: float = 0.0
 
 
+def python_of(layer: str) -> Path:
+    """Return the interpreter of a layer, or the present one for an empty name."""
+    return Path(sys.prefix, layer, "bin", "python") if layer else Path(sys.executable)
+
+
 class Runner:
     """Runs programs, also from several threads. Create it in the main thread, which then adopts the forked processes.
 
     Args:
         imported: More modules for the process from which the commands are forked.
+        layers: The layers that the programs need. The empty name stands for the present environment.
     """
 
-    def __init__(self, imported: tuple[str, ...] = ()) -> None:
+    def __init__(self, imported: tuple[str, ...] = (), layers: Collection[str] = ("",)) -> None:
         self._imported = imported
         self._lock = threading.Lock()
         self._ports = itertools.cycle(random.sample(_PORTS, len(_PORTS)))
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("PET_", "SLURM_"))}
-        self.env["OMP_NUM_THREADS"] = "1"
-        assert self.start([os.devnull], self.env, 1, 2).wait(JOB_TIMEOUT_S) == 0
+        self.env |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        for layer in layers:
+            assert python_of(layer).exists(), f"the layer {layer} is missing; run tests/run.sh tests/generated/objects"
+            assert self.start([os.devnull], self.env, 1, 2, layer=layer).wait(JOB_TIMEOUT_S) == 0
 
-    def start(self, arguments: Sequence[str], env: Mapping[str, str], *outputs: int, folder: Any = None) -> Process:
+    def start(
+        self, arguments: Sequence[str], env: Mapping[str, str], *outputs: int, folder: Any = None, layer: str = ""
+    ) -> Process:
+        imported = (*_LAYER_IMPORTS[layer], *self._imported)
         with self._lock:
-            return start_python(arguments, env, *outputs, folder=folder, imported=self._imported)
+            return start_python(
+                arguments, env, *outputs, folder=folder, python=str(python_of(layer)), imported=imported
+            )
 
     def free_ports(self) -> int:
         """Return the first of three free ports."""
@@ -97,9 +126,13 @@ class Runner:
 
     def run(self, program: Program, case: Path) -> Result:
         """Run a program in an empty folder, which keeps its files and logs."""
-        began = time.monotonic()
         write_case(program, case)
-        with contextlib.closing(Shell(self, case)) as shell:
+        return self.run_written(program, case)
+
+    def run_written(self, program: Program, case: Path) -> Result:
+        """Run a program in the folder that ``write_case`` has filled."""
+        began = time.monotonic()
+        with contextlib.closing(Shell(self, case, program.layer)) as shell:
             outcome, details = self._judge(program, shell)
         resumes = [_describe_resume(event) for event in shell.events()]
         resumes = [text for text, _ in itertools.groupby(filter(None, resumes))]
@@ -156,11 +189,12 @@ def _describe_resume(event: Mapping[str, Any]) -> str:
 class Shell:
     """Runs the jobs of one case, with a home and a runtime directory of their own. ``close`` ends what is left."""
 
-    def __init__(self, runner: Runner, case: Path) -> None:
+    def __init__(self, runner: Runner, case: Path, layer: str = "") -> None:
         self.case = case
-        self._runner = runner
+        self._env = runner.env
+        self._fork = functools.partial(runner.start, layer=layer)
         self._processes: list[Process] = []
-        self._relays = [Relay(runner.start), Relay(self._start_without_agent)]
+        self._relays = [Relay(self._fork), Relay(self._start_without_agent)]
         self._private = {"HOME": str(case / "home"), "XDG_RUNTIME_DIR": str(case / "run")}
         for folder in self._private.values():
             Path(folder).mkdir(0o700)
@@ -171,15 +205,15 @@ class Shell:
         ):
             script = case / "bin" / name / command
             script.parent.mkdir(parents=True, exist_ok=True)
-            script.write_text(f'#!/bin/sh\nexec {sys.executable} {arguments} "$@"\n')
+            script.write_text(f'#!/bin/sh\nexec {python_of(layer)} {arguments} "$@"\n')
             script.chmod(0o755)
 
     def _start_without_agent(self, arguments: Sequence[str], *more: Any, folder: str) -> Process:
-        return self._runner.start([word for word in arguments[len(AGENT) :] if word != "-u"], *more, folder=folder)
+        return self._fork([word for word in arguments[len(AGENT) :] if word != "-u"], *more, folder=folder)
 
     def run(self, job: Job, name: str) -> list[int | None]:
         """Run a job in the folder ``name``. Return the exit codes, with None for a command that has not ended."""
-        shared = self._runner.env | self._private | {"PATH": f"{self.case}/bin/{name}:{os.environ['PATH']}"}
+        shared = self._env | self._private | {"PATH": f"{self.case}/bin/{name}:{os.environ['PATH']}"}
         if job.time_limit_s:
             shared[DEADLINE] = str(round(time.time()) + job.time_limit_s)
         started = [self._start(command, shared, name) for command in job.commands]
@@ -198,7 +232,7 @@ class Shell:
         with (self.case / f"{name}.log").open("ab") as log:
             if program in _MODULES:
                 words = [*_MODULES[program], *arguments]
-                process = self._runner.start(words, shared | env, log.fileno(), log.fileno(), folder=folder)
+                process = self._fork(words, shared | env, log.fileno(), log.fileno(), folder=folder)
             else:
                 process = subprocess.Popen([program, *arguments], cwd=folder, env=shared | env, stdout=log, stderr=log)
         self._processes.append(process)

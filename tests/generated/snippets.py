@@ -4,7 +4,14 @@
 attribute, depending on the program's structure. ``weight`` is the relative frequency of a choice.
 """
 
+import re
 from dataclasses import dataclass, replace
+
+_LAYERS = {
+    **dict.fromkeys(("datasets", "pandas", "scipy", "sklearn"), "libraries"),
+    "torchmetrics": "frameworks",  # it would import the torchvision of the libraries, which needs a CUDA build of torch
+    "wandb": "trackers",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +36,12 @@ class Snippet:
     """The object that a program with the two calls registers, in place of ``save`` and ``load``."""
     flush: str = ""
     """What such a program does before ``end_step``."""
+
+    @property
+    def layer(self) -> str:
+        """The layer of ``tests/environments.py`` that has what the definitions import, or an empty name."""
+        imported = re.findall(r"^\s*import (\w+)", self.definitions, re.MULTILINE)
+        return next((_LAYERS[name] for name in imported if name in _LAYERS), "")
 
 
 FOLDERS = {

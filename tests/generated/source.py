@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import textwrap
+from collections.abc import Iterable
 
 from tests.generated import snippets
 from tests.generated.choices import EPOCHS, STEPS, Program
@@ -15,8 +16,8 @@ from tests.generated.choices import EPOCHS, STEPS, Program
 BATCH = 4
 FEATURES = 6
 _MODULES = (
-    "collections copy csv datetime glob gzip hashlib heapq itertools json lmres logging os queue random shutil signal "
-    "sqlite3 subprocess sys threading time types"
+    "array collections copy csv datetime fractions glob gzip hashlib heapq io itertools json lmres logging os queue "
+    "random shutil signal sqlite3 subprocess sys threading time types"
 )
 _HEAD = """
 from pathlib import Path
@@ -352,13 +353,17 @@ class _Writer:
         else:
             body = [*functions, f"{setup}\n\n{training}"]
 
-        head = _HEAD.format(seed=self.program.seed, epochs=EPOCHS, steps=STEPS, batch=BATCH)
         helpers = [_ANY_RANK * any("on_any_rank" in part for part in body), self.data.definitions]
-        parts = [head, *helpers, self.state.definitions, *body]
-        code = "\n\n\n".join(_lines(part) for part in parts if part)
-        code = code.replace("$", "self." if structure == "class" else "")
-        imports = [f"import {module}" for module in _MODULES.split() if re.search(rf"(?<![\w.]){module}\.", code)]
-        return "\n".join([*imports, code, ""])
+        parts = [*helpers, self.state.definitions, *body]
+        return module_of(self.program.seed, parts, owner="self." if structure == "class" else "")
+
+
+def module_of(seed: int, parts: Iterable[str], owner: str = "") -> str:
+    """Return a program with these parts, after the common head and its imports. ``owner`` replaces each ``$``."""
+    head = _HEAD.format(seed=seed, epochs=EPOCHS, steps=STEPS, batch=BATCH)
+    code = "\n\n\n".join(_lines(part) for part in (head, *parts) if part).replace("$", owner)
+    imports = [f"import {module}" for module in _MODULES.split() if re.search(rf"(?<![\w.]){module}\.", code)]
+    return "\n".join([*imports, code, ""])
 
 
 def source_of(program: Program) -> str:

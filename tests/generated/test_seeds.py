@@ -70,10 +70,11 @@ def test_a_complete_checkpoint_continues_exactly_without_lmres(tmp_path):
             assert oracle.differences(shell.observe("clean"), shell.observe("work")) == [], describe(program, case)
 
 
-def test_a_real_difference_and_a_damaged_state_are_noticed(tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.generated.case.source_of", lambda program: UNREPEATABLE)
+def test_a_real_difference_and_a_damaged_state_are_noticed(tmp_path):
     choices = {"folder": "exist_ok", "ranks": "1", "fault": "kill", "point": "step", "directory": "yes"}
-    result = Runner().run(draw(0, choices | {"interval": "3"}), tmp_path)
+    program = draw(0, choices | {"interval": "3"})
+    write_case(program, tmp_path, UNREPEATABLE)
+    result = Runner().run_written(program, tmp_path)
     assert result.outcome == "different"
     assert [detail.partition(":")[0] for detail in result.details] == ["process.txt"]
 

@@ -3,10 +3,10 @@
 The list is a sample of what programs do, and was drawn up without regard to what lmres supports. Do not replace a class
 because it fails.
 
-The setup makes the object ``$tracked``. The loop changes it in each step or after each epoch, in place or by binding the
-name again. The code of a step can use ``ids``, ``x``, ``y`` and the loss ``value``. That of an epoch can use ``epoch``,
-``score``, and the ``predictions`` for ``$held_out``. ``value`` is a number near 1 that depends on all earlier changes, or
-on the newest one. It is computed after the code of an epoch, and may change the object too.
+The setup makes the object ``$tracked``. The loop changes it in each step or after each epoch, in place or by binding
+the name again. The code of a step can use ``ids``, ``x``, ``y`` and the loss ``value``. That of an epoch can use
+``epoch``, ``score``, and the ``predictions`` for ``$held_out``. A snippet's ``value`` is a number near 1 that depends
+on the earlier changes. It is computed after the code of an epoch, and may change the object too.
 """
 
 from tests.generated.snippets import Snippet
@@ -38,7 +38,8 @@ TORCH = {
     ),
     "torch.WeightedRandomSampler": Snippet(
         setup="""
-        $tracked = torch.utils.data.WeightedRandomSampler([1.0] * 200, 16, generator=torch.Generator().manual_seed(SEED))
+        seeded = torch.Generator().manual_seed(SEED)
+        $tracked = torch.utils.data.WeightedRandomSampler([1.0] * 200, 16, generator=seeded)
         """,
         step="$tracked.weights[ids] += value",
         value="sum($tracked) / 1600",
