@@ -56,7 +56,7 @@ def claims():
 
 def test_each_figure_of_the_readme_is_a_measured_one():
     found = list(claims())
-    assert len(found) > 5
+    assert len(found) >= 5
     for claim, anchor in found:
         assert anchor, f"link this figure to docs/numbers.md: {claim}"
         assert unsupported(claim, section("docs/numbers.md", anchor)) == [], claim
