@@ -58,6 +58,8 @@ class ResumeSettings:
     """The number of steps that the run had completed, if the program restarts without lmres restoring them."""
     reached_step: int = 0
     """The step that the run had reached before this restart."""
+    required_step: int = 0
+    """A step that the resumed program must reach, because it repeats steps that it has made before. Otherwise 0."""
     hands_off: bool = False
     """Whether to end protection once the program has resumed."""
     withheld_steps: Sequence[int] = ()
