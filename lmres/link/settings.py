@@ -68,6 +68,8 @@ class ResumeSettings:
     """The user's framework adapter, as ``package.module:Class``."""
     accept: Acceptance = "equivalent"
     """The policy's ``recovery.accept``."""
+    ignore: Sequence[str] = ()
+    """The policy's ``recovery.ignore``."""
     direct: bool = False
     """Whether to restore the state at the first training forward pass, wherever the loop is, because seeking failed."""
     distrusts_log: bool = False

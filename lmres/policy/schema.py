@@ -315,6 +315,11 @@ class Recovery(Section):
         "Which differences a resume may have. equivalent: those that cannot bias the training; exact: none (restart"
         " mode only); any: also an incomplete state, or a host with other data.",
     )
+    ignore: tuple[str, ...] = setting(
+        (),
+        "Variables whose state a resume may lose, by the names that the log gives them. A name covers the variable's"
+        " attributes and items too.",
+    )
     evidence_window_s: Seconds = setting(0.5, "Longest wait for further fault reports before a recovery is planned.")
     node_strikes: Count = setting(2, "Crashes and hangs blamed on one node after which a standby replaces it.")
     strikes_window_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
