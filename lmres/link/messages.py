@@ -481,6 +481,16 @@ class LoopEnded(LinkMessage, frozen=True):
     is_stopped: bool
 
 
+class StepRequired(LinkMessage, frozen=True):
+    """The resume has failed if the program ends before this step. 0 withdraws the requirement."""
+
+    step: Count
+
+    def describe_end(self, subject: str, last_step: int) -> str:
+        """Return the reason for the failure of a resume whose program or loop has ended after ``last_step``."""
+        return f"the resumed {subject} ended after step {last_step}, but the run had gone on to step {self.step}"
+
+
 class Crashed(LinkMessage, frozen=True):
     """The process is exiting because of an exception.
 
