@@ -24,7 +24,8 @@ from tests.generated.quorum import choices as quorum_choices
 from tests.generated.quorum import runner as quorum_runner
 from tests.generated.runner import IMPORTED, Result, Runner
 
-OUTCOMES = ("equal", "stopped", "different", "invalid")
+FAILURES = ("unexpected", "different", "invalid")
+OUTCOMES = ("equal", "stopped", *FAILURES)
 SHOWN_DETAILS = 6
 
 Program = restart_choices.Program | quorum_choices.Program
@@ -90,9 +91,9 @@ def summary(results: Sequence[Result], *, by_choice: bool) -> str:
             for axis, choices in result.choices.items():
                 for choice in choices.split("+"):
                     counts[f"{axis}={choice}"][result.outcome] += 1
-        lines.append(" " * 32 + "".join(f"{outcome:>10}" for outcome in OUTCOMES))
+        lines.append(" " * 44 + "".join(f"{outcome:>11}" for outcome in OUTCOMES))
         for name, count in sorted(counts.items()):
-            lines.append(f"{name:32}" + "".join(f"{count[outcome]:10}" for outcome in OUTCOMES))
+            lines.append(f"{name:44}" + "".join(f"{count[outcome]:11}" for outcome in OUTCOMES))
     seeds = {outcome: sorted(each.seed for each in results if each.outcome == outcome) for outcome in OUTCOMES}
     lines += [f"{outcome}: {','.join(map(str, seeds[outcome]))}" for outcome in OUTCOMES[1:] if seeds[outcome]]
     lines.append(f"{len(results)} programs: " + ", ".join(f"{len(seeds[outcome])} {outcome}" for outcome in OUTCOMES))
@@ -126,7 +127,8 @@ def new_case(folder: Path, program: Program) -> Path:
 def run_programs(programs: Sequence[Program], arguments: argparse.Namespace, temporary: Path) -> list[Result]:
     deadline = time.monotonic() + 60 * arguments.minutes
     os.environ["TMPDIR"] = str(temporary)  # torchrun leaves folders there
-    runner = Runner(IMPORTED)
+    layers = {program.layer for program in programs} if arguments.mode is RESTART else {""}
+    runner = Runner(IMPORTED, layers)
 
     def run(program: Program) -> Result | None:
         if time.monotonic() > deadline:
@@ -168,7 +170,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if remaining and arguments.minutes > 0:
         with tempfile.TemporaryDirectory(prefix="lmres-generated-") as temporary:
             results += run_programs(remaining, arguments, Path(temporary))
-    has_failed = any(result.outcome in ("different", "invalid") for result in results)
+    has_failed = any(result.outcome in FAILURES for result in results)
     if has_failed and len(programs) == 1:
         print_programs(arguments.mode, programs, arguments.keep or Path(tempfile.gettempdir()))
     if arguments.mode is QUORUM:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tests.generated import snippets
 from tests.generated.choices import ENDINGS, STEPS, Program
+from tests.generated.libraries import LIBRARIES
 from tests.generated.oracle import SET_ASIDE
 from tests.generated.source import BATCH, FEATURES, source_of
 
@@ -24,6 +25,8 @@ DEADLINE = "SLURM_JOB_END_TIME"
 FIRST_FAULT = "fired/0"
 """Exists once the first fault has occurred."""
 LATE_S = 2
+AUTO_STEP_S = 0.1
+"""The duration of the steps before the first fault under the automatic interval, which is a time."""
 _ROWS = 2 * STEPS * BATCH + 16
 
 Command = tuple[dict[str, str], list[str]]
@@ -73,10 +76,12 @@ def write_case(program: Program, case: Path, source: str = "") -> None:
     (case / "data" / "train.csv").write_text("\n".join(rows) + "\n")
 
     # Preloading lets the first workers be forked too. It has no effect on a recovery.
-    policy = f"schema_version: 1\nworkers.preload: true\ncheckpoint.interval_steps: {program['interval']}\n"
+    policy = ["schema_version: 1", "workers.preload: true", LIBRARIES[program["library"]].policy]
+    if program["interval"] != "auto":
+        policy.append(f"checkpoint.interval_steps: {program['interval']}")
     if program["form"] == "declared":
-        policy += "workers.resume: declared\n"
-    (case / "policy.yaml").write_text(policy)
+        policy.append("workers.resume: declared")
+    (case / "policy.yaml").write_text("".join(f"{line}\n" for line in policy if line))
     for name in ("clean", "work"):
         (case / name).mkdir()
         (case / name / "train.py").write_text(source or source_of(program))
@@ -122,6 +127,8 @@ def _commands(program: Program, port: int, directory: str | None, *, has_id: boo
     worker = ["--no-python", "bash", "train.sh"] if _has_wrapper(program) else ["train.py"]
     run_id = f"seed-{program.seed}"
     env = {"FAULTS": program.faults}
+    if program["interval"] == "auto":
+        env["STEP_S"] = str(AUTO_STEP_S)
     ranks = int(program["ranks"])
     if program["launcher"] == "lmres_run":
         options = ["--policy=../policy.yaml"]
@@ -139,7 +146,7 @@ def _commands(program: Program, port: int, directory: str | None, *, has_id: boo
         env["STOP"] = " ".join(address)
     conf = "policy=../policy.yaml" + (f",checkpoints={directory}" if directory else "")
     active = ranks if program["fault"] == "lost_host" else 1
-    hosts = active + 1 if "lose_host" in program.actions[0] else 1
+    hosts = active + 1 if program.loses_host else 1
     if program["fault"] == "standby_has_other_data":
         conf += ",join_timeout=10"  # no other host will come
     torchrun = ["torchrun", f"--nnodes={active}:{hosts}", f"--nproc-per-node={ranks // active}", "--max-restarts=5"]
@@ -150,7 +157,12 @@ def _commands(program: Program, port: int, directory: str | None, *, has_id: boo
 def describe(program: Program, case: Path) -> str:
     """Return the program, and the commands that run it in the folder that ``write_case`` has filled."""
     choices = " ".join(f"{axis}={value}" for axis, value in program.choices.items())
-    parts = [f"# seed {program.seed}: {choices}", source_of(program)]
+    parts = [f"# seed {program.seed}: {choices}"]
+    if program.expected_stop:
+        parts.append(f"# The run may stop, because {program.expected_stop}.")
+    if program.layer:
+        parts.append(f"# The commands must be those of the layer {program.layer}.")
+    parts.append(source_of(program))
     if wrapper := snippets.FOLDERS[program["folder"]].wrapper:
         parts += ["# train.sh", wrapper, ""]
     parts += [f"cd {case}/clean", clean_job(program, 29500).shell_line("clean.log"), f"cd {case}/work"]

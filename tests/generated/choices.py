@@ -6,14 +6,18 @@ Each axis has its own random generator, so a new axis leaves the other choices o
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from tests.generated import snippets
+from tests.generated.libraries import LIBRARIES
 
 EPOCHS = 5
 STEPS = 10
 """The steps of an epoch."""
+MOST_EPOCHS = 7
+"""The limit of a program with early stopping, which runs at least ``EPOCHS``."""
 
 FAULTS = {
     "kill": (6, "kill"),
@@ -33,6 +37,20 @@ FAULTS = {
 """The weight of each fault or ending, and its actions in ``site-packages/faults.py``."""
 ENDINGS = ("preempt", "preempt_all", "stop", "overrun", "stop_file")
 """The actions that end a job. The next job continues the training."""
+SECOND_FAULTS = {
+    "none": (14, ""),
+    "kill_in_setup": (1, "kill:setup"),
+    "kill_in_warm_up": (1, "kill:backward"),
+    "kill_in_repeated_step": (1.5, "kill:second_step"),
+    "exception_in_warm_up": (0.5, "raise:step"),
+    "exception_in_repeated_step": (0.5, "raise:second_step"),
+    "preemption_in_setup": (0.5, "preempt:setup"),
+    "preemption_in_warm_up": (0.5, "preempt:backward"),
+    "preemption_in_repeated_step": (0.5, "preempt:second_step"),
+    "lost_host_in_warm_up": (0.5, "lose_host:backward"),
+    "lost_host_in_repeated_step": (0.5, "lose_host:second_step"),
+}
+"""The weight of each fault during the recovery from the first one, and its action with its point."""
 
 
 def _weights(table: Mapping[str, snippets.Snippet]) -> dict[str, float]:
@@ -54,9 +72,21 @@ AXES: dict[str, dict[str, float]] = {
     "launcher": {"lmres_run": 2, "torchrun": 1},
     "directory": {"yes": 3, "no": 2},
     "form": {"unchanged": 1, "two_calls": 0, "declared": 0},
-    "interval": {"auto": 2, "3": 2, "7": 3, "10": 1, "13": 1},
+    "interval": {"auto": 6, "3": 2, "7": 3, "10": 1, "13": 1},
+    "library": _weights(LIBRARIES),
+    "model": _weights(snippets.MODELS),
+    "optimizers": _weights(snippets.OPTIMIZERS),
+    "validation": _weights(snippets.VALIDATIONS),
+    "stopping": _weights(snippets.STOPPING),
+    "format": _weights(snippets.FORMATS),
+    "second_fault": {name: weight for name, (weight, _) in SECOND_FAULTS.items()},
 }
 """The choices of each axis, with their weights. The axis ``outputs`` has several choices at once."""
+PLAIN = {
+    **dict.fromkeys(("library", "stopping", "second_fault"), "none"),
+    **{"model": "plain", "optimizers": "one", "validation": "tensor", "format": "torch"},
+}
+"""The choices that add nothing to a program, for tests of the other axes."""
 
 
 @dataclass(frozen=True)
@@ -76,11 +106,33 @@ class Program:
     @property
     def layer(self) -> str:
         """The layer of ``tests/environments.py`` that has the program's libraries, or an empty name."""
+        return LIBRARIES[self["library"]].layer
+
+    @property
+    def epochs(self) -> int:
+        return EPOCHS if self["stopping"] == "none" else MOST_EPOCHS
+
+    @property
+    def expected_stop(self) -> str:
+        """Why the run may stop with its state saved, or an empty text if it must finish."""
+        if self["library"] == "unreadable":
+            return "the loop changes an object whose state cannot be read"
+        if self["fault"] == "standby_has_other_data":
+            return "the only standby has other data"
         return ""
 
     @property
+    def _planned(self) -> list[str]:
+        """The actions in their order. Those that have a fixed point are followed by a colon and that point."""
+        return [*FAULTS[self["fault"]][1].split(), *SECOND_FAULTS[self["second_fault"]][1].split()]
+
+    @property
     def actions(self) -> list[str]:
-        return FAULTS[self["fault"]][1].split()
+        return [each.partition(":")[0] for each in self._planned]
+
+    @property
+    def loses_host(self) -> bool:
+        return any(action.startswith("lose_host") for action in self.actions)
 
     @property
     def faults(self) -> str:
@@ -88,7 +140,9 @@ class Program:
         chance = random.Random(f"{self.seed} steps")
         planned = [str(chance.randrange(int(self["ranks"])))]
         step = chance.randrange(STEPS + 2, EPOCHS * STEPS - 2)
-        for action in self.actions:
+        if self["interval"] == "auto":  # a snapshot should have more than the first epoch
+            step = max(step, chance.randrange(2 * STEPS + 5, EPOCHS * STEPS - 2))
+        for action in self._planned:
             point = self["point"]
             if action in ENDINGS or len(self.actions) > 1:  # the loop must go on after these
                 point = point.replace("end", "step")
@@ -126,7 +180,20 @@ def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
 
     if snippets.FOLDERS[choices["folder"]].wrapper:
         choices["ranks"] = "1"  # each rank would run the script's commands
-    if "lose_host" in FAULTS[choices["fault"]][1]:
+        choices["second_fault"] = "none"  # each start imports torch, which takes longer than all else
+        if LIBRARIES[choices["library"]].layer:
+            choices["library"] = "none"
+    if len(FAULTS[choices["fault"]][1].split()) > 1 or choices["fault"] == "standby_has_other_data":
+        choices["second_fault"] = "none"
+    if choices["fault"] in ("deadline", "stop_file"):
+        choices["second_fault"] = "none"  # the program may end itself before its first fault
+    if choices["fault"] not in ("kill", "exception"):  # there are two jobs at most, and one standby
+        choices["second_fault"] = re.sub("^(preemption|lost_host)", "kill", choices["second_fault"])
+    if choices["form"] != "unchanged":
+        choices |= {"library": "none", "stopping": "none"}  # the program would have to register them
+    if choices["library"] == "unreadable":
+        choices["checkpoint"] = "none"  # the run would continue from it, and no checkpoint can have that object
+    if Program(seed, choices).loses_host:
         choices["launcher"] = "torchrun"  # agents on one machine need their own node ids
     if choices["form"] != "unchanged" and choices["fault"] in ("deadline", "stop_file"):
         choices["directory"] = "yes"  # the two calls do not tell an early exit from the end of the training

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import gzip
 import hashlib
+import pickle
 import re
 import sqlite3
 from collections import deque
@@ -69,12 +70,23 @@ def _read(path: Path) -> str | list[str]:
         if path.suffix == ".db":
             with contextlib.closing(sqlite3.connect(path)) as database:
                 return [line for line in database.iterdump() if line != "COMMIT;"]
-        if path.suffix == ".pt":  # equal objects can have different pickles
-            return f"an object with the digest {_digest(repr(_plain(torch.load(path, weights_only=False))).encode())}"
+        if (pickled := _unpickle(path)) is not None:  # equal objects can have different pickles
+            return f"an object with the digest {_digest(repr(_plain(pickled)).encode())}"
     except Exception as error:  # each format has its own errors; the description differs from any readable file's
         return f"unreadable: {error!r}"
     data = path.read_bytes()
     return repr(data) if len(data) < 100 else f"{len(data)} bytes with the digest {_digest(data)}"
+
+
+def _unpickle(path: Path) -> object:
+    """Return the object that a program has pickled into this file, or None for another kind of file."""
+    if path.suffix == ".pt":
+        return torch.load(path, weights_only=False)
+    if path.suffix == ".pkl":
+        return pickle.loads(path.read_bytes())
+    if path.suffix == ".npy" and (array := np.load(path, allow_pickle=True)).dtype == object:
+        return array.item()
+    return None
 
 
 def _digest(data: bytes) -> str:
@@ -84,6 +96,8 @@ def _digest(data: bytes) -> str:
 def _plain(value: object) -> object:
     if isinstance(value, int | float | str):
         return value
+    if isinstance(value, bytes):  # a library's object, which needs its layer; the checkpoint has its value too
+        return "a pickle"
     if isinstance(value, torch.Tensor):
         return ("tensor", _plain(value.detach().numpy()))
     if isinstance(value, np.ndarray):

@@ -69,8 +69,8 @@ class Result:
     """The verdict on a program.
 
     Attributes:
-        outcome: ``equal``, ``stopped`` or ``different``; or ``invalid`` if the program fails without lmres, or the run
-            has ended without its fault.
+        outcome: ``equal``, ``stopped`` or ``different``; ``unexpected`` for a stop that the program gives no reason
+            for; or ``invalid`` if the program fails without lmres, or the run has ended without its fault.
         details: The differences, or the reason for the stop.
         resumes: The step from which each start has resumed, and the levels that lmres has reported.
     """
@@ -163,6 +163,8 @@ class Runner:
             return "invalid", [f"the fault did not occur: {run.log[-1000:]}"]
         if 0 in codes and all(code <= 0 for code in codes):  # a lost host has a negative code
             found = oracle.differences(clean, run)
+            if not found and program["second_fault"] != "none" and len(markers) < 2:
+                return "invalid", [f"the second fault did not occur: {run.log[-1000:]}"]
             return ("different", found) if found else ("equal", [])
 
         reasons = [event["reason"] for event in shell.events() if event["event"] == "run_finished"]
@@ -171,7 +173,11 @@ class Runner:
         lost = sorted(name for name in earlier_files if not os.path.lexists(case / "work" / name))
         found = oracle.problems_of_stop(clean, run.log, saved=_saved_state(case), reason=reason, lost_files=lost)
         ending = f"exit codes {codes}: {reason}"
-        return ("different", [*found, ending]) if found else ("stopped", [ending])
+        if found:
+            return "different", [*found, ending]
+        if program.expected_stop:
+            return "stopped", [f"expected, because {program.expected_stop}", ending]
+        return "unexpected", [ending]
 
 
 def _saved_state(case: Path) -> tuple[int, Path] | None:

@@ -36,6 +36,8 @@ class Snippet:
     """The object that a program with the two calls registers, in place of ``save`` and ``load``."""
     flush: str = ""
     """What such a program does before ``end_step``."""
+    policy: str = ""
+    """A line that the policy needs."""
 
     @property
     def layer(self) -> str:
@@ -412,6 +414,120 @@ UPDATES = {
     ),
 }
 """How a batch updates the model."""
+
+MODELS = {
+    "plain": Snippet(weight=2, value="nn.Tanh(), nn.Dropout(0.1)"),
+    "batch_norm": Snippet(value="nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(0.1)"),
+}
+"""The layers between the two linear ones. Under DDP, each rank ends an epoch with its own statistics."""
+
+_CRITIC = Snippet(
+    setup="""
+    $critic = nn.Linear(FEATURES + 1, 1)
+    $critic_model = WRAP($critic)
+    $second_optimizer = torch.optim.Adam($critic.parameters(), 0.02, betas=(0.5, 0.9))
+    """,
+    step="""
+    if DUE:
+        with torch.no_grad():
+            pairs = torch.cat([torch.cat([x, y], 1), torch.cat([x, $net(x)], 1)])
+        real, fake = $critic_model(pairs).chunk(2)
+        $second_optimizer.zero_grad()
+        (F.softplus(-real) + F.softplus(fake)).mean().backward()
+        $second_optimizer.step()
+    with torch.no_grad():
+        y = y + 0.1 * $critic(torch.cat([x, y], 1))
+    """,
+    save="($critic.state_dict(), $second_optimizer.state_dict())",
+    load="$critic.load_state_dict(part[0])\n$second_optimizer.load_state_dict(part[1])",
+)
+
+OPTIMIZERS = {
+    "one": Snippet(weight=6),
+    "body_and_head": Snippet(
+        weight=1.5,
+        setup="$second_optimizer = torch.optim.RMSprop($net[-1].parameters(), 0.01, momentum=0.5)",
+        save="$second_optimizer.state_dict()",
+        load="$second_optimizer.load_state_dict(part)",
+    ),
+    "critic": replace(_CRITIC, step=_CRITIC.step.replace("DUE", "$net.training")),
+    "rare_critic": replace(_CRITIC, step=_CRITIC.step.replace("DUE", "$step % 3 == 2")),
+}
+"""A second optimizer. That of the head steps with the first one, and that of a critic has its own backward pass."""
+
+_VALIDATION_LOADER = Snippet(
+    setup="""
+    examples = torch.utils.data.TensorDataset(torch.arange(len($held_out)), $held_out[:, :-1])
+    $validation = torch.utils.data.DataLoader(examples, 6OPTIONS)
+    """,
+    epoch="""
+    predictions = torch.zeros(len($held_out), 1)
+    for places, inputs in $validation:
+        predictions[places] = $net(inputs)
+    """,
+)
+
+VALIDATIONS = {
+    "tensor": Snippet(weight=4, epoch="predictions = $net($held_out[:, :-1])"),
+    **{
+        name: replace(_VALIDATION_LOADER, weight=weight, setup=_VALIDATION_LOADER.setup.replace("OPTIONS", options))
+        for name, weight, options in (
+            ("loader", 2, ""),
+            ("shuffling_loader", 1, ", shuffle=True"),
+            ("loader_worker", 0.5, ", num_workers=1"),
+        )
+    },
+}
+"""How the ``predictions`` of an epoch are made. Each pass over a loader draws from torch's global generator."""
+
+STOPPING = {
+    "none": Snippet(weight=5),
+    "counter": Snippet(
+        setup="$stale = 0",
+        epoch='$stale = 0 if is_best else $stale + 1\nreport(f"epoch {epoch} stale {$stale}")',
+        value="$stale >= 2",
+        save="$stale",
+        load="$stale = part",
+    ),
+    "best_weights": Snippet(
+        definitions="""
+        class EarlyStopping:
+            def __init__(self, patience):
+                self.left = self.patience = patience
+                self.lowest = float("inf")
+                self.weights = None
+
+            def __call__(self, score, net):
+                self.left -= 1
+                if score < 0.98 * self.lowest:
+                    self.left = self.patience
+                    self.lowest = score
+                    self.weights = copy.deepcopy(net.state_dict())
+        """,
+        setup="$stopper = EarlyStopping(3)",
+        epoch="$stopper(score, $net)",
+        value="$stopper.left <= 0",
+        end="$net.load_state_dict($stopper.weights)",
+        save="vars($stopper)",
+        load="vars($stopper).update(part)",
+    ),
+}
+"""Early stopping. ``value`` is its condition. Such a program may run more epochs, and stops only after the faults."""
+
+FORMATS = {
+    "torch": Snippet(
+        weight=2, value=".pt", save="torch.save(contents, PATH)", load="saved = torch.load(PATH, weights_only=False)"
+    ),
+    "pickle": Snippet(
+        value=".pkl",
+        save='with open(PATH, "wb") as file:\n    pickle.dump(contents, file)',
+        load='with open(PATH, "rb") as file:\n    saved = pickle.load(file)',
+    ),
+    "numpy": Snippet(
+        value=".npy", save="np.save(PATH, contents)", load="saved = np.load(PATH, allow_pickle=True).item()"
+    ),
+}
+"""How the program writes its own checkpoint. ``value`` is the suffix of the file."""
 
 _BEST_LINK = """
 if os.path.lexists(f"{$out}/best.pt"):

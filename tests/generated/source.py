@@ -9,15 +9,17 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterable
+from dataclasses import replace
 
 from tests.generated import snippets
 from tests.generated.choices import EPOCHS, STEPS, Program
+from tests.generated.libraries import LIBRARIES
 
 BATCH = 4
 FEATURES = 6
 _MODULES = (
-    "array collections copy csv datetime fractions glob gzip hashlib heapq io itertools json lmres logging os queue "
-    "random shutil signal sqlite3 subprocess sys threading time types"
+    "array collections copy csv datetime fractions glob gzip hashlib heapq io itertools json lmres logging os pickle "
+    "queue random shutil signal sqlite3 subprocess sys threading time types"
 )
 _HEAD = """
 from pathlib import Path
@@ -31,7 +33,7 @@ from torch import nn
 sys.path.append(os.path.abspath("../site-packages"))
 import faults
 
-SEED, EPOCHS, STEPS, BATCH = {seed}, {epochs}, {steps}, {batch}
+SEED, EPOCHS, STEPS, BATCH, FEATURES = {seed}, {epochs}, {steps}, {batch}, {features}
 RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 DATA = "../data/train.csv"
 
@@ -51,6 +53,13 @@ def on_any_rank(flag):
     dist.all_reduce(votes)
     return votes.item() > 0
 """
+_MEAN_OF_RANKS = """
+def mean_of_ranks(number):
+    total = torch.tensor(number)
+    dist.all_reduce(total)
+    return total.item() / WORLD
+"""
+_MIXTURE = '$mixture = {}\nreport(f"epoch {{epoch}} mixture {{$mixture:.9f}}")'
 _SKIP_BATCHES = "for _ in range($step):\n    next($stream)"
 _STOP_CONDITIONS = {"deadline": "time.time() > $deadline", "stop_file": 'os.path.exists("STOP")'}
 
@@ -76,6 +85,13 @@ def fill(template: str, slots: dict[str, str]) -> str:
     return "\n".join(lines)
 
 
+def _without_head(update: snippets.Snippet) -> snippets.Snippet:
+    """Leave the last layer to the second optimizer, which does whatever the first one does in a step."""
+    setup = update.setup.replace("$net.parameters()", "$net[:-1].parameters()")
+    step = re.sub(r"(?m)^( *)\$optimizer(\.(step|zero_grad)\(.*)", r"\g<0>\n\1$second_optimizer\2", update.step)
+    return replace(update, setup=setup, step=step)
+
+
 class _Writer:
     """Combines the snippets of a program."""
 
@@ -86,6 +102,13 @@ class _Writer:
         self.data = self.choose(snippets.DATA, program["data"])
         self.state = snippets.STATES[program["state"]]
         self.update = snippets.UPDATES[program["update"]]
+        self.library = LIBRARIES[program["library"]]
+        self.optimizers = snippets.OPTIMIZERS[program["optimizers"]]
+        if program["optimizers"] == "body_and_head":
+            self.update = _without_head(self.update)
+        self.validation = snippets.VALIDATIONS[program["validation"]]
+        self.stopping = snippets.STOPPING[program["stopping"]]
+        self.format = snippets.FORMATS[program["format"]]
         self.outputs = [self.choose(snippets.OUTPUTS, name) for name in program.outputs]
         self.checkpoint = program["checkpoint"]
         self.is_complete = self.checkpoint in ("complete", "numbered")
@@ -119,24 +142,28 @@ class _Writer:
             prepare = under("if not found:", prepare)  # a program that resumes keeps its folder
         if self.checkpoint == "on_signal":
             self.functions["on_signal"] = ("number, frame", "$interrupted = True")
-        wrap = "nn.parallel.DistributedDataParallel($net)" if self.is_ddp else "$net"
+        wrap = r"nn.parallel.DistributedDataParallel(\1)" if self.is_ddp else r"\1"
+        layers = snippets.MODELS[self.program["model"]].value
         return _lines(
             self.if_ddp('dist.init_process_group("gloo")'),
             '$deadline = float(os.environ.get("SLURM_JOB_END_TIME", "inf"))' * (self.program["fault"] == "deadline"),
             "$should_stop = False" * bool(self.stop_condition),
             "$interrupted = False\nsignal.signal(signal.SIGTERM, $on_signal)" * (self.checkpoint == "on_signal"),
-            'found = sorted(glob.glob(f"checkpoints/rank{RANK}*.pt"))' * (self.checkpoint != "none"),
+            f"found = {self.checkpoint_files()}" * (self.checkpoint != "none"),
             self.name_folder(),
             self.on_rank_0(prepare),
             "torch.manual_seed(SEED)",
-            f"$net = nn.Sequential(nn.Linear({FEATURES}, 8), nn.Tanh(), nn.Dropout(0.1), nn.Linear(8, 1))",
-            f"$model = {wrap}",
-            self.update.setup,
+            f"$net = nn.Sequential(nn.Linear(FEATURES, 8), {layers}, nn.Linear(8, 1))",
+            re.sub(r"WRAP\((.*)\)", wrap, _lines("$model = WRAP($net)", self.update.setup, self.optimizers.setup)),
             "torch.manual_seed(SEED + 1 + RANK)\nrandom.seed(SEED + RANK)",
             'everything = torch.from_numpy(np.loadtxt(DATA, delimiter=",", dtype="float32"))',
             "$table = everything[: WORLD * STEPS * BATCH]\n$held_out = everything[-16:]",
             self.data.setup,
+            self.validation.setup,
             self.state.setup,
+            self.library.setup,
+            "$mixture = 1.0" * bool(self.library.value),
+            self.stopping.setup,
             '$step = 0\n$total = 0.0\n$best = float("inf")',
             "$scale = 1.0" * (self.program["feedback"] == "each_epoch"),
             self.on_rank_0(*(output.setup for output in self.outputs)),
@@ -185,10 +212,15 @@ class _Writer:
         return f"$out = {self.folder.value}"
 
     def saved_parts(self) -> dict[str, snippets.Snippet]:
-        parts = {"schedule": self.update}
+        parts = {"schedule": self.update, "second": self.optimizers}
         if self.is_complete:
-            parts |= {"data": self.data, "state": self.state}
+            parts |= {"data": self.data, "state": self.state, "library": self.library, "stopping": self.stopping}
+            if self.library.value:
+                parts["mixture"] = snippets.Snippet(save="$mixture", load="$mixture = part")
         return {name: snippet for name, snippet in parts.items() if snippet.load}
+
+    def checkpoint_files(self) -> str:
+        return f'sorted(glob.glob(f"checkpoints/rank{{RANK}}*{self.format.value}"))'
 
     def save(self) -> str:
         items = {
@@ -200,17 +232,14 @@ class _Writer:
         items |= {name: snippet.save for name, snippet in self.saved_parts().items()}
         if self.is_complete:
             items |= {"torch": "torch.get_rng_state()", "random": "random.getstate()"}
-        write = 'torch.save(contents, f"checkpoints/new{RANK}")\n'
+        number = "-{$step:04d}" * (self.checkpoint == "numbered")
+        path = f'f"checkpoints/rank{{RANK}}{number}{self.format.value}"'
+        draft = f'f"checkpoints/new{{RANK}}{self.format.value}"'
+        write = self.format.save.replace("PATH", draft if self.is_complete else path)
+        if self.is_complete:
+            write += f"\nos.replace({draft}, {path})"
         if self.checkpoint == "numbered":
-            write += _lines("""
-                os.replace(f"checkpoints/new{RANK}", f"checkpoints/rank{RANK}-{$step:04d}.pt")
-                for outdated in sorted(glob.glob(f"checkpoints/rank{RANK}*.pt"))[:-2]:
-                    os.remove(outdated)
-                """)
-        elif self.checkpoint == "complete":
-            write += 'os.replace(f"checkpoints/new{RANK}", f"checkpoints/rank{RANK}.pt")'
-        else:
-            write = 'torch.save(contents, f"checkpoints/rank{RANK}.pt")'
+            write += f"\nfor outdated in {self.checkpoint_files()}[:-2]:\n    os.remove(outdated)"
         contents = under("contents = {", *(f'"{name}": {value},' for name, value in items.items()))
         body = _lines(contents, "}", 'os.makedirs("checkpoints", exist_ok=True)', write)
         return self.call("save_checkpoint", "", body)
@@ -227,8 +256,8 @@ class _Writer:
             rest.append('torch.set_rng_state(saved["torch"])\nrandom.setstate(saved["random"])')
         return under(
             "if found:",
+            self.format.load.replace("PATH", "found[-1]"),
             """
-            saved = torch.load(found[-1], weights_only=False)
             $net.load_state_dict(saved["model"])
             $optimizer.load_state_dict(saved["optimizer"])
             $step = saved["epoch"] * STEPS
@@ -246,9 +275,12 @@ class _Writer:
         body = _lines(
             "ids, x, y = batch",
             scaling[self.program["feedback"]],
+            "x = x * (1 + 0.1 * $mixture)" * bool(self.library.value),
+            self.optimizers.step,
             self.update.step,
             "$step += 1\nvalue = loss.item()\n$total += value",
             self.state.step,
+            self.library.step,
             'report(f"step {$step} loss {value:.7f} samples {ids.tolist()}")',
             self.on_rank_0(*(output.step for output in self.outputs)),
             'faults.point("step", $step)',
@@ -260,13 +292,15 @@ class _Writer:
         return code
 
     def epoch(self) -> str:
+        score = "F.mse_loss(predictions, $held_out[:, -1:]).item()"
+        if self.is_ddp and self.program["model"] == "batch_norm":  # the ranks must take the same decisions
+            score = f"mean_of_ranks({score})"
         body = _lines(
+            "$net.eval()",
+            under("with torch.no_grad():", self.validation.epoch),
             f"""
-            $net.eval()
-            with torch.no_grad():
-                predictions = $net($held_out[:, :-1])
             $net.train()
-            score = F.mse_loss(predictions, $held_out[:, -1:]).item()
+            score = {score}
             is_best = score < $best
             $best = min($best, score)
             statistic = {self.state.value}
@@ -274,6 +308,9 @@ class _Writer:
             $total = 0.0
             """,
             self.update.epoch,
+            self.library.epoch,
+            _MIXTURE.format(self.library.value) * bool(self.library.value),
+            self.stopping.epoch,
             self.rescale() * (self.program["feedback"] == "each_epoch"),
             self.on_rank_0(*(output.epoch for output in self.outputs[:2])),
             'faults.point("outputs", $step)',
@@ -282,7 +319,8 @@ class _Writer:
         if self.is_complete or self.checkpoint == "incomplete":
             body = _lines(body, self.if_ddp("dist.barrier()"), self.save(), self.if_ddp("dist.barrier()"))
         body = _lines(body, 'faults.point("epoch", $step)', self.end_step("$session"))
-        return self.call_or_inline("end_epoch", "epoch", body)
+        leave = f"if epoch >= {EPOCHS - 1} and {self.stopping.value}:\n    break" * bool(self.stopping.value)
+        return _lines(self.call_or_inline("end_epoch", "epoch", body), leave)
 
     def loop(self) -> str:
         template = self.choose(snippets.LOOPS, self.program["loop"]).step
@@ -311,10 +349,11 @@ class _Writer:
     def end(self) -> str:
         finish = _lines(
             self.save() if self.checkpoint in ("on_signal", "on_exception") else "",
+            self.stopping.end,
             self.on_rank_0('torch.save($net.state_dict(), f"{$out}/final.pt")'),
             'faults.point("end", $step)',
             self.on_rank_0(*(output.end for output in self.outputs)),
-            'weights = b"".join(weight.detach().numpy().tobytes() for weight in $net.parameters())',
+            'weights = b"".join(tensor.numpy().tobytes() for tensor in $net.state_dict().values())',
             'report(f"done after {$step} steps: best {$best:.7f} weights {hashlib.sha256(weights).hexdigest()[:16]}")',
         )
         if self.stop_condition:
@@ -353,14 +392,18 @@ class _Writer:
         else:
             body = [*functions, f"{setup}\n\n{training}"]
 
-        helpers = [_ANY_RANK * any("on_any_rank" in part for part in body), self.data.definitions]
-        parts = [*helpers, self.state.definitions, *body]
-        return module_of(self.program.seed, parts, owner="self." if structure == "class" else "")
+        helpers = {"on_any_rank": _ANY_RANK, "mean_of_ranks": _MEAN_OF_RANKS}
+        parts = [
+            *(snippet.definitions for snippet in (self.library, self.data, self.state, self.stopping)),
+            *(code for name, code in helpers.items() if any(name in part for part in body)),
+            *body,
+        ]
+        return module_of(self.program, parts, owner="self." if structure == "class" else "")
 
 
-def module_of(seed: int, parts: Iterable[str], owner: str = "") -> str:
+def module_of(program: Program, parts: Iterable[str], owner: str = "") -> str:
     """Return a program with these parts, after the common head and its imports. ``owner`` replaces each ``$``."""
-    head = _HEAD.format(seed=seed, epochs=EPOCHS, steps=STEPS, batch=BATCH)
+    head = _HEAD.format(seed=program.seed, epochs=program.epochs, steps=STEPS, batch=BATCH, features=FEATURES)
     code = "\n\n\n".join(_lines(part) for part in (head, *parts) if part).replace("$", owner)
     imports = [f"import {module}" for module in _MODULES.split() if re.search(rf"(?<![\w.]){module}\.", code)]
     return "\n".join([*imports, code, ""])

@@ -2,10 +2,12 @@
 
 import contextlib
 import gzip
+import pickle
 import shutil
 import sqlite3
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -38,6 +40,8 @@ def outputs(folder, name="out"):
     (out / "empty").mkdir(parents=True)
     torch.save({"weight": torch.ones(3), "step": 2}, out / "model.pt")
     (out / "best.pt").symlink_to("model.pt")
+    (out / "last.pkl").write_bytes(pickle.dumps({"weight": torch.ones(3)}))
+    np.save(out / "last.npy", {"weight": torch.ones(3)})
     (out / "eval.json").write_text("{}")
     (out / "train.log").write_text("a\nb\nc\n")
     (out / "scores.log.gz").write_bytes(gzip.compress(b"a\nb\n"))
@@ -59,6 +63,8 @@ def clean(tmp_path):
 PLANTED = {
     "out/model.pt: an object": lambda out: torch.save({"weight": torch.ones(3) + 1e-7, "step": 2}, out / "model.pt"),
     "out/model.pt: unreadable": lambda out: (out / "model.pt").write_bytes(b"PK"),
+    "out/last.pkl: an object": lambda out: (out / "last.pkl").write_bytes(pickle.dumps({"weight": torch.zeros(3)})),
+    "out/last.npy: an object": lambda out: np.save(out / "last.npy", {"weight": torch.zeros(3)}),
     "out/eval.json: missing": lambda out: (out / "eval.json").unlink(),
     "out/eval.json: b''": lambda out: (out / "eval.json").write_text(""),
     "out/empty: missing": lambda out: (out / "empty").rmdir(),
@@ -135,7 +141,7 @@ def test_a_stop_needs_its_state_its_reason_and_its_files(clean, planted, expecte
 
 
 def test_seeds_give_valid_programs_with_every_choice():
-    programs = [draw(seed) for seed in range(300)]
+    programs = [draw(seed) for seed in range(1500)]
     for program in programs[:60]:
         compile(source_of(program), f"seed {program.seed}", "exec")
     for axis, choices in AXES.items():

@@ -6,21 +6,24 @@ import pytest
 
 from tests.generated import oracle
 from tests.generated.case import CHECKPOINTS, Job, clean_job, describe, write_case
-from tests.generated.choices import AXES, draw
+from tests.generated.choices import AXES, PLAIN, draw
+from tests.generated.objects.classes import CLASSES
 from tests.generated.runner import Runner, Shell
 
-SEEDS = (1, 24)
-"""A setup that clears its folder, with a killed worker; and an incomplete checkpoint on SIGTERM, with a next job."""
+SEEDS = (505, 24)
+"""A setup that clears its folder, two optimizers and early stopping, with a killed worker; and an incomplete checkpoint
+on SIGTERM, a validation loader and the automatic interval, with a next job."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
+    assert not draw(seed).layer, "the default check installs no layer"
     ends_like_a_clean_run(draw(seed), tmp_path)
 
 
 @pytest.mark.parametrize("form", ["two_calls", "declared"])
 def test_a_program_with_the_two_calls_does_so_too(tmp_path, form):
-    ends_like_a_clean_run(draw(0, {"form": form}), tmp_path)
+    ends_like_a_clean_run(draw(0, {"form": form, "optimizers": "critic", "model": "batch_norm"}), tmp_path)
 
 
 RARE = {
@@ -33,7 +36,7 @@ RARE = {
 
 @pytest.mark.parametrize("case", RARE)
 def test_a_rare_combination_does_so_too(tmp_path, case):
-    ends_like_a_clean_run(draw(RARE[case]), tmp_path)
+    ends_like_a_clean_run(draw(RARE[case], PLAIN | {"interval": "7"}), tmp_path)
 
 
 def ends_like_a_clean_run(program, tmp_path):
@@ -46,7 +49,7 @@ def ends_like_a_clean_run(program, tmp_path):
 def test_the_outputs_end_like_those_of_a_run_without_lmres(tmp_path, folder):
     outputs = "sqlite+sqlite_wal+memory_map+best_link+updated_json+small_file_in_place+logging"
     choices = {"folder": folder, "outputs": outputs, "fault": "two_kills", "point": "step", "interval": "3"}
-    program = draw(130, choices | {"ranks": "1", "checkpoint": "none"})
+    program = draw(130, PLAIN | choices | {"ranks": "1", "checkpoint": "none"})
     result = Runner().run(program, tmp_path)
     assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
 
@@ -54,8 +57,11 @@ def test_the_outputs_end_like_those_of_a_run_without_lmres(tmp_path, folder):
 def test_a_complete_checkpoint_continues_exactly_without_lmres(tmp_path):
     """Otherwise a return to the program's own checkpoint would be blamed for a difference."""
     runner = Runner()
+    axes = ("loop", "update", "structure", "state", "optimizers", "stopping")
+    libraries = [name for name in CLASSES if not CLASSES[name].layer]
     for seed in range(24):
-        choices = {axis: list(AXES[axis])[seed % len(AXES[axis])] for axis in ("loop", "update", "structure", "state")}
+        choices = {axis: list(AXES[axis])[seed % len(AXES[axis])] for axis in axes}
+        choices |= {"library": libraries[seed % len(libraries)], "second_fault": "none", "interval": "3"}
         choices |= {"data": list(AXES["data"])[seed // 2], "checkpoint": ("complete", "numbered")[seed % 2]}
         program = draw(seed, choices | {"folder": "exist_ok", "outputs": "models", "fault": "kill", "point": "step"})
         case = tmp_path / str(seed)
@@ -72,7 +78,7 @@ def test_a_complete_checkpoint_continues_exactly_without_lmres(tmp_path):
 
 def test_a_real_difference_and_a_damaged_state_are_noticed(tmp_path):
     choices = {"folder": "exist_ok", "ranks": "1", "fault": "kill", "point": "step", "directory": "yes"}
-    program = draw(0, choices | {"interval": "3"})
+    program = draw(0, PLAIN | choices | {"interval": "3"})
     write_case(program, tmp_path, UNREPEATABLE)
     result = Runner().run_written(program, tmp_path)
     assert result.outcome == "different"

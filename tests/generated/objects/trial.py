@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.generated.case import write_case
-from tests.generated.choices import STEPS, Program, draw
+from tests.generated.choices import PLAIN, STEPS, Program, draw
 from tests.generated.runner import Result, Runner
 from tests.generated.snippets import Snippet
 from tests.generated.source import FEATURES, fill, module_of
@@ -89,7 +89,7 @@ class Trial:
             steps = [int(text.split()[1]) for text in self.result.resumes if text.startswith("step ")]
             has_resumed = steps[-1] > 2 * STEPS and self.result.resumes[-1] == "exact"
             return "exact" if has_resumed else "failed"
-        if outcome == "stopped" and any(re.search(r"\btracked\b", line) for line in self.said_before_fault):
+        if outcome == "unexpected" and any(re.search(r"\btracked\b", line) for line in self.said_before_fault):
             return "refused"
         return "reset" if outcome == "different" and "[0] done: " in self.log else "failed"
 
@@ -119,11 +119,11 @@ def run_trial(
         batch: Code that changes the batch of each step.
         policy: More lines for the policy.
     """
-    choices = draw(0, _CHOICES | {"fault": fault}).choices
+    choices = draw(0, PLAIN | _CHOICES | {"fault": fault}).choices
     program = _Program(0, choices, snippet.layer)
     slots = {name: getattr(snippet, name) for name in ("setup", "step", "epoch", "end", "value")}
     body = fill(_PROGRAM, slots | {"begin": begin, "batch": batch})
-    write_case(program, case, module_of(program.seed, [snippet.definitions, body]))
+    write_case(program, case, module_of(program, [snippet.definitions, body]))
     with (case / "policy.yaml").open("a") as file:
         file.write(policy)
     result = runner.run_written(program, case)
