@@ -117,6 +117,9 @@ class Invariant:
     def stops(self, process: Process, outcome: CycleOutcome) -> None:
         """An agent stops living workers because it was told to."""
 
+    def evicts(self, process: Process) -> None:
+        """An agent stops living workers because its node has lost its slot, before any plan says so."""
+
     def charged(self, process: Process, generation: int) -> None:
         """An agent spends one of torch's restarts; already counted down."""
 
@@ -361,6 +364,11 @@ class Oracle:
         self.world.log(f"{process.name} stops its workers of generation {process.workers_generation}")
         for invariant in self.invariants:
             invariant.stops(process, outcome)
+
+    def evicts(self, process: Process) -> None:
+        self.world.log(f"{process.name} has lost its slot, and stops its workers")
+        for invariant in self.invariants:
+            invariant.evicts(process)
 
     def charged(self, process: Process, generation: int) -> None:
         self.world.log(f"{process.name} spends a restart for generation {generation}, {process.restarts_left} left")

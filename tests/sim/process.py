@@ -444,10 +444,14 @@ class Process:
 
     def _stop_if_told(self, outcome: CycleOutcome) -> None:
         workers = self.workers
-        if not cycle_commands.stops(outcome) or workers is None or not workers.alive or workers.state == "stopping":
+        if workers is None or not workers.alive or workers.state == "stopping":
             return
-        self.world.oracle.stops(self, outcome)
-        self.stop_workers()
+        if cycle_commands.stops(outcome):
+            self.world.oracle.stops(self, outcome)
+            self.stop_workers()
+        elif cycle_commands.evicts(outcome) == workers.generation:
+            self.world.oracle.evicts(self)
+            self.stop_workers()
 
     def stop_workers(self) -> None:
         workers, rng = self.workers, self.world.rng

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lmres.rendezvous.protocol.control_cycle import (
     CycleOutcome,
+    EvictWorkers,
     FreezeVault,
     InspectWorkers,
     PauseWorkers,
@@ -37,3 +38,9 @@ def save(outcome: CycleOutcome) -> SaveStep | None:
 def stops(outcome: CycleOutcome) -> bool:
     """Whether the workers are to be stopped."""
     return outcome.find_command(StopWorkers) is not None
+
+
+def evicts(outcome: CycleOutcome) -> int | None:
+    """The generation whose workers must stop, because the node has lost its slot before the next plan."""
+    order = outcome.find_command(EvictWorkers)
+    return None if order is None else order.generation

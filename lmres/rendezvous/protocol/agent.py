@@ -650,6 +650,9 @@ class Agent:
             self._freeze_generation = None
             commands.append(control_cycle.UnfreezeVault())
 
+        if self.me.node_id in group_request.evicted:
+            commands.append(control_cycle.EvictWorkers(generation=self.group_records.generation))
+
         if inspect:
             commands.append(control_cycle.InspectWorkers(generation=generation))
 

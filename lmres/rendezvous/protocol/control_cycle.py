@@ -154,6 +154,13 @@ class StopWorkers:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EvictWorkers:
+    """Stop the workers of ``generation``, as this node has lost its slot. Torch learns of it with the next plan."""
+
+    generation: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReportSuccess:
     """Let torch see that the workers exited with code 0, because the whole run has succeeded."""
 
@@ -216,7 +223,7 @@ class SaveStep:
 
 
 NodeCommand: TypeAlias = (
-    StopWorkers | ReportSuccess | FreezeVault | UnfreezeVault | InspectWorkers | PauseWorkers | SaveStep
+    StopWorkers | EvictWorkers | ReportSuccess | FreezeVault | UnfreezeVault | InspectWorkers | PauseWorkers | SaveStep
 )
 
 

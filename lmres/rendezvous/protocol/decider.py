@@ -135,7 +135,9 @@ class Decider:
             pause_at=wait.pause_at,
             beyond=wait.extra_steps or None,
             going=wait.may_exit,
-            parts=tuple(request for request in requests.values() if request.freeze or request.look_since),
+            parts=tuple(
+                request for request in requests.values() if request.freeze or request.look_since or request.evicted
+            ),
         )
 
     def _build_group_request(self, group: int | None, decision: Decision, now_ms: int) -> DeciderRequest:
@@ -156,6 +158,7 @@ class Decider:
             look_since=inspect_since,
             group=group,
             takes=wait.claimed_nodes,
+            evicted=wait.evicted,
         )
 
     def execute(self, decisions: Decisions, now_ms: int, clock_s: float | None) -> StoreRequests:
@@ -263,6 +266,7 @@ def _merge_requests(requests: Sequence[DeciderRequest], generation: int, group: 
         pause_at=next((request.pause_at for request in requests if request.pause_at is not None), None),
         beyond=max((request.beyond or 0 for request in requests), default=0) or None,
         going=tuple(sorted({node_id for request in requests for node_id in request.going})),
+        evicted=tuple(sorted({node_id for request in requests for node_id in request.evicted})),
     )
 
 

@@ -287,6 +287,7 @@ class DeciderRequest:
         pause_at: A future step at which workers must pause once they reach it.
         beyond: The number of steps that workers run between taking the snapshot and pausing.
         going: The preempted nodes that may exit once they have saved step ``target``.
+        evicted: The nodes that have lost their slots, and must stop their workers without waiting for the next plan.
         parts: In quorum mode, the requests for individual replica groups.
         group: In an element of ``parts``, the replica group that it addresses.
         takes: In an element of ``parts``, the nodes without a slot that the group claims. Their vaults must switch to
@@ -305,6 +306,7 @@ class DeciderRequest:
     pause_at: int | None = None
     beyond: int | None = None
     going: tuple[str, ...] = ()
+    evicted: tuple[str, ...] = ()
     parts: tuple[DeciderRequest, ...] = ()
     group: int | None = None
     takes: tuple[str, ...] = ()

@@ -98,6 +98,7 @@ class Wait:
         abandoned: The ``SlotChanges.signature`` of an optional replacement that would lose too many steps, according to
             the inventories of all nodes.
         may_exit: Preempted nodes that may exit now.
+        evicted: Nodes that have lost their slots. Their workers must stop now, although no plan replaces them yet.
         claimed_nodes: Nodes without a slot that this replica group will take.
         leave_request: A request to write, which asks a replica group to leave the quorum.
         is_steady: Whether the decision stays valid until a record changes, regardless of clocks and leases.
@@ -127,6 +128,7 @@ class Wait:
     ) = None
     abandoned: str = ""
     may_exit: tuple[str, ...] = ()
+    evicted: tuple[str, ...] = ()
     claimed_nodes: tuple[str, ...] = ()
     leave_request: records.LeaveRequest | None = None
     is_steady: bool = field(default=False, compare=False)

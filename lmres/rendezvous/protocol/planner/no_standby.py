@@ -53,7 +53,9 @@ def handle_no_standby(
                 return stop  # a standby would not help
         advice = readmit_advice(context.view)
         reason = f"{details}; {STANDBY_WAIT}{advice}"
-        return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.is_final)
+        # Without final evidence, the nodes are only late, and the generation may still continue.
+        evicted = tuple(v.node.node_id for v in case.vacancies if v.hard and v.node.node_id and case.is_final)
+        return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.is_final, evicted=evicted)
 
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torchrun prints no failure summary for this exit code
