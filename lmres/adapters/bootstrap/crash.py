@@ -24,7 +24,7 @@ import sys
 import time
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.agent_link import WorkerSession, hold_timeout_s
 from lmres.system.log_output import write_log_line
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
@@ -47,6 +47,8 @@ MAX_TRACEBACK_LINES = 20
 MAX_LINE_CHARS = 512
 LOADER_EXIT_S = 2.0
 """How long to wait for the exit of a DataLoader worker whose connection has broken."""
+REPORT_TIMEOUT_S = 20
+"""How long ``fail_worker`` may take for its report, before the kernel ends the process."""
 installed_hook: ExceptHook | None = None
 
 
@@ -283,23 +285,43 @@ def _append_device_error(text: str) -> str:
 def fail_worker(session: WorkerSession, type_name: str, message: str, hint: ErrorHint = "") -> NoReturn:
     """End this process like a crashed worker: report the error, wait for the plan, exit with code 1.
 
+    Nothing can prevent that exit, and the program's signal handlers and other threads do not run during the wait. They
+    could otherwise train on, or save a state that was refused.
+
     Args:
         session: The worker's connection to its agent.
         type_name: The qualified name of the error's class.
         message: The error's message.
         hint: See ``Crashed``.
     """
-    import contextlib
+    try:
+        import signal
 
-    # The agent logs a damaged or lost snapshot in more detail, with the files and the fallback step.
-    write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
-    session.mark_crashing()
-    with contextlib.suppress(ImportError):
+        session.mark_crashing()
+        _remove_signal_handlers()
+        signal.alarm(REPORT_TIMEOUT_S)
+        # The agent logs a damaged or lost snapshot in more detail, with the files and the fallback step.
+        write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
         session.send(
             build_crash_report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, "", hint=hint)
         )
-    session.wait_for_release()
-    os._exit(1)
+        signal.alarm(REPORT_TIMEOUT_S + int(hold_timeout_s()))
+        session.exit_when_released()
+    finally:
+        os._exit(1)
+
+
+def _remove_signal_handlers() -> None:
+    """Let SIGTERM and SIGALRM end the process, and ignore the other handled signals. Works from any thread."""
+    import signal
+
+    from lmres.adapters.runtime.signals import set_in_libc
+
+    for number in signal.valid_signals():
+        if number in (signal.SIGTERM, signal.SIGALRM):
+            set_in_libc(number, signal.SIG_DFL)
+        elif callable(signal.getsignal(number)):
+            set_in_libc(number, signal.SIG_IGN)
 
 
 def _safe_str(value: BaseException) -> str:

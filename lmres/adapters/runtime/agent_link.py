@@ -36,6 +36,8 @@ _SEND_TIMEOUT_MS = 200
 _ATTACH_TIMEOUT_S = 60.0
 _FD_STRUCT = struct.Struct("i")
 _PEER_CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
+_POLL_REQUEST = struct.Struct("ihh")  # descriptor, requested events, returned events
+_MAX_POLL_MS = 2**31 - 1
 _S_IFMT = 0o170000
 _S_IFSOCK = 0o140000
 
@@ -198,6 +200,22 @@ class WorkerSession:
                 return
             if not data or Release() in reader.feed(data):
                 return
+
+    def exit_when_released(self) -> None:
+        """Wait like ``wait_for_release``, but without letting any other Python thread run, and exit with code 1."""
+        import ctypes
+        import functools
+        import operator
+
+        from lmres.link.messages import AwaitingRelease
+
+        timeout_ms = int(min(hold_timeout_s() * 1000, _MAX_POLL_MS))
+        request = ctypes.create_string_buffer(_POLL_REQUEST.pack(self._channel, select.POLLIN, 0))
+        # ``PyDLL`` keeps the GIL. The agent sends nothing but the release, so there is no need to read it.
+        wait = functools.partial(ctypes.PyDLL(None).poll, request, ctypes.c_ulong(1), max(0, timeout_ms))
+        if self.send(AwaitingRelease()):  # no bytecode runs between the two calls, and so no other thread
+            list(map(operator.methodcaller("__call__"), (wait, functools.partial(os._exit, 1))))
+        os._exit(1)
 
     def mark_progress(self) -> None:
         """Record progress without an optimizer step."""

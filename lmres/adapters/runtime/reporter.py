@@ -113,8 +113,10 @@ class Reporter:
             )
         if not self._session.crashing:
             self._session.mark_crashing()
-            self._session.wait_for_release()
-            os._exit(1)
+            try:
+                self._session.wait_for_release()
+            finally:  # also if the time limit of internal code, or a signal handler, ends the wait
+                os._exit(1)
 
     def report_protection_off(self, reason: str, *, is_final: bool = True) -> None:
         self._session.send(messages.ProtectionLost(reason, is_final=is_final))

@@ -117,7 +117,7 @@ class SignalDeferrer:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
         for number in ignored:
             signal.signal(number, signal.SIG_DFL)
-            _set_in_libc(number, signal.SIG_IGN)
+            set_in_libc(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
         previous_fd = signal.set_wakeup_fd(self._wakeup_write_fd, warn_on_full_buffer=False)
@@ -284,7 +284,7 @@ class SignalDeferrer:
         self._report(number)
         if not callable(action):
             if not self._has_handled_stop:  # otherwise let the handler's shutdown run until the agent kills the worker
-                _set_in_libc(number, signal.SIG_DFL)
+                set_in_libc(number, signal.SIG_DFL)
                 os.kill(os.getpid(), number)
         elif self._is_stopped or self._program is None:
             self._has_handled_stop = self._is_stopped
@@ -362,7 +362,7 @@ _getsignal: Callable[[int], SignalAction] = vars(signal)["_signal"].getsignal
 """A faster ``signal.getsignal``. The public function spends microseconds trying to convert the handler to an enum."""
 
 
-def _set_in_libc(number: int, action: int) -> None:
+def set_in_libc(number: int, action: int) -> None:
     """Set a signal's disposition in the kernel without changing what Python reports. Works from any thread."""
     libc_signal = ctypes.CDLL(None).signal
     libc_signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
