@@ -134,6 +134,7 @@ class Attachment(abc.ABC):
         contents.has_loaded_checkpoint = lambda: self.user_checkpoints.variables_before_load is not None
         self.hashes = StepHashes(context.vault.step_hashes)
         self.verifier = ResumeVerifier(engine, self.hashes, settings, reporter, context.on_failure)
+        engine.gate.connect(lambda: self.verifier.is_verifying, context.on_failure)
         self.start_step = StartStep(engine, self.guard, reporter, contents, self.user_checkpoints, self.hashes)
 
         self._collector = Collector()

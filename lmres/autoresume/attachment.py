@@ -58,7 +58,7 @@ class ProgramAttachment(Attachment):
         if self.signals is not None:
             self.signals.register_program(handlers)
         self.training_end = TrainingEndHandler(
-            engine, self.checkpointer, self.numerics, contents, context.reporter, self.signals, handlers
+            engine, self.checkpointer, self.numerics, contents, context.reporter, self.signals, handlers, self.verifier
         )
         engine.set_end_listener(self.training_end)
         self.calls = DeclaredCalls(self)

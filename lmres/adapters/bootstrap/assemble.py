@@ -1,5 +1,6 @@
 """Build the attachment for the policy's mode of resuming, before the program runs."""
 
+import os
 from collections.abc import Callable
 from pkgutil import resolve_name
 
@@ -38,9 +39,9 @@ def build(
         restored: The snapshot to resume from, or None to start from the beginning.
         reporter: Sends status messages to the agent.
         on_step: Called with the number of each completed step.
-        on_failure: Called with the reason if the resume fails. It must end the process.
-        on_protection_stopped: If given, protection ends after the first step that follows the restore, and this
-            function is called.
+        on_failure: Called with the reason if the resume fails. The process ends if it returns or raises.
+        on_protection_stopped: If given, protection ends once the resume has passed its checks, and this function is
+            called.
         before_fault_exit: Called before the worker exits because of a numerical fault.
 
     Raises:
@@ -48,9 +49,15 @@ def build(
         ReshardRefused: The snapshot cannot be resharded for this world size.
     """
 
+    def fail(error: Failure) -> None:
+        try:
+            on_failure(error)
+        finally:  # the program could catch an exception, and train on
+            os._exit(1)
+
     def after_last_protected_step(step: int) -> None:
         on_step(step)
-        if on_protection_stopped is not None:
+        if on_protection_stopped is not None and not attachment.engine.gate.is_closed:
             attachment.engine.protection.disable_at_next_forward(on_protection_stopped)
 
     context = WorkerContext(
@@ -59,7 +66,7 @@ def build(
         reporter=reporter,
         resume_step=settings.resume_step if restored is not None else 0,
         on_step=on_step if on_protection_stopped is None or restored is None else after_last_protected_step,
-        on_failure=on_failure,
+        on_failure=fail,
         before_fault_exit=before_fault_exit,
     )
     attachment: Attachment = resolve_name(attachment_entry_point(settings))(context)

@@ -72,19 +72,18 @@ def attach(worker_fds: str | None) -> None:
         """Install lmres before ``import torch`` returns to the program, if this is the training process."""
         if os.getpid() != pid:
             return
-        override = os.environ.pop(ATTACH_VARIABLE, initial_override)
-        if not _may_train(override, is_worker=worker_session is not None):
-            return
-
-        launcher, _ = names.find_launcher(sys.orig_argv)
-        if launcher:
-            write_log_line(
-                f"lmres: the training runs without protection: a worker started {launcher}, a second launcher."
-                " Start the training script without it"
-            )
-
         session = worker_session
         try:
+            override = os.environ.pop(ATTACH_VARIABLE, initial_override)
+            if not _may_train(override, is_worker=worker_session is not None):
+                return
+
+            launcher, _ = names.find_launcher(sys.orig_argv)
+            if launcher:
+                write_log_line(
+                    f"lmres: the training runs without protection: a worker started {launcher}, a second launcher."
+                    " Start the training script without it"
+                )
             if agent_address is not None:
                 session = _claim_session(agent_address, worker_session)
             _clear_agent_variables(os.environ)
@@ -152,17 +151,17 @@ def _clear_agent_variables(env: MutableMapping[str, str]) -> None:
 
 def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:
     """Log why attaching failed. Exit if the worker has to resume from a later step or belongs to a replica group."""
-    from lmres.system.internal_errors import as_internal_error
-    from lmres.system.torch_support import explain_error
-
     resume_step = os.environ.get("LMRES_RESUME_STEP", "0")
-    if resume_step == "0" and not is_replica:
-        write_log_line(f"lmres: the program runs without protection, because attaching failed: {explain_error(error)}")
-        return
-    if is_replica and session is not None:  # there is no fallback, so the run's exit code must point to lmres
-        internal_error = as_internal_error(error)
-        crash.fail_worker(session, f"lmres.errors.{type(internal_error).__name__}", str(internal_error))
-    write_log_line(
-        f"lmres: the program cannot continue from step {resume_step}, because attaching failed: {explain_error(error)}"
-    )
-    os._exit(1)
+    may_continue = resume_step == "0" and not is_replica
+    try:
+        from lmres.system.internal_errors import as_internal_error
+        from lmres.system.torch_support import explain_error
+
+        if is_replica and session is not None:  # there is no fallback, so the run's exit code must point to lmres
+            internal_error = as_internal_error(error)
+            crash.fail_worker(session, f"lmres.errors.{type(internal_error).__name__}", str(internal_error))
+        consequence = "runs without protection" if may_continue else f"cannot continue from step {resume_step}"
+        write_log_line(f"lmres: the program {consequence}, because attaching failed: {explain_error(error)}")
+    finally:
+        if not may_continue:
+            os._exit(1)

@@ -175,11 +175,11 @@ def _start_protection(encoded_settings: str, session: WorkerSession, counter: St
     resume from a later step would silently start over, so it fails like a crashed worker.
     """
     reporter = Reporter(session)
-    resume_step = 0
+    resume_step = int(session.environment.get("LMRES_RESUME_STEP", "0"))  # until the settings are decoded
 
     def fail(error: Exception) -> None:
-        may_be_helper = session.may_be_helper and not session.attachment.engine.attempts
-        if may_be_helper:
+        has_stepped = session.attachment is not None and session.attachment.engine.attempts
+        if session.may_be_helper and not has_stepped:
             advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0"
         else:
             advice = ""

@@ -109,7 +109,7 @@ def apply(
         except Exception as error:
             reraise_if_from_signal(error)
             finding = Finding("partial_restore", (type(error).__name__, str(error)))
-            if left_out is None or isinstance(error, OUT_OF_MEMORY_ERRORS):
+            if left_out is None or not isinstance(action, _ProgramCall) or isinstance(error, OUT_OF_MEMORY_ERRORS):
                 raise CaptureError(str(finding)) from error
             left_out.append(finding)
     return tuple(plan.warnings)
@@ -125,6 +125,10 @@ def merge_functions(state: object, current: object) -> Any:
             merge_functions(saved_item, current_item) for saved_item, current_item in zip(state, current, strict=True)
         ]
     return state
+
+
+class _ProgramCall(partial[object]):
+    """An action that calls a method of the program. A partial restore tolerates only the errors of these actions."""
 
 
 @dataclass
@@ -709,7 +713,9 @@ class _RestorePlan:
     ) -> None:
         if self._check_class(f"scheduler {index}", scheduler, captured["class"]):
             restored = decode(captured["state"], self._tensor_getter(None, in_place=False))
-            self.actions.append(lambda: scheduler.load_state_dict(merge_functions(restored, scheduler.state_dict())))
+            self.actions.append(
+                _ProgramCall(lambda: scheduler.load_state_dict(merge_functions(restored, scheduler.state_dict())))
+            )
 
     def _plan_scaler(self, index: int, scaler: torch.amp.GradScaler, captured: dict[str, Any]) -> None:
         current = {key: getattr(scaler, key, None) for key in SCALER_TENSORS}
@@ -768,7 +774,7 @@ class _RestorePlan:
                 )
             else:
                 self.actions.append(
-                    partial(module.set_extra_state, decode(value, self._tensor_getter(None, in_place=False)))
+                    _ProgramCall(module.set_extra_state, decode(value, self._tensor_getter(None, in_place=False)))
                 )
 
     def _plan_user_state(self, name: str, user_state: Any, value: object) -> None:
@@ -784,7 +790,9 @@ class _RestorePlan:
         ):
             # Restore in place, like ``Module.load_state_dict``: the device may have no memory for a second copy.
             self.actions.append(
-                partial(user_state.load_state_dict, decode(value, self._tensor_getter(None), user_state.state_dict()))
+                _ProgramCall(
+                    user_state.load_state_dict, decode(value, self._tensor_getter(None), user_state.state_dict())
+                )
             )
         else:
             items: dict[str, torch.Tensor] = {}
@@ -796,7 +804,7 @@ class _RestorePlan:
                 has_shards = True  # the module may be sharded at the new world size
             current = user_state.state_dict() if has_shards else None
             restored = decode(value, self._tensor_getter(None, in_place=False), current)
-            self.actions.append(partial(user_state.load_state_dict, restored))
+            self.actions.append(_ProgramCall(user_state.load_state_dict, restored))
 
 
 def _remap_names(items: Mapping[str, str], current_names: Iterable[str]) -> dict[str, str]:

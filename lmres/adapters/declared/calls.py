@@ -109,19 +109,20 @@ class DeclaredCalls(StepListener):
     def restore(self, own_step: int, frame: FrameType) -> int:
         """Implement ``Session.restore``, which the program has called from ``frame``."""
         attachment = self._attachment
-        try:
-            if self._has_restored:
-                raise CallError(steps.SECOND_RESTORE)
-            self._has_restored = True
-            self.activate()
-            with self._engine.ours:
-                end_setup()
-                attachment.outputs.end_setup(frame)
-                track_loaders(attachment.contents.added_states, attachment.verifier.record_difference)
-                attachment.guard.run(lambda: self._describe_data(frame, own_step), Activity.SNAPSHOTS)
-                step = self._start(own_step)
-        except CallError as error:
-            self._fail(error)
+        with self._engine.gate.checking():  # a program may catch the error, and start from the beginning
+            try:
+                if self._has_restored:
+                    raise CallError(steps.SECOND_RESTORE)
+                self._has_restored = True
+                self.activate()
+                with self._engine.ours:
+                    end_setup()
+                    attachment.outputs.end_setup(frame)
+                    track_loaders(attachment.contents.added_states, attachment.verifier.record_difference)
+                    attachment.guard.run(lambda: self._describe_data(frame, own_step), Activity.SNAPSHOTS)
+                    step = self._start(own_step)
+            except CallError as error:
+                self._fail(error)
 
         if self._engine.is_protected:
             attachment.guard.run(lambda: self._source.audit.look(frame, step), Activity.SNAPSHOTS)

@@ -14,7 +14,6 @@ from lmres.adapters.declared.loaders import LoaderState
 from lmres.adapters.declared.metadata import DeclaredReader
 from lmres.adapters.declared.states import named_generators, prepare_resize
 from lmres.adapters.runtime import device_waits
-from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.schema.findings import Finding
 from lmres.adapters.snapshots import restoring
 from lmres.adapters.spi.registry import exactness_findings
@@ -74,8 +73,7 @@ class DeclaredResumer(ResumeListener):
         except (ResumeError, VaultError) as error:
             on_failure(error)
             raise
-        except Exception as error:
-            reraise_if_from_signal(error)
+        except BaseException as error:  # also that of a signal handler: the program could save a half-restored state
             failure = ResumeError(f"the state of step {self._step} could not be restored: {explain_error(error)}")
             on_failure(failure)
             raise failure from error

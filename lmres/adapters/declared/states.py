@@ -188,11 +188,11 @@ def prepare_resize(states: Mapping[str, Any], stored: Mapping[str, Any], reshard
 
     names = sorted(states)
     own_values = [initial_values.get(name, "") for name in names]
-    *some_values, problem = ranks.first_nonempty([*own_values, problem], "states at the start", long_timeout=True)
+    *some_values, problem = ranks.first_nonempty([*own_values, problem], "states at the start")
     differing = [name for name, own, other in zip(names, own_values, some_values, strict=True) if own != other]
     if differing and not problem:
         problem = f"the registered state {differing[0]!r} differs between the ranks"
-    (problem,) = ranks.first_nonempty([problem], "states of ranks", long_timeout=True)
+    (problem,) = ranks.first_nonempty([problem], "states of ranks")
     if problem:
         raise resharding.refusal(problem)
 

@@ -51,10 +51,10 @@ def agree_on_own_step(step: int, *, has_snapshot: bool) -> int:
         CallError: The ranks have loaded different steps, and there is no snapshot to replace them.
     """
     is_primary = ranks.is_primary()
-    (primary_step,) = ranks.first_nonempty([str(step) if is_primary else ""], "own step", long_timeout=True)
+    (primary_step,) = ranks.first_nonempty([str(step) if is_primary else ""], "own step")
     agrees = str(step) == primary_step or not (step or has_snapshot)
     mismatch = "" if agrees else f"rank 0 has passed step {primary_step}, but rank {ranks.env_rank()} step {step}"
-    (mismatch,) = ranks.first_nonempty([mismatch], "other own step", long_timeout=True)
+    (mismatch,) = ranks.first_nonempty([mismatch], "other own step")
     if mismatch and not has_snapshot:
         raise CallError(f"session.restore: {mismatch}. Load the same checkpoint on all ranks")
     return 0 if mismatch else int(primary_step)

@@ -52,9 +52,11 @@ class StepHashing(StepListener):
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         engine = self._engine
-        self._verifier.before_step()
-        if engine.is_passive:
-            self._verifier.follow_votes()
+        if not self._verifier.is_done:
+            with engine.gate.checking():
+                self._verifier.before_step()
+                if engine.is_passive:
+                    self._verifier.follow_votes()
         if engine.steps < self._hashes.hash_until_step:
             cuda_graphs.when_launched(functools.partial(self._record_batch, engine.steps + 1, arguments))
 
@@ -77,11 +79,12 @@ class StepHashing(StepListener):
 
     def on_step(self, step: int) -> None:
         engine = self._engine
-        if step <= self._hashes.hash_until_step or self._hashes.has_pending:
-            self._guard.run(lambda: self._hash_step(step), Activity.STEP_HASHES)
-        if not self._verifier.is_done:  # the other ranks wait for this rank's result
-            vote = functools.partial(self._verifier.after_step, votes=not engine.is_passive)
-            engine.protection.run_or_give_up(f"failed to record step {step}", vote)
+        with engine.gate.checking():
+            if step <= self._hashes.hash_until_step or self._hashes.has_pending:
+                self._guard.run(lambda: self._hash_step(step), Activity.STEP_HASHES)
+            if not self._verifier.is_done:  # the other ranks wait for this rank's result
+                vote = functools.partial(self._verifier.after_step, votes=not engine.is_passive)
+                engine.protection.run_or_give_up(f"failed to record step {step}", vote)
 
     def _hash_step(self, step: int) -> None:
         if step <= self._hashes.hash_until_step:

@@ -21,6 +21,7 @@ Two kinds of programs do not produce these events by themselves:
 The engine owns the phase and the step count. Each other job has a collaborator with its own state:
 
 * ``protection``: whether snapshots are taken, and why that ends.
+* ``gate``: whether a resume has yet to pass its checks, so that an error must fail the attempt.
 * ``dispatcher`` and ``callbacks``: pass the events on, to the listeners that are due and to single functions.
 * ``declared``: the steps that the program declares.
 * ``skips``: the steps whose updates are skipped.
@@ -46,6 +47,7 @@ from lmres.adapters.spi.engine import AddedStates, Phase, Running
 from lmres.adapters.steps.boundaries import MAX_BACKWARDS_WITHOUT_STEP, NO_STEP_REASON, BoundaryTracker
 from lmres.adapters.steps.declared_steps import DeclaredSteps
 from lmres.adapters.steps.dispatch import Dispatcher, StepCallbacks
+from lmres.adapters.steps.gate import ResumeGate
 from lmres.adapters.steps.inference import ForwardInference
 from lmres.adapters.steps.internal import DISABLED_DEPTH, InternalCode
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -102,6 +104,7 @@ class StepEngine(InternalCode):
         self.step_state = EngineStepState()
         self.objects = ProgramObjects()
         self.boundaries = BoundaryTracker()
+        self.gate: ResumeGate = ResumeGate(self)
         self.protection: Protection = Protection(self, on_problem)
         self.dispatcher: Dispatcher = Dispatcher(self, self.listeners, self.protection, self.boundaries, on_step)
         self.callbacks = StepCallbacks()

@@ -1,7 +1,7 @@
 """Track whether the worker is protected, and end its protection.
 
 Protection ends at most once, and the program then trains on without snapshots. A reason that arises during the setup or
-a resume is kept until the program trains, so that an existing snapshot is still restored.
+a resume is kept until the program trains, so that an existing snapshot is still restored and verified (``gate``).
 """
 
 from collections.abc import Callable
@@ -9,8 +9,8 @@ from typing import Protocol, TypeVar
 
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import AddedStates, Phase
+from lmres.adapters.steps.gate import ResumeGate
 from lmres.adapters.steps.listeners import ListenerSchedule
-from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.errors import ResumeError
 from lmres.system.torch_support import explain_error
 
@@ -21,7 +21,7 @@ class _Engine(Protocol):
     """What ``Protection`` uses of the engine."""
 
     phase: Phase
-    resumer: ResumeListener | None
+    gate: ResumeGate
     listeners: ListenerSchedule
 
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R: ...
@@ -48,13 +48,15 @@ class Protection:
         self._on_problem = on_problem
 
     def run_or_give_up(self, failure_message: str, call: Callable[..., _R], *arguments: object) -> _R | None:
-        """Run a function as internal code. On any error but ``ResumeError``, end protection and return None."""
+        """Run a function as internal code. After an error, end protection and return None, or fail the resume."""
         try:
             return self._engine.guarded(call, *arguments)
-        except ResumeError:
+        except ResumeError as error:
+            self._engine.gate.on_error(error)
             raise
         except Exception as error:
             reraise_if_from_signal(error)
+            self._engine.gate.on_error(error)
             if self.checkpointer is not None:
                 self.give_up(f"{failure_message}: {explain_error(error)}")
             return None
@@ -72,7 +74,7 @@ class Protection:
 
     def give_up(self, reason: str) -> None:
         """End protection and report the reason. During a resume, this is deferred."""
-        if self._engine.resumer is not None:  # the snapshot is restored first
+        if self._engine.gate.is_closed:  # the snapshot is restored and verified first
             self.refusal_reason = reason
             return
         self.end()

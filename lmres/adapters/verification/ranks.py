@@ -10,7 +10,6 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
 from typing import Any
 
 import torch
@@ -32,7 +31,6 @@ UNDECIDED = -1
 """The start step that rank 0 publishes to leave the decision to another rank."""
 MAX_REPORTED_RANKS = 16
 SLOW_STEP_FACTOR = 1.1
-VOTE_TIMEOUT = timedelta(seconds=20)
 _FETCHED_TOPIC = "fetched"
 _POLL_SHARE = 0.02
 """The pause between two polls of the store, as a share of the time waited so far."""
@@ -122,27 +120,23 @@ def rank0_output_names() -> list[str]:
     return list(json.loads(_store().get(OUTPUT_NAMES_KEY)))
 
 
-def first_nonempty(texts: Sequence[str], topic: str, *, long_timeout: bool = False) -> list[str]:
+def first_nonempty(texts: Sequence[str], topic: str) -> list[str]:
     """Reduce a list of strings across all ranks, taking the first non-empty string submitted for each index.
 
     Args:
         texts: This rank's strings. All ranks must pass the same number.
         topic: A unique name for this exchange. Every rank must call this function once per topic.
-        long_timeout: Whether to wait as long as ``wait_for_start_step`` does, instead of ``VOTE_TIMEOUT``.
 
     Returns:
         The same list on all ranks. An entry is empty if it was empty on every rank.
 
     Raises:
-        RuntimeError: If a rank does not take part in time.
+        RuntimeError: If a rank does not take part within the timeout of ``wait_for_start_step``.
     """
     if not has_peers():
         return list(texts)
 
     submit(texts, topic)
-    if not long_timeout:
-        device_waits.wait_for_device()
-        _store().wait([f"lmres/{topic}"], VOTE_TIMEOUT)
     return _wait_for_key(f"lmres/{topic}").decode().split("\0", len(texts) - 1)
 
 
@@ -175,8 +169,8 @@ def poll(topic: str, count: int) -> list[str] | None:
 
 
 def reduce_any(flags: Sequence[bool], topic: str) -> list[bool]:
-    """Return for each flag whether any rank has set it. This is ``first_nonempty`` with the long timeout."""
-    texts = first_nonempty([encode_flag(flag) for flag in flags], topic, long_timeout=True)
+    """Return for each flag whether any rank has set it. See ``first_nonempty``."""
+    texts = first_nonempty([encode_flag(flag) for flag in flags], topic)
     return [bool(text) for text in texts]
 
 

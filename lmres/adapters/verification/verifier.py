@@ -24,6 +24,9 @@ If nothing could be compared, the level is ``state``, which every policy accepts
 Otherwise ``recovery.accept: exact`` ends the run instead of any lower level. ``any`` continues after a difference,
 after any deviation of the data that no other attempt could avoid, and on a host with other data.
 
+An error before the verification has ended fails the attempt too (``steps.gate``), as does an early end of the program
+(``required_steps``).
+
 The steps after ``lmres update`` are expected to differ, and are not compared. With ``--same`` they must all match.
 """
 
@@ -31,7 +34,7 @@ import contextlib
 import functools
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -40,6 +43,7 @@ import torch
 from lmres.adapters.capture.async_reads import AsyncRead
 from lmres.adapters.capture.fingerprint import AsyncFingerprint, signature_elements
 from lmres.adapters.capture.tensors import plain_tensor_ops
+from lmres.adapters.runtime import peer_errors
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.schema.findings import Finding, FindingCode, Reason, ResumeAction, describe_actions
 from lmres.adapters.schema.notes import VerifiedResume
@@ -48,10 +52,10 @@ from lmres.adapters.verification import host_data, ranks, step_hashes
 from lmres.adapters.verification.comparison import MIN_MATCHING_STEPS, ComparedStep, StepComparison
 from lmres.adapters.verification.host_data import DataReport
 from lmres.adapters.verification.ranks import encode_flag
+from lmres.adapters.verification.required_steps import RequiredSteps
 from lmres.adapters.verification.step_hashes import HashKind, HashValue, PendingHash, StepHashes, resolve_hash
 from lmres.errors import ErrorHint, Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
 from lmres.link.settings import Acceptance, ResumeSettings
-from lmres.system.log_output import write_log_line
 
 MAX_SHOWN_FINDINGS = 6
 MAX_MINOR_FINDINGS = 2
@@ -109,6 +113,8 @@ class ResumeFindings:
     """How the processor or the libraries of the new host differ."""
     has_random_workers: bool = False
     """Whether a data loader is known to be at its position, but its workers may draw other random numbers."""
+    may_have_stale_batch: bool = False
+    """Whether a snapshot from the loop head was restored at a forward, for which the program had fetched a batch."""
     is_edited: bool = False
     """Whether the user has changed the source or a setting since the snapshot."""
     user_checkpoint_step: int = 0
@@ -144,6 +150,7 @@ class _Vote(NamedTuple):
         matched: ``ResumeFindings.matched``.
         host_change: Names a rank that has moved, as the possible cause of a deviation.
         moved_data, stayed_data, redrawn_data, unchanged_data: See ``DataReport.encode``.
+        other_setup: Non-empty if the setup has computed another value that may explain a deviation.
         explained: Non-empty if a deviation has a known cause, and so does not fail the attempt.
     """
 
@@ -163,6 +170,7 @@ class _Vote(NamedTuple):
     stayed_data: str
     redrawn_data: str
     unchanged_data: str
+    other_setup: str
     explained: str
     is_nondeterministic: str
     is_equal: str
@@ -234,6 +242,7 @@ class ResumeVerifier:
         """Whether this rank decides alone, because the other ranks have not restarted, as in quorum mode."""
         self.accept: Acceptance = "any" if settings.may_lose_state else settings.accept
         """Which differences this resume may have. An update and a snapshot without an object graph accept more."""
+        self.required_steps = RequiredSteps(fail)
         self._engine = engine
         self._hashes = hashes
         self._settings = settings
@@ -243,6 +252,7 @@ class ResumeVerifier:
         self._comparison = StepComparison(hashes)
         self._verification: _Verification | None = None
         self._level: Literal["exact", "state"] | None = None
+        self._had_next_batch = False
         self._step_callbacks: list[Callable[[], None]] = []
         self._next_followed_step = 0
         """On a passive rank, the step whose vote is applied next. 0 until this rank has submitted its votes."""
@@ -295,6 +305,7 @@ class ResumeVerifier:
             if bad_step > settings.resume_step:
                 last_step = min(last_step, bad_step - 1)
 
+        self._had_next_batch = bool(next_batch)
         is_doubtful = may_differ or settings.distrusts_log or settings.reruns_numerical_fault
         self._comparison.expect_next_batch(next_batch, may_differ=is_doubtful or last_step == settings.resume_step)
         if process and not (settings.distrusts_log or may_differ):
@@ -321,6 +332,24 @@ class ResumeVerifier:
         self._hashes.hash_steps_after(step)
         if not self.findings.faults:
             self._require_accepted([*self.findings.differences, *self.findings.equivalences])
+        if not self._may_end_elsewhere(is_declared="declared" in actions):
+            self.required_steps.begin(step, self._settings.required_step, had_forward=self._had_next_batch)
+
+    def _may_end_elsewhere(self, *, is_declared: bool) -> bool:
+        """Return whether the user may have changed the length of the training, or the other replicas decide it."""
+        findings = self.findings
+        if self.is_local_only or self._settings.is_update or findings.is_edited or findings.equivalences:
+            return True
+        # The setup of a program that declares its state is not compared.
+        may_have_new_settings = is_declared or findings.possible_differences or findings.environment_changes
+        return self._settings.is_new_job and bool(may_have_new_settings)
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the resumed steps are expected to have the same bits, so that a test of their results ends alike."""
+        _, sample = self._last_sample
+        is_random = self._engine.notes.is_nondeterministic or self.findings.has_random_data
+        return not (isinstance(sample, AsyncFingerprint) or is_random or self.findings.environment_changes)
 
     def report_user_checkpoint(self, step: int, snapshot_step: int, problem: str = "") -> None:
         """Report the level ``own_checkpoint`` after the next step.
@@ -345,6 +374,7 @@ class ResumeVerifier:
 
     def before_step(self) -> None:
         """Fail the attempt if the restore found a fault. Call this at each training forward pass."""
+        self.required_steps.on_forward()
         if faults := self.findings.faults:
             message = f"the resumed training would diverge from the original run: {join_findings(faults)}"
             self._fail(Unproved(message, hint="user_checkpoint" if USER_CHECKPOINT_MOVED_DATA in faults else ""))
@@ -428,9 +458,8 @@ class ResumeVerifier:
             votes: False on a passive rank, which calls ``follow_votes`` instead.
         """
         if votes and self._verification is not None:
-            verification, self._verification = self._verification, None
             self._hashes.poll(wait=True)
-            self._vote_on_step(verification)
+            self._vote_on_step(self._verification)
 
         callbacks, self._step_callbacks = self._step_callbacks, []
         for callback in callbacks:
@@ -484,6 +513,7 @@ class ResumeVerifier:
             matched=findings.matched,
             host_change=self._on_new_host(findings.machine_change or _UNCOMPARED_BATCH),
             **findings.data.encode(findings.host_change),
+            other_setup=encode_flag(self._has_other_setup()),
             explained=encode_flag(outcome.is_nondeterministic or is_explained),
             is_nondeterministic=encode_flag(outcome.is_nondeterministic),
             is_equal=encode_flag(outcome.is_equal),
@@ -493,6 +523,17 @@ class ResumeVerifier:
             has_other_first_loss=encode_flag(outcome.has_other_first_loss),
             has_next=encode_flag(outcome.has_next),
         )
+
+    def _has_other_setup(self) -> bool:
+        """Return whether a value that the setup has computed anew is the likely cause of a first deviating step.
+
+        Nearly every setup starts a timer, and a fallback may deviate by itself. If such a value does matter, the next
+        attempt shows that the program is random.
+        """
+        findings = self.findings
+        is_fallback = any(finding.code in _NON_DATA_CODES for finding in findings.unverified)
+        has_value = any(not isinstance(finding, MinorFinding) for finding in findings.possible_differences)
+        return has_value and self._level is None and not (is_fallback or findings.may_have_stale_batch)
 
     def _on_new_host(self, finding: str) -> str:
         """Return a finding with this rank's hosts, or an empty string if there is none or the rank has stayed."""
@@ -504,13 +545,8 @@ class ResumeVerifier:
         vote = self._local_vote(verification)
         verification.last_result = ComparedStep()
         if not self.is_local_only:
-            try:
+            with _withholding_peer_errors():
                 vote = _Vote(*ranks.first_nonempty(vote, f"level {self._engine.steps}"))
-            except RuntimeError as error:  # a rank has died, which the agents handle
-                write_log_line(
-                    f"lmres: failed to compare the resume on all ranks: {error}; using only this rank's result"
-                )
-                vote = vote._replace(has_next="", explained=encode_flag(True), is_nondeterministic="")
         self._apply_vote(verification, vote)
 
     def follow_votes(self) -> None:
@@ -521,15 +557,15 @@ class ResumeVerifier:
         """
         if self._verification is None:
             return
-        with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
+        with _withholding_peer_errors():
             if not self._next_followed_step:
+                self.required_steps.waive()  # this rank learns of each step only later
                 self._next_followed_step = self._comparison.restored_step + 1
                 for step in range(self._next_followed_step, self._next_followed_step + step_hashes.HASHED_STEPS):
                     ranks.submit(self._local_vote(self._verification), f"level {step}")
             while self._verification and (vote := ranks.poll(f"level {self._next_followed_step}", len(_Vote._fields))):
                 self._next_followed_step += 1
-                verification, self._verification = self._verification, None
-                self._apply_vote(verification, _Vote(*vote))
+                self._apply_vote(self._verification, _Vote(*vote))
 
     def _unverified_findings(self) -> list[Finding]:
         """Return the unverified findings that no earlier resume has shown to be harmless."""
@@ -537,10 +573,15 @@ class ResumeVerifier:
         return [finding for finding in self.findings.unverified if finding not in harmless]
 
     def _apply_vote(self, verification: _Verification, vote: _Vote) -> None:
-        """Fail the attempt or report the resume level, given the result of all ranks for a step.
+        """Act on the result of all ranks for a step. Only this method ends a verification, and only without errors."""
+        if self._evaluate_vote(verification, vote):
+            return
+        if "declared" in verification.actions and not self.is_repeatable:  # it may stop early by its results
+            self.required_steps.waive()
+        self._verification = None
 
-        The verification continues if the level is ``exact`` and the next step can also be compared.
-        """
+    def _evaluate_vote(self, verification: _Verification, vote: _Vote) -> bool:
+        """Fail the attempt or report the resume level, and return whether the next step must be compared too."""
         notes = self._engine.notes
         step = self._comparison.restored_step
         unverified = self._unverified_findings()
@@ -550,6 +591,8 @@ class ResumeVerifier:
             self._require_same_data(vote)
         if vote.deviation:
             self._require_explanation(vote)
+        if self.findings.may_have_stale_batch and self.accept != "any":
+            self._require_same_batch(vote)
         if vote.is_nondeterministic:
             notes.is_nondeterministic = True
         if vote.is_equal:
@@ -567,16 +610,15 @@ class ResumeVerifier:
             verified = "none" if reasons else vote.matched or "none"
         if reasons or self._level == "state":
             if self._settings.must_repeat_results and vote.has_next:
-                self._verification = verification
-            else:
-                self._downgrade(reasons, verified)
-            return
+                return True
+            self._downgrade(reasons, verified)
+            return False
 
         if self._level is None and verified == "none":
             self._level = "state"
             self._comparison.reset()
             self._reporter.report_resume_level("state", step, _NOTHING_COMPARED, verified)
-            return
+            return False
         if self._level is None:
             self._level = "exact"
             self._reporter.report_resume_level("exact", step, "", verified)
@@ -585,11 +627,11 @@ class ResumeVerifier:
             notes.verified = VerifiedResume(verification.actions, harmless[-MAX_HARMLESS_FINDINGS:])
 
         if vote.has_next:
-            self._verification = verification
-        else:
-            method = describe_actions(verification.actions) if notes.verified.actions == verification.actions else ""
-            self._reporter.report_verified(method, step, verification.equal_steps if is_verified else 0)
-            self._comparison.reset()
+            return True
+        method = describe_actions(verification.actions) if notes.verified.actions == verification.actions else ""
+        self._reporter.report_verified(method, step, verification.equal_steps if is_verified else 0)
+        self._comparison.reset()
+        return False
 
     def _require_same_data(self, vote: _Vote) -> None:
         """Fail if a rank reads other data than before, and neither the user nor the program's chance is the cause."""
@@ -614,7 +656,7 @@ class ResumeVerifier:
 
     def _require_explanation(self, vote: _Vote) -> None:
         """Fail the attempt unless something other than the resume explains the deviation of a step."""
-        if vote.differences or vote.possible_differences or vote.explained or self._is_host_suspect(vote):
+        if vote.differences or vote.other_setup or vote.explained or self._is_host_suspect(vote):
             return
 
         details = vote.deviation
@@ -629,6 +671,15 @@ class ResumeVerifier:
             self.findings.differences.append(details)
             self._require_accepted([details])
         self._fail(Unproved(f"the resumed training diverged from the original run: {details}", hint=vote.hint))
+
+    def _require_same_batch(self, vote: _Vote) -> None:
+        """Fail a restore without seeking, unless its first step has been shown to have the right batch."""
+        if vote.has_different_batch or not (vote.has_same_batch or vote.is_equal):
+            step = self._comparison.restored_step + 1
+            self._fail(
+                Unproved(f"the training loop was not found, so step {step} may have used the batch of the first step")
+            )
+        self.findings.may_have_stale_batch = False
 
     def _require_same_results(self, verification: _Verification, vote: _Vote) -> None:
         """Fail an update with ``--same`` if a repeated step deviates, or if no step gives evidence of equality."""
@@ -661,6 +712,16 @@ class ResumeVerifier:
             self._reporter.report_resume_level(
                 "state", self._comparison.restored_step, join_findings(reasons), verified
             )
+
+
+@contextlib.contextmanager
+def _withholding_peer_errors() -> Iterator[None]:
+    """Wait for the recovery if a vote fails because a rank has died. That death must not count as a failed resume."""
+    try:
+        yield
+    except RuntimeError as error:
+        peer_errors.withhold(error)
+        raise
 
 
 def join_findings(findings: Sequence[object]) -> str:

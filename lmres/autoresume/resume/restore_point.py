@@ -280,6 +280,7 @@ class RestorePoint:
             findings.differences.append(metadata.unsought)
         elif skipped_seek:  # the loops have got their positions back
             findings.unverified.append(metadata.unsought or Finding("loop_not_found"))
+            findings.may_have_stale_batch = bool(attempt.captured.call_path.running) and not metadata.unsought
         findings.unverified += exactness_findings(attempt.engine.objects.roots)
         if attempt.engine.protection.refusal_reason:
             findings.unverified.append(Finding("quoted", (attempt.engine.protection.refusal_reason,)))

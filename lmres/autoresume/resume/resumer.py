@@ -158,6 +158,8 @@ class Resumer(ResumeListener):
         self._on_failure = fail
         self._move_iterators = True
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
+        self._is_restoring = False
+        """Whether the state is being restored, without the sandbox. No exception may reach the program then."""
 
         reporter.report_state_loaded(restored.bytes)
         captured = ArrivingSnapshot(restored, reporter.mark_progress, self._fail)
@@ -207,6 +209,7 @@ class Resumer(ResumeListener):
             deferred_reads,
             match_any_caller=self._strategy.seeking != "strict",
             after_blocked_call=self._replace_placeholders,
+            on_error=self._on_seek_error,
         )
 
         if not call_path.running:  # the ranks may not meet again before the restore
@@ -282,13 +285,22 @@ class Resumer(ResumeListener):
                 self._fail(ResumeError(message))
         except (ResumeError, StateError) as error:
             self._fail(error)
-        except Exception as error:
-            reraise_if_from_signal(error)
+        except BaseException as error:
+            if not self._is_restoring:
+                if not isinstance(error, Exception):
+                    raise
+                reraise_if_from_signal(error)
             self._fail(ResumeError(f"the state of step {self._step} could not be restored: {explain_error(error)}"))
 
+    def _on_seek_error(self, error: Exception) -> None:
+        with self._fail_on_error():
+            raise error
+
     def _fail(self, error: Failure) -> None:
-        self.stop()
-        self._on_failure(error)
+        try:
+            self.stop()
+        finally:
+            self._on_failure(error)
         raise error
 
     def _seek_failure_message(self, event: str) -> str:
@@ -640,6 +652,7 @@ class Resumer(ResumeListener):
         attempt.captured.await_tensors()
         restored = attempt.captured.restored
         start_s = time.perf_counter()
+        self._is_restoring = True
         self.stop(restore_files=True)
         stepped = state.restore_point.restore(
             frame, arguments, move_iterators=self._move_iterators, has_warmup=state.warmup_controller is not None
@@ -653,6 +666,7 @@ class Resumer(ResumeListener):
         writer = state.restore_point.writer
         sample = attempt.contents.fingerprint(with_buffers=True)
         actions = _list_actions(state.warmup_steps, has_reread_data=writer.has_reread_data)
+        attempt.verifier.required_steps.is_from_files = restored.source == "durable"
         attempt.verifier.on_restored(self._step, sample, actions, writer.can_reread_data)
         if attempt.resharding is None:
             self._on_restored(restored)
@@ -673,6 +687,7 @@ class Resumer(ResumeListener):
         self._seeking.restore_point.writer.release()
         self._state = None  # releases the snapshot and the setup's objects
         self._engine.start_training(step, stepped)
+        self._is_restoring = False
 
 
 def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:

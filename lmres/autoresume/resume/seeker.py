@@ -70,6 +70,7 @@ class Seeker:
         match_any_caller: Whether a running loop matches regardless of the calls that lead to it.
         after_blocked_call: Called for each line on the call path once a call was blocked or a loop was skipped, except
             during warm-up iterations.
+        on_error: Called with an error in the steering of a loop, before that error would reach the program.
     """
 
     def __init__(
@@ -81,7 +82,9 @@ class Seeker:
         *,
         match_any_caller: bool,
         after_blocked_call: Callable[[FrameType], None] = lambda frame: None,
+        on_error: Callable[[Exception], None] = lambda error: None,
     ) -> None:
+        self._on_error = on_error
         self._on_loop_instruction: Callable[[FrameType], None] | None = None
         self._on_warmup_line: Callable[[FrameType], None] | None = None
         self._deferred_reads = deferred_reads
@@ -334,6 +337,13 @@ class _FrameTracer:
         self._is_guarded = not is_on_path
 
     def __call__(self, frame: FrameType, event: str) -> None:
+        try:
+            self._on_event(frame, event)
+        except Exception as error:
+            self._seeker._on_error(error)
+            raise
+
+    def _on_event(self, frame: FrameType, event: str) -> None:
         seeker = self._seeker
         if not seeker._is_active or not (self._is_on_path or self.loops_to_end or seeker.may_trace(frame)):
             seeker._tracing.untrace_frame(frame)

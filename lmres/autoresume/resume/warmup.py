@@ -383,7 +383,7 @@ class WarmupController:
         else:
             local_ranges = ""
 
-        (packed,) = ranks.first_nonempty([local_ranges], "stretches", long_timeout=True)
+        (packed,) = ranks.first_nonempty([local_ranges], "stretches")
         first_step = (notes.iteration_start_step or 0) if self._loop_builds_model else 0
         return [step_range for step_range in structure.unpack(packed) if step_range.step >= first_step]
 

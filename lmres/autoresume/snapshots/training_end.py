@@ -6,6 +6,8 @@ exit immediately. Such loops count as complete only if no change made by a handl
 the signal itself cannot observe the handler's changes.
 
 A program that stops itself based on a clock (``stop_cause``) is captured at the first loop that it exits.
+
+A resumed loop that ends too early (``required_steps``) is not captured, because the next attempt would start there.
 """
 
 from collections.abc import Callable
@@ -16,11 +18,14 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.signals import SignalDeferrer
 from lmres.adapters.schema.notes import LoopStop
 from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.loop_end import LoopExit
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
 from lmres.autoresume.snapshots.stop_cause import LoopStopClassifier, recorded_stop
+
+_INSPECTION_FAILED = "failed to inspect the training loop"
 
 
 class TrainingEndHandler:
@@ -34,6 +39,7 @@ class TrainingEndHandler:
         reporter: Sends status messages to the agent.
         signals: The signals that this worker has received, or None if it has no agent.
         handlers: Tracks the variables that the program's signal handlers have changed.
+        verifier: Knows how far a resumed program must get.
     """
 
     def __init__(
@@ -45,6 +51,7 @@ class TrainingEndHandler:
         reporter: Reporter,
         signals: SignalDeferrer | None,
         handlers: SignalChangeTracker,
+        verifier: ResumeVerifier,
     ) -> None:
         self.has_vault = True
         self._engine = engine
@@ -53,6 +60,7 @@ class TrainingEndHandler:
         self._reporter = reporter
         self._signals = signals
         self._handlers = handlers
+        self._verifier = verifier
         self._on_empty_loop: Callable[[], None] | None = None
         self._classifier = LoopStopClassifier(contents)
         self.has_completed_loop = False
@@ -93,6 +101,9 @@ class TrainingEndHandler:
                     return
                 signals.clear_received()
 
+        if self._is_premature(frame, loop_exit):
+            self._verifier.required_steps.on_early_loop_exit(step)
+            return
         if made_no_steps:
             self.notify_empty_loop()
         if made_no_steps and self.has_vault:
@@ -105,6 +116,20 @@ class TrainingEndHandler:
         if signals is not None:
             signals.has_finished_training = True
             signals.deliver(frame)
+
+    def _is_premature(self, frame: FrameType, loop_exit: LoopExit) -> bool:
+        """Return whether a resumed loop has ended before the required step, for no reason that may rightly differ."""
+        engine = self._engine
+        required_steps = self._verifier.required_steps
+        if not required_steps.is_short(engine.steps):
+            return False
+        stop = engine.protection.run_or_give_up(
+            _INSPECTION_FAILED, self._classifier.classify, frame, loop_exit, engine.steps
+        )
+        cause = "" if stop is None else stop.cause
+        if cause == "clock" or (cause and not self._verifier.is_repeatable):  # such as early stopping on a GPU
+            required_steps.waive()
+        return required_steps.is_short(engine.steps)
 
     def _was_ended_by_signal(self, signals: SignalDeferrer, loop_exit: LoopExit, *, has_changes: bool) -> bool:
         """Return whether a loop that ended after a signal was interrupted, rather than complete."""
@@ -121,9 +146,9 @@ class TrainingEndHandler:
     ) -> None:
         """Force a snapshot that records why the loop ended and report the end, unless ``classify`` returns None."""
         engine = self._engine
-        stop = engine.protection.run_or_give_up(
-            "failed to inspect the training loop", classify, frame, loop_exit, engine.steps
-        )
+        stop = engine.protection.run_or_give_up(_INSPECTION_FAILED, classify, frame, loop_exit, engine.steps)
+        if stop is not None and stop.cause == "clock":
+            self._verifier.required_steps.waive()
         if stop is not None and self.has_vault:
             engine.notes.loop_stop = stop
             if self._checkpointer.capture_now(stop.step, (frame, None)):

@@ -210,6 +210,7 @@ class ControlLoop:
         self._control_thread = threading.Thread()
         self._lease_timeout_ms: int | None = None
         self._workers_plan: Plan | None = None
+        self._required_step = 0
         self._stalls = StallClock(now_ms())
         self._guardian_closed = threading.Event()
         self._action_needed = threading.Event()
@@ -284,12 +285,13 @@ class ControlLoop:
     def begin_generation(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
         """Prepare all components for the plan's workers, and add their variables to the workers' ``env``."""
         fallback = plan.fallback
+        self._required_step = self._next_required_step(plan)
         if self._vault is not None:
             assert self._vault_plan is not None
             self._vault.begin_generation(self._vault_plan)
             if plan.recovery_step or not fallback.stays_unprotected:
                 env[CHECKPOINT_VARIABLE] = worker_settings(
-                    self.context, plan, self._slowdowns.estimate_for(plan)
+                    self.context, plan, self._slowdowns.estimate_for(plan), required_step=self._required_step
                 ).encode()
         if self._detectors.is_enabled:
             env[WATCH_VARIABLE] = self._detectors.watch_settings(plan).encode()
@@ -314,6 +316,17 @@ class ControlLoop:
         self._detectors.begin_generation(plan, slot)
         self._workers_plan = plan
         self._lifecycle.enter(AgentState.RUNNING)
+
+    def _next_required_step(self, plan: Plan) -> int:
+        """Return the step that this node's ranks have completed before, and so must reach again. 0 if there is none."""
+        if not plan.repeats_same_steps:
+            return 0
+        previous = self._workers_plan
+        if previous is None or previous.generation + 1 != plan.generation:  # other nodes have made those steps
+            return 0 if plan.rehearsal else plan.steps_made
+        # The ranks need not make equally many steps, and a failed attempt has made none.
+        local_step = min((worker.progress.step for worker in self.workers.current), default=0)
+        return max(self._required_step, local_step)
 
     def _unresolved_error(self, plan: Plan) -> ExceptionInfo | None:
         """Return the user exception behind this plan's restart, if the launch command itself allows no restarts."""
@@ -668,6 +681,8 @@ class ControlLoop:
         match command:
             case control_cycle.StopWorkers():
                 self.workers.stop(generation=command.generation, skip_grace=command.skip_grace)
+            case control_cycle.EvictWorkers():
+                self.workers.stop(generation=command.generation)
             case control_cycle.ReportSuccess():
                 self.workers.expose_success()
             case control_cycle.PauseWorkers():

@@ -18,6 +18,7 @@ from lmres.link.messages import Crashed, FaultDetected, NumericalFault, Numerica
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence, evidence_from_worker
+from lmres.rendezvous.protocol.planner.fallback import VERIFICATION_FAILED
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, log_tail
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -270,8 +271,8 @@ class NodeFaults:
         self._unresolved_error = error
 
     def has_skipped_training(self, worker: WorkerProcess) -> bool:
-        """Return whether a restarted worker skipped the training, in which case exit code 0 is not a success."""
-        return self._has_skipped_loop(worker) or self._has_skipped_error(worker)
+        """Return whether a restarted worker skipped any training, in which case exit code 0 is not a success."""
+        return self._has_skipped_loop(worker) or self._has_skipped_error(worker) or bool(_describe_early_end(worker))
 
     def _has_skipped_loop(self, worker: WorkerProcess) -> bool:
         should_resume = (
@@ -287,7 +288,10 @@ class NodeFaults:
     def _report_skipped_training(self, worker: WorkerProcess, at_ms: int) -> None:
         error = self._unresolved_error
         is_after_loop = True
-        if error is None or self._has_skipped_loop(worker):
+        if early_end := _describe_early_end(worker):
+            error = ExceptionInfo(type_name=VERIFICATION_FAILED, message=early_end, last_lines=())
+            is_after_loop = False
+        elif error is None or self._has_skipped_loop(worker):
             message = "the restarted program exited with 0 before its training loop, perhaps because its outputs exist"
             error = ExceptionInfo(type_name="SystemExit", message=message, last_lines=())
             is_after_loop = False
@@ -512,6 +516,14 @@ class NodeFaults:
             )
             self._context.events.emit("last_output", generation, rank=0, lines=lines)
             self._context.wake()
+
+
+def _describe_early_end(worker: WorkerProcess) -> str:
+    """Return why the end of a resumed worker at its current step fails the resume, or an empty string."""
+    required = worker.reported.required
+    if required is None or worker.progress.step >= required.step:
+        return ""
+    return required.describe_end("program", worker.progress.step)
 
 
 def _read_abort_message(worker: WorkerProcess) -> str:

@@ -760,7 +760,9 @@ class _PlanCommands:
         vault.assign(replace(command, late=self._first_vault is not vault))
 
 
-def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimate | None = None) -> ResumeSettings:
+def worker_settings(
+    context: AgentContext, plan: Plan, slowdown: SlowdownEstimate | None = None, *, required_step: int = 0
+) -> ResumeSettings:
     """Build the snapshot and resume settings that the plan's workers receive through their environment."""
     checkpoint = context.policy.checkpoint
     durable = context.policy.checkpoint.durable
@@ -809,6 +811,7 @@ def worker_settings(context: AgentContext, plan: Plan, slowdown: SlowdownEstimat
         keep_every=keep_every(context.policy),
         steps_made=plan.fallback.steps_made,
         reached_step=plan.steps_made,
+        required_step=required_step,
         hands_off=plan.fallback.stays_unprotected,
         withheld_steps=plan.fallback.withheld_steps or (),
         retries_nonfinite=plan.suspected_node is not None,

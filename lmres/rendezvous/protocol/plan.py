@@ -15,7 +15,7 @@ from typing import Literal
 from lmres.errors import ErrorHint
 from lmres.gemini.protocol.inventory import SuspectStepRange
 from lmres.link.messages import NumericalFault
-from lmres.scout.failures import RecordedFailureClass
+from lmres.scout.failures import RecordedFailureClass, failure_traits
 from lmres.scout.hangs.localize import Suspect
 from lmres.system.formatting import join_truncated
 from lmres.system.rank_ranges import RankRanges, check_rank_ranges
@@ -356,6 +356,7 @@ class Plan:
         trial: Set if this plan starts ``code`` because of ``lmres update``.
         rejected_code: The code version that this plan rolls back, because it failed its trial.
         rejected_until_step: The last step for which any rejected code version may have written a user checkpoint.
+        refusal: For a plan that ends the run, why the next job may not continue from the state that it saves.
         abbreviation: Set only in the stored form of a large run's stop plan, never in a ``StoreView``.
         time: The Unix time on the committing agent's host, for display only.
     """
@@ -418,6 +419,7 @@ class Plan:
     trial: UpdateTrial | None = None
     rejected_code: CodeVersion | None = None
     rejected_until_step: int | None = None
+    refusal: str | None = None
     abbreviation: Abbreviation | None = None
     time: float | None = None
 
@@ -472,6 +474,15 @@ class Plan:
         """Whether the steps after the restored snapshot were executed before and then abandoned as suspect."""
         restored = (self.recovery_step, self.recovery_origin)
         return self.recovery_step > 0 and any(restored <= (suspect.step, suspect.origin) for suspect in self.doubts)
+
+    @property
+    def repeats_same_steps(self) -> bool:
+        """Whether the workers restore a snapshot in order to make the steps after it exactly as before."""
+        has_other_code = self.trial is not None or self.rejected_code is not None
+        has_bad_steps = self.repeats_abandoned_steps or any(self.recovery_step < fault.step for fault in self.troubles)
+        is_invalidated = failure_traits(self.failure_class).invalidates_state and not self.rehearsal
+        is_other_run = self.rollback or self.recovery_topology or self.group is not None
+        return self.recovery_step > 0 and not (has_other_code or has_bad_steps or is_invalidated or is_other_run)
 
     @property
     def repeats_rejected_steps(self) -> bool:

@@ -151,6 +151,8 @@ class ReportedState:
     signal: str = ""
     """The name of the last signal received. It is cleared if training subsequently runs to completion."""
     loop_end: messages.LoopEnded | None = None
+    required: messages.StepRequired | None = None
+    """The step before which the end of the process is a failed resume."""
     failed: bool = False
     """Whether a fault of this process is already known, so that its exit must not count as a second fault."""
     awaits_release: bool = False
@@ -209,6 +211,8 @@ class ReportedState:
                 self.signal = ""
             case messages.LoopEnded():
                 self.loop_end = message
+            case messages.StepRequired():
+                self.required = message
             case messages.Crashed(is_early=False):
                 self.failed = True
             case messages.AwaitingRelease():
