@@ -11,6 +11,7 @@ from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import RunSnapshot, run_policy, run_state
 from lmres.policy.messages import format_value
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.planner.restarts import resume_problem
 from lmres.rendezvous.protocol.records import SaveOrder, SaveRequest, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView
 
@@ -64,6 +65,9 @@ def save_now(observer: Observer, reason: str, timeout_s: float) -> SavedCheckpoi
             step = max((vault.written_step or 0 for vault in vaults.values()), default=0)
             if step >= order.step:
                 message = f"the checkpoint of step {step} is written to {directory}; training continues"
+                plan = view.newest_plan()
+                if plan is not None and (problem := resume_problem(view, plan)):
+                    message += f". With the same policy, a later job will refuse this checkpoint: {problem}"
                 return SavedCheckpoint(run_id=run_id, step=step, directory=directory, message=message)
 
             current = order, [vault.write_s for vault in vaults.values()]  # write_s grows during a long write

@@ -214,7 +214,7 @@ class StorelessGroup:
         reason = f"{nodes} ended with exit code 0, while the store was lost"
         files = None
         if self.state.has_stopped_itself:
-            reason += "; the program exited before its last step, and the next job resumes it"
+            reason += "; the program exited before its last step"
             files = replace(plan, has_stopped_itself=True, set_aside=None, parts=(), generations=())
         exit_code = int(ExitCode.SUCCEEDED)
         return Finished(

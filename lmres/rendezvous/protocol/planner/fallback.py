@@ -126,7 +126,7 @@ def next_fallback(
         return FallbackChoice(fallback=fallback, streak=streak)
 
     is_outside_loop = cause.after_loop or (cause.in_set_up and newest.recovery_step)
-    if is_outside_loop and not _is_resume_error(cause):
+    if is_outside_loop and not is_resume_error(cause):
         # Another resume strategy would not help. The workers retry a setup without the run's leftovers, which is free.
         follows_failed_setup = newest.cause is not None and newest.cause.in_set_up and not has_stepped
         is_counted = cause.after_loop or follows_failed_setup
@@ -226,7 +226,7 @@ def reset_fallback(newest: Plan, reason: str = "") -> FallbackChoice:
 
 def full_headline(cause: Cause) -> str:
     """Return the cause's headline, with the full message of a resume error instead of the truncated detail."""
-    is_own_message = _is_resume_error(cause) or is_call_error(cause)
+    is_own_message = is_resume_error(cause) or is_call_error(cause)
     if is_own_message and cause.exception is not None and cause.exception.message not in cause.detail:
         cause = replace(cause, detail=cause.exception.message)
     return cause.headline()
@@ -301,7 +301,7 @@ def resume_failed(newest: Plan, cause: Cause, streak: FailureStreak, *, limit: i
 
 def failed_after_restore(cause: Cause, streak: FailureStreak) -> bool:
     """Return whether the failure came after a completed restore, which shows that the snapshot fits the program."""
-    return (streak.is_late or not cause.on_way_back) and not _is_resume_error(cause)
+    return (streak.is_late or not cause.on_way_back) and not is_resume_error(cause)
 
 
 def exit_code_instead_of_fallback(
@@ -322,7 +322,7 @@ def exit_code_instead_of_fallback(
     if _has_raised(cause, NOT_EXACT) or has_other_data(cause):
         return ExitCode.TRAINING_FAILED
     if is_new_job and not _has_raised(cause, INCOMPLETE):
-        if cause is not None and not _is_resume_error(cause):
+        if cause is not None and not is_resume_error(cause):
             return exit_code_for(cause, ExitCode.NO_PROGRESS)
         return ExitCode.BAD_CONFIGURATION
     if exact:
@@ -452,7 +452,8 @@ def _has_raised(cause: Cause | None, type_name: str) -> bool:
     return cause is not None and cause.exception is not None and cause.exception.type_name == type_name
 
 
-def _is_resume_error(cause: Cause) -> bool:
+def is_resume_error(cause: Cause) -> bool:
+    """Return whether a worker reported that its resume has failed or was refused."""
     names = (RESUME_ERROR, STATE_MISMATCH, RESHARD_REFUSED, VERIFICATION_FAILED, STATE_DAMAGED)
     return is_rejected(cause) or any(_has_raised(cause, name) for name in names)
 

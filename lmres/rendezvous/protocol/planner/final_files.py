@@ -5,11 +5,11 @@ from dataclasses import replace
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import parse_topology
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import planning, preemption
+from lmres.rendezvous.protocol.planner import fallback, planning, preemption
 from lmres.rendezvous.protocol.planner.decisions import PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.planning import with_plan_id
 from lmres.rendezvous.protocol.planner.resume import ResumePoint, is_from_previous_job, unreported_nodes
-from lmres.rendezvous.protocol.records import Done, Finished
+from lmres.rendezvous.protocol.records import Done, Finished, ResumeWarning
 
 
 def plan_final_checkpoint(rules: PlannerContext, newest: Plan) -> Wait | Plan | None:
@@ -40,8 +40,11 @@ def plan_final_checkpoint(rules: PlannerContext, newest: Plan) -> Wait | Plan | 
 
     plan = _with_checkpoint(rules, newest, plan, state, steps_made)
     if has_stopped_itself:
-        reason = f"{plan.reason}; the program exited before its last step, and the next job resumes it"
-        return replace(plan, reason=reason, has_stopped_itself=True)
+        refusal = _expected_refusal(rules, newest, plan, state)
+        reason = f"{plan.reason}; the program exited before its last step"
+        if refusal is None:
+            reason += ", and the next job resumes it"
+        return replace(plan, reason=reason, has_stopped_itself=True, refusal=refusal)
     has_last_step = plan.recovery_step == steps_made
     return replace(plan, is_finished=has_last_step or None)
 
@@ -94,7 +97,39 @@ def with_state_preserved(
         if state.newest_key is None:
             notice += ", but may be incomplete"
         plan = replace(plan, set_aside=set_aside, reason=f"{plan.reason}; {notice}")
+    if plan.writers or set_aside is not None:
+        plan = replace(plan, refusal=_expected_refusal(rules, newest, plan, state))
     return with_plan_id(plan)
+
+
+def _expected_refusal(rules: PlannerContext, newest: Plan, plan: Plan, state: ResumePoint) -> str | None:
+    """Return a clause that says why the next job may not continue from the saved state, or None if it will.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        plan: The plan that ends the run.
+        state: The state that it saves.
+    """
+    cause = plan.cause
+    if fallback.has_other_data(cause):
+        return "the next job needs the same data on all hosts to continue from this state"
+    if fallback.is_rejected(cause):
+        return "with the same program and policy, the next job will refuse this state too"
+
+    is_restored_state = (state.step, state.from_origin) == (newest.recovery_step, newest.recovery_origin)
+    generations = [newest.generation]
+    if is_restored_state:  # the workers have not yet replaced the snapshot, of which their predecessors have warned
+        generations.append(newest.from_generation)
+    for generation in generations:
+        for _, record in sorted(rules.view.by_node(ResumeWarning, generation).items()):
+            if record.is_blocking:
+                return f"with the same policy, the next job will refuse this state: {record.warning}"
+
+    has_failed = newest.fallback.failures or (cause is not None and fallback.is_resume_error(cause))
+    if is_restored_state and (has_failed or newest.is_new_job):
+        return "this job has not resumed from this state, and the next job tries that again"
+    return None
 
 
 def key_to_set_aside(newest_key: tuple[int, int] | None, resume_state: ResumePoint | None) -> tuple[int, int] | None:

@@ -462,7 +462,8 @@ def with_checkpoint_result(view: StoreView, newest: Plan, reason: str) -> str:
     """Complete the reason for a run's end, which announces the final checkpoint, with the result of that write."""
     summary = view.get(SaveSummary) or summarize_saves(view, newest)
     verb = " was to be written to " if summary.problems or summary.unfinished else " has been written to "
-    return reason.replace(_WILL_BE_WRITTEN, verb) + describe_checkpoint_result(view, newest)
+    refusal = "" if newest.refusal is None else f"; {newest.refusal}"
+    return reason.replace(_WILL_BE_WRITTEN, verb) + describe_checkpoint_result(view, newest) + refusal
 
 
 def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:
@@ -479,7 +480,7 @@ def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:
         text = "; all files are written"
         if is_local:
             text += f" on {format_names(writers)} (not all hosts share the directory)"
-        if newest.exit_code == ExitCode.SUCCEEDED:
+        if newest.exit_code == ExitCode.SUCCEEDED or newest.refusal is not None:
             return text
         text += f", and the next run with this {view.option_names.run_id} continues from them"
         if config and not newest.parts:
@@ -503,13 +504,14 @@ def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:
             after_copying = "only after the missing files are copied into the checkpoint directory of one of its hosts"
             if is_local:
                 resume_point = after_copying
+    verb = "continues" if newest.refusal is None else "could continue"
     if problems:
         details = "; ".join(problems)
-        return f"; some checkpoint files are missing ({details}), so the next run continues {resume_point}"
+        return f"; some checkpoint files are missing ({details}), so the next run {verb} {resume_point}"
     problem = f"{unfinished} had not finished writing when this agent ended"
     if config is not None and config.is_large and view.get(SaveSummary) is None:  # the view may lack the results
         problem = "not all nodes had finished writing when this agent ended"
-    return f"; {problem}; without these checkpoint files the next run continues {resume_point}"
+    return f"; {problem}; without these checkpoint files the next run {verb} {resume_point}"
 
 
 def _newest_checkpoint_step(view: StoreView, newest: Plan) -> int:
