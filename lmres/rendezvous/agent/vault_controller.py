@@ -817,6 +817,7 @@ def worker_settings(
         retries_nonfinite=plan.suspected_node is not None,
         adapter=context.policy.adapter,
         accept=context.policy.recovery.accept,
+        ignore=context.policy.recovery.ignore,
         direct=plan.fallback.direct,
         distrusts_log=is_state_invalid or plan.repeats_abandoned_steps,
         hides_own_checkpoints=exception is not None and exception.hint == "user_checkpoint",
