@@ -10,8 +10,8 @@ from lmres.errors import ConfigError
 from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import RunSnapshot, run_policy, run_state
 from lmres.policy.messages import format_value
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.restarts import resume_problem
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import SaveOrder, SaveRequest, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView
 

@@ -533,7 +533,7 @@ class ResumeVerifier:
         findings = self.findings
         is_fallback = any(finding.code in _NON_DATA_CODES for finding in findings.unverified)
         has_value = any(not isinstance(finding, MinorFinding) for finding in findings.possible_differences)
-        return has_value and self._level is None and not (is_fallback or findings.may_have_stale_batch)
+        return has_value and self._level is None and not is_fallback
 
     def _on_new_host(self, finding: str) -> str:
         """Return a finding with this rank's hosts, or an empty string if there is none or the rank has stayed."""
@@ -589,10 +589,10 @@ class ResumeVerifier:
             self._require_same_results(verification, vote)
         if self.accept != "any":
             self._require_same_data(vote)
-        if vote.deviation:
-            self._require_explanation(vote)
         if self.findings.may_have_stale_batch and self.accept != "any":
             self._require_same_batch(vote)
+        if vote.deviation:
+            self._require_explanation(vote)
         if vote.is_nondeterministic:
             notes.is_nondeterministic = True
         if vote.is_equal:

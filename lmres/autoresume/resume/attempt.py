@@ -86,14 +86,13 @@ class ResumeAttempt:
     def best_effort(self, label: str, *, required: bool = False) -> Iterator[None]:
         """Run one part of the restore, whose error fails the attempt.
 
-        If no fallback is left, or if the policy accepts any difference, the error is recorded as a difference instead.
-        Errors that the next attempt may avoid propagate even then. That attempt may have more memory, or may be able to
-        reach other ranks' shards.
+        Only if the policy accepts any difference is the error recorded as one instead. Errors that the next attempt may
+        avoid propagate even then. That attempt may have more memory, or may be able to reach other ranks' shards.
 
         Args:
             label: The name of the part in the message to the user.
-            required: Whether the loop would start from the beginning without this part. If so, no policy
-                accepts the difference while a fallback is left.
+            required: Whether the loop would start from the beginning without this part. If so, errors propagate unless
+                no fallback is left.
         """
         try:
             yield
@@ -102,7 +101,7 @@ class ResumeAttempt:
             if isinstance(error, (*OUT_OF_MEMORY_ERRORS, VaultError, ResumeError, TooShort)):
                 raise
             has_fallback = self.writer_class.HAS_FALLBACK and not self.settings.direct
-            if has_fallback and (required or self.verifier.accept != "any"):
+            if self.verifier.accept != "any" or (required and has_fallback):
                 raise
             self.verifier.findings.differences.append(f"{label} could not be restored ({explain_error(error):.300})")
 
