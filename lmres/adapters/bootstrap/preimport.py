@@ -25,7 +25,6 @@ import importlib
 import os
 import sys
 import time
-import warnings
 from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
@@ -43,6 +42,7 @@ from lmres.link.modules import (
     list_imported_modules,
     without_value,
 )
+from lmres.system.warning_filters import ignore_warnings
 
 ENV_LISTING_MODULES = ("tqdm.utils", "networkx.utils.backends", "fsspec.config", "platform")
 """Modules whose reads of the environment are not recorded.
@@ -473,8 +473,7 @@ class DeviceCountProxy:
 
 def _run_in_child(function: Callable[[], int]) -> int | None:
     """Run ``function`` in a forked child. Return its result, or None if it fails or the result is not in 0 to 254."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the idle threads of a BLAS library
+    with ignore_warnings(DeprecationWarning):  # Python warns of the idle threads of a BLAS library
         child_pid = os.fork()
     if child_pid == 0:
         exit_code = _CHILD_FAILED

@@ -15,7 +15,6 @@ digest checked on the way there. Nothing is unpickled.
 """
 
 import json
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -36,6 +35,7 @@ from lmres.adapters.capture.tensors import (
 from lmres.adapters.capture.transfer import to_host
 from lmres.errors import CaptureError
 from lmres.migrations.snapshots import upgrade, upgrade_header
+from lmres.system.warning_filters import ignore_warnings
 
 ALIGNMENT = 64
 HEADER_ALIGNMENT = 4096
@@ -294,8 +294,7 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
     """Wrap memory in a uint8 tensor, which keeps the memory mapped and must not be written to."""
     if not memory.nbytes:
         return torch.empty(0, dtype=torch.uint8)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch warns that read-only memory must not be written to
+    with ignore_warnings():  # torch warns that read-only memory must not be written to
         return torch.frombuffer(memory, dtype=torch.uint8)
 
 

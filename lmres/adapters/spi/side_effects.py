@@ -50,7 +50,7 @@ def find_side_effect(functions: Collection[Any], classes: Collection[type]) -> s
         code = getattr(function, "__code__", None)
         if is_compiled(function):  # different inputs would trigger a recompilation
             return f"{function.__qualname__} is compiled"
-        if code is None or id(function) in seen or _is_library(function):
+        if not isinstance(code, CodeType) or id(function) in seen or _is_library(function):
             continue
         seen.add(id(function))
 
@@ -221,8 +221,14 @@ def _is_accessor(value: object) -> bool:
 
 def _is_library(value: object) -> bool:
     # A decorator's wrapper copies ``__module__`` from the wrapped function, but its globals show where it was defined.
-    defining_module = getattr(value, "__globals__", {}).get("__name__")
-    name = defining_module or getattr(value, "__module__", None) or getattr(value, "__name__", "")
+    # On the class ``FunctionType``, ``__globals__`` is a descriptor.
+    if isinstance(value, ModuleType):  # it may answer for any attribute, as a lazy module does
+        return value.__name__.partition(".")[0] in _STATELESS_LIBRARIES
+    namespace = getattr(value, "__globals__", None)
+    if isinstance(namespace, dict) and "__name__" in namespace:
+        name = namespace["__name__"]
+    else:
+        name = getattr(value, "__module__", None) or getattr(value, "__name__", "")
     return str(name).partition(".")[0] in _STATELESS_LIBRARIES
 
 

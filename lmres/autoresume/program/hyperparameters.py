@@ -7,7 +7,6 @@ construction are compared instead. A scheduler with new settings is stepped from
 import copy
 import itertools
 import math
-import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -27,6 +26,7 @@ from lmres.adapters.steps.settings import (
 )
 from lmres.autoresume.variables.difference import VariableDifference
 from lmres.autoresume.variables.nodes import same_value
+from lmres.system.warning_filters import ignore_warnings
 
 _RATE_KEYS = ("lr", "base_lrs")
 _SCALED_GROUP_KEYS = ("lr", "initial_lr", "max_lr", "min_lr")
@@ -410,8 +410,7 @@ def _step_to(
         scheduler.load_state_dict(merge_functions(copy.deepcopy(state), scheduler.state_dict()))
         if isinstance(scheduler, LambdaLR) and target > 0:  # a user checkpoint may have advanced it past the target
             scheduler.last_epoch = min(scheduler.last_epoch, target - 1)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # torch warns if a scheduler steps before its optimizer
+        with ignore_warnings():  # torch warns if a scheduler steps before its optimizer
             for _ in range(target - _step_count(scheduler)):
                 scheduler.step()
 

@@ -12,7 +12,6 @@ import functools
 import operator
 import sys
 import types
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from types import FrameType
@@ -30,6 +29,7 @@ from lmres.autoresume.program.source import (
 from lmres.autoresume.variables import frames
 from lmres.autoresume.variables.bytecode import ControlFlow, control_flow
 from lmres.autoresume.variables.scopes import scope_of
+from lmres.system.warning_filters import ignore_warnings
 
 _EXIT_STATEMENTS = (
     "sys.exit(0)",
@@ -405,8 +405,7 @@ def jump_to_exit(frame: FrameType, loop: SourceLoop, statement: Statement | None
         target_lines += loop.exit_lines()
 
     for line in target_lines:
-        with contextlib.suppress(ValueError), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python warns about unbound local variables
+        with contextlib.suppress(ValueError), ignore_warnings():  # Python warns about unbound local variables
             frame.f_lineno = line  # type: ignore[misc]
             return JUMPED
 

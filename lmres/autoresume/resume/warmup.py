@@ -23,7 +23,6 @@ import functools
 import itertools
 import operator
 import sys
-import warnings
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from types import CodeType, FrameType, GeneratorType
@@ -59,6 +58,7 @@ from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
 from lmres.autoresume.variables.scopes import scopes
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.errors import ResumeError
+from lmres.system.warning_filters import ignore_warnings
 
 MAX_ARRAY_BACKUP_BYTES = 256 << 20
 """Maximum total size of the NumPy arrays that are backed up before the warm-up iterations.
@@ -718,8 +718,7 @@ def _jump(frame: FrameType, line: int) -> None:
     flow = control_flow(frame.f_code)
     blocks = _open_with_blocks(frame)
     # If Python rejects the jump, the seeker finds the next loop head or fails.
-    with warnings.catch_warnings(), contextlib.suppress(ValueError):
-        warnings.simplefilter("ignore")  # Python warns about variables that are still unbound
+    with ignore_warnings(), contextlib.suppress(ValueError):  # Python warns about variables that are still unbound
         frame.f_lineno = line  # type: ignore[misc]
 
     for slot, exit_block in reversed(blocks.items()):

@@ -38,6 +38,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import cuda_graphs
+from lmres.system.warning_filters import repeat_warnings
 
 _WARNING_KEYWORD = "deterministic"
 _BUILTIN_NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
@@ -99,8 +100,8 @@ def require_comparable_kernels() -> Iterator[None]:
 
     # Run the backward in this thread. An autograd thread would allocate another cuBLAS workspace for the stream, and
     # its warnings would be lost.
-    with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
-        warnings.filterwarnings("always", f".*{_WARNING_KEYWORD}")
+    all_alerts = repeat_warnings(_WARNING_KEYWORD, may_have_been_shown=torch.are_deterministic_algorithms_enabled())
+    with all_alerts, torch.autograd.set_multithreading_enabled(False):
         patch = patches.TemporaryPatch(table.REPLAY_WARNINGS, warnings, {"showwarning": on_warning})
         with patch, deterministic(), _KernelCheckMode(is_tuned=is_tuned):
             yield

@@ -17,7 +17,6 @@ import random
 import statistics
 import sys
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import InitVar, dataclass, replace
@@ -40,6 +39,7 @@ from lmres.adapters.spi.forms import TensorSpec
 from lmres.adapters.spi.replay_copy import ReplayGuard
 from lmres.gemini.protocol.replay_pace import ReplayLoad, ReplayPace
 from lmres.system.torch_support import explain_error
+from lmres.system.warning_filters import ignore_warnings
 
 MAX_BATCH_SIZE = 8
 MAX_REASONS = 3
@@ -297,8 +297,7 @@ class Replayer:
             elif not part.skip_reason:
                 module = part.copy_for_replay()
                 if module is not None:
-                    with preserve_rng(), ReplayGuard(module), warnings.catch_warnings(), kernels.deterministic():
-                        warnings.simplefilter("ignore")
+                    with preserve_rng(), ReplayGuard(module), ignore_warnings(), kernels.deterministic():
                         description, digest, steady = self._replay_on_cpu(part, module, step)
         except HeadroomExceeded as error:  # more memory may be free at the part's next replay
             part.memory_shortage = str(error)

@@ -7,7 +7,6 @@ are *equivalent*, and one replay covers them all. The README has the details.
 """
 
 import copy
-import warnings
 from collections.abc import Callable, Hashable, Iterator
 
 import torch
@@ -21,6 +20,7 @@ from lmres.adapters.spi.forms import TensorSpec, is_sharded
 from lmres.adapters.spi.registry import framework_of, managed_modules, plain_layer_class
 from lmres.adapters.spi.side_effects import is_compiled
 from lmres.system.torch_support import explain_error
+from lmres.system.warning_filters import ignore_warnings
 
 INPUT_ROWS = 128
 """Number of rows of an input whose shape is inferred from a layer's weight."""
@@ -197,12 +197,11 @@ def trace_inputs(
         args, kwargs = pytree.tree_map_only(torch.Tensor, _to_meta, arguments)
         with (
             preserve_rng(),
-            warnings.catch_warnings(),
+            ignore_warnings(),
             torch.no_grad(),
             torch.device("meta"),
             replay_copy.ReplayGuard(clone),
         ):
-            warnings.simplefilter("ignore")
             clone(*args, **kwargs)
     except Exception as error:  # the forward may depend on tensor values, which meta tensors lack
         reraise_if_from_signal(error)
