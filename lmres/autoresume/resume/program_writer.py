@@ -338,7 +338,7 @@ class ProgramWriter(VariableWriter):
         self._rules.in_place = self._package_objects | {id(obj): obj for obj in objects}
 
     def record_first_forward(self) -> None:
-        self._writer.on_first_forward()
+        self._writer.on_first_forward(lambda: self._contents.walk(self._roots(sys._getframe())))
 
     def is_matched(self, obj: object) -> bool:
         return self._writer.has_used(obj)

@@ -21,6 +21,7 @@ from lmres.adapters.capture.nested import SEQUENCES, items_of, nested_items
 from lmres.adapters.capture.tensors import is_freed
 from lmres.autoresume.variables.full_checks import FullChecks
 from lmres.autoresume.variables.nodes import ATOMS, Graph
+from lmres.autoresume.variables.outline import Location, Outline
 from lmres.autoresume.variables.setup_strings import SetupStrings
 from lmres.errors import CaptureError
 
@@ -46,6 +47,10 @@ class Baseline:
         self._tensors: dict[int, tuple[int, bytes]] = {}
         self._long_containers: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
         self._changed: set[int] = set()
+        self.digests: dict[int, int] = {}
+        """The hash of each small object of a library, and of each tensor that is not dense, by id."""
+        self.outlines: dict[int, tuple[Outline, set[Location]]] = {}
+        """For each large object of a library, its last outline and the locations that have proved to be caches."""
         self.full_checks = FullChecks(lambda value: self.index_of(value) is not None)
 
     @functools.cached_property

@@ -22,7 +22,7 @@ from lmres.autoresume.variables.nodes import (
     is_node,
     same_value,
 )
-from lmres.autoresume.variables.opaque import is_opaque
+from lmres.autoresume.variables.pickling import PickledNodeData
 from lmres.autoresume.variables.scopes import GENERIC_MODULES
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
@@ -30,6 +30,7 @@ from lmres.autoresume.variables.views import WEAK_REFERENCE
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 SETS = ("builtins:set", "builtins:frozenset")
+_HOOK_HANDLE = "torch.utils.hooks:RemovableHandle"
 _FIRST_INDEX = re.compile(r"\[\d+\]")
 
 
@@ -208,7 +209,7 @@ def differences(
 
         node = saved[index]
         live_node = live[live_part[0]] if is_node(live_part) else None
-        if opaque_warnings is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
+        if opaque_warnings is not None and _may_hide_state(node, live_node):
             opaque_warnings.append(Finding("opaque_object", (path, _class_name(node))))
         if node.kind is Kind.INERT:
             continue
@@ -222,24 +223,19 @@ def differences(
         if live_node is None or not _shallow_equal(node, live_node):
             matches_baseline = baseline_node is None or node.kind is Kind.OBJECT or _shallow_equal(node, baseline_node)
             is_from_setup = matches_baseline and is_unchanged(saved, saved_part, baseline, setup_part)
-            is_lost = (
-                node.kind is Kind.OBJECT
-                and node.first is None
-                and is_walked(node.label.partition(":")[0])
-                and (live_node is None or live_node.label != node.label)
-            )
             descriptions = _describe(saved, saved_part), _describe(live, live_part), _describe(baseline, initial_part)
-            yield VariableDifference(path, *descriptions, is_from_setup, is_user_code, is_lost)
+            yield VariableDifference(path, *descriptions, is_from_setup, is_user_code, _is_absent(node, live_node))
             continue
 
         seen.add(index)
-        module, separator, _ = node.label.partition(":")
-        if separator and module not in GENERIC_MODULES:
-            is_user_code = is_user_module(module)
+        is_user_code = _is_user_code(node, is_user_code)
         if index in lost or _is_lost(node, baseline_node, live_node):
             yield VariableDifference(
                 path, _describe(saved, saved_part), MISSING, is_from_setup=False, is_unreadable=True
             )
+        elif node.kind is Kind.PICKLED:
+            pairs = _opaque_externals(saved, node, live, live_node)
+            pending += [_Visit(path, *pair, MISSING, MISSING, is_user_code) for pair in pairs]
         elif node.kind in _WITH_PARTS:
             live_parts = _comparable_parts(live, live_node)
             setup_parts = parts_from_setup(node, baseline_node)
@@ -266,6 +262,31 @@ def differences(
                     is_user_code,
                     container=path,
                 )
+
+
+def _is_user_code(node: GraphNode, is_owner_user_code: bool) -> bool:
+    module, separator, _ = node.label.partition(":")
+    return is_user_module(module) if separator and module not in GENERIC_MODULES else is_owner_user_code
+
+
+def _is_absent(saved: GraphNode, live: GraphNode | None) -> bool:
+    """Return whether the loop had created an ordinary object, and nothing of its class is in its place."""
+    is_ordinary = saved.kind is Kind.OBJECT and is_walked(saved.label.partition(":")[0])
+    return is_ordinary and saved.first is None and (live is None or live.label != saved.label)
+
+
+def _opaque_externals(saved: Graph, node: GraphNode, live: Graph, live_node: GraphNode) -> list[tuple[Part, Part]]:
+    """Pair the opaque parts of a pickled object with live ones of their class. The writer has checked the others."""
+    live_parts = {live[part[0]].label: part for part in reversed(live_node.items) if is_node(part)}
+    opaque = [part for part in node.items if is_node(part) and saved[part[0]].kind in (Kind.UNKNOWN, Kind.HIDDEN)]
+    return [(part, live_parts.get(saved[part[0]].label, MISSING)) for part in opaque]
+
+
+def _may_hide_state(saved: GraphNode, live: GraphNode | None) -> bool:
+    """Return whether the loop has created an object of which nothing is known, not even whether it is the same."""
+    is_unread = saved.kind is Kind.INERT and live is not None and live.kind is Kind.PICKLED
+    is_unreadable = saved.kind is Kind.UNKNOWN and saved.data is None and saved.label != _HOOK_HANDLE
+    return saved.first is None and (is_unread or is_unreadable)
 
 
 def merge_reorderings(found: Iterable[VariableDifference]) -> list[VariableDifference]:
@@ -298,7 +319,8 @@ def _is_lost(saved: GraphNode, baseline: GraphNode | None, live: GraphNode) -> b
     """Return whether an object had changed but was not walked, so that its state could not be restored."""
     if saved.kind is Kind.LONG:
         return live.kind is not Kind.LONG and (baseline is None or saved.data != baseline.data)
-    has_changed = baseline is not None and baseline.data != saved.data != live.data
+    initial_data = None if baseline is None else baseline.data
+    has_changed = initial_data != saved.data != live.data
     return saved.kind is Kind.HIDDEN or (saved.kind is Kind.UNKNOWN and has_changed)
 
 
@@ -320,8 +342,12 @@ def _shallow_equal(saved_node: GraphNode, live_node: GraphNode) -> bool:
     """Return whether two nodes are equal, apart from their parts."""
     if saved_node.kind is Kind.GENERATOR and not saved_node.label:  # the generator was exhausted
         return live_node.kind is Kind.GENERATOR and not live_node.label
+    if live_node.kind is Kind.PICKLED and saved_node.kind in (Kind.VALUE, Kind.STATE, Kind.UNKNOWN):
+        return _class_name(saved_node) == _class_name(live_node)  # for an opaque object, ``_is_lost`` decides
     if saved_node.label != live_node.label:
         return False
+    if saved_node.kind is Kind.PICKLED:
+        return _has_same_numbers(saved_node, live_node)
     if Kind.LONG in (saved_node.kind, live_node.kind):  # a container that has changed is walked in both graphs
         return saved_node.kind is not live_node.kind or saved_node.data == live_node.data
     if saved_node.kind is not live_node.kind:
@@ -339,6 +365,15 @@ def _shallow_equal(saved_node: GraphNode, live_node: GraphNode) -> bool:
         return "r" not in mode or same_value(saved_position, live_position)
     is_compared = saved_node.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # data loaders report separately
     return not is_compared or saved_node.label == SHARED_VALUE_LABEL or same_value(saved_node.data, live_node.data)
+
+
+def _has_same_numbers(saved_node: GraphNode, live_node: GraphNode) -> bool:
+    """Compare an object of the setup with this process's. A pickle itself may differ between processes."""
+    saved = PickledNodeData(*saved_node.data)
+    if live_node.kind is not Kind.PICKLED or saved.stream is not None:
+        return True
+    live = PickledNodeData(*live_node.data)
+    return None in (saved.numbers, live.numbers) or saved.numbers == live.numbers
 
 
 def _describe(graph: Graph, part: Part) -> object:

@@ -14,7 +14,6 @@ import contextlib
 import ctypes
 import itertools
 import math
-import mmap
 import pickle
 import sys
 import time
@@ -29,7 +28,8 @@ import xxhash
 
 from lmres.adapters.capture.tensors import is_freed, plain_tensor_ops
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.autoresume.variables import values, views
+from lmres.autoresume.variables import pickling, views
+from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import Kind
 
 ALLOWANCE_S = 0.02
@@ -106,7 +106,13 @@ class FullChecks:
             self._allowance_s -= watch.cost_s
         elif not self._is_due(watch):
             return False
+        return bool(self.check_now(value))
 
+    def check_now(self, value: object) -> bool | None:
+        """Return whether an object has changed, or None if it has no first hash."""
+        watch = self._watches.get(id(value))
+        if watch is None:
+            return None
         start_s = time.thread_time()
         digest = full_digest(value, self._is_tracked)
         watch.cost_s = time.thread_time() - start_s
@@ -133,19 +139,13 @@ def full_digest(value: object, is_tracked: IsTracked = lambda _: False, deadline
         return None
 
 
-def is_mapped(value: object) -> bool:
-    """Return whether an array is backed by a memory-mapped file, whose contents are not process state."""
-    while (inner := getattr(value, "base", None)) is not None:
-        value = inner
-    return isinstance(getattr(value, "obj", value), mmap.mmap)
-
-
 class _ContentHasher(pickle.Pickler):
-    """Hashes built-in containers at the speed of ``pickle``, and other objects without running their code."""
+    """Hashes built-in containers at the speed of ``pickle``, and other objects as a walk reads them."""
 
     def __init__(self, is_tracked: IsTracked, deadline_s: float) -> None:
         self._hasher = xxhash.xxh3_64()
-        super().__init__(types.SimpleNamespace(write=self._hasher.update), pickle.HIGHEST_PROTOCOL)
+        output = types.SimpleNamespace(write=self._hash_output)
+        super().__init__(output, pickle.HIGHEST_PROTOCOL, buffer_callback=self._hash_output)
         self._is_tracked = is_tracked
         self._deadline_s = deadline_s
         self._root: object = None
@@ -161,6 +161,9 @@ class _ContentHasher(pickle.Pickler):
         else:
             self.dump(value)
         return self._hasher.intdigest()
+
+    def _hash_output(self, data: Any) -> None:
+        self._hasher.update(self._hash_bytes(data).to_bytes(8, "little"))
 
     def _dump_items(self, items: Iterable[object]) -> None:
         remaining = iter(items)
@@ -187,9 +190,12 @@ class _ContentHasher(pickle.Pickler):
         node = views.to_node(value)
         if node.kind is Kind.ARRAY:
             return self._array_contents(value)
-        if node.kind is Kind.UNKNOWN and values.is_dataframe(node):
-            columns = [column.values for _, column in value.items()]
-            return node.data, [column for column in columns if type(column).__name__ == "ndarray"]
+        if node.kind is Kind.PICKLED and isinstance(reduction := pickling.reduce(value), tuple):
+            factory, *parts = reduction
+            state, iterators = parts[:2], parts[2:4]
+            return label_of(factory), state, [list(items or ()) for items in iterators]
+        if node.kind is Kind.UNKNOWN and node.data is not None:
+            return node.data
         if node.kind in _KINDS_WITH_CONTENTS:
             return node.names, node.values, node.keys, node.items, node.data
         return id(value)
@@ -206,7 +212,7 @@ class _ContentHasher(pickle.Pickler):
     def _array_contents(self, array: Any) -> object:
         if type(array).__name__ != "ndarray":
             return self._hash_bytes(array)
-        if is_mapped(array) or not array.size:
+        if views.is_mapped(array) or not array.size:
             return id(array)
         if array.dtype.hasobject:
             return array.shape, array.tolist()
@@ -217,7 +223,7 @@ class _ContentHasher(pickle.Pickler):
         return [self._hash_bytes(chunk.tobytes()) for chunk in chunks]
 
     def _hash_bytes(self, buffer: Any) -> int:
-        raw = memoryview(buffer).cast("B")
+        raw = pickle.PickleBuffer(buffer).raw()
         hasher = xxhash.xxh3_64()
         for start in range(0, len(raw), _CHUNK_BYTES):
             self._check_deadline()

@@ -18,6 +18,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.autoresume.variables import views
 from lmres.autoresume.variables.baseline import digest_of_array, digest_of_tensor, sample_of
 from lmres.autoresume.variables.compare import is_model_tensor
+from lmres.autoresume.variables.library_objects import dump_small
 from lmres.autoresume.variables.nodes import (
     ATOMS,
     IMMUTABLE,
@@ -29,12 +30,14 @@ from lmres.autoresume.variables.nodes import (
     PartKey,
     is_node,
 )
+from lmres.autoresume.variables.outline import outline_of
+from lmres.autoresume.variables.pickling import TooLarge
 from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.walk import MAX_SHORT_LENGTH, WalkResult
 
 _MAX_DEPTH = 3
 """The number of nested containers into which a digest looks."""
-_LEAVES = (Kind.VALUE, Kind.STATE, Kind.TENSOR, Kind.ARRAY, Kind.LONG)
+_LEAVES = (Kind.VALUE, Kind.STATE, Kind.TENSOR, Kind.ARRAY, Kind.LONG, Kind.PICKLED)
 _OWNERS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR, Kind.PASS)
 _SEQUENCES = (list, tuple, deque)
 
@@ -162,10 +165,20 @@ def digest(value: Any, depth: int = _MAX_DEPTH) -> int:
     elif isinstance(value, (*_SEQUENCES, dict)):
         items = sample_of(value) if len(value) > MAX_SHORT_LENGTH else views.to_node(value).items
         content = len(value), [item if type(item) in ATOMS else depth and digest(item, depth - 1) for item in items]
+    elif views.kind_of(value) is Kind.PICKLED:
+        content = _pickled_content(value, depth)
     else:
         node = views.to_node(value)
         content = node.label, node.data, [digest(part, depth - 1) for part in node.values] if depth else None
     return xxh3_64_intdigest(ascii(content).encode())
+
+
+def _pickled_content(value: object, depth: int) -> object:
+    try:
+        found = dump_small(value)
+    except TooLarge:
+        return sorted(outline_of(value).samples)
+    return found and (found.digest(), [depth and digest(part, depth - 1) for part in found.externals])
 
 
 def tensor_digest(tensor: torch.Tensor, sample_digest: int) -> int:

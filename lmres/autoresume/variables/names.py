@@ -1,8 +1,8 @@
 """Decides which objects are walked, and resolves the class and function names in a stored object graph.
 
-A graph may come from a file or from another host, so restoring it never imports a module or runs a constructor. A graph
-can only reference the user's functions, functions that compute with tensors, and functions of libraries whose objects
-the setup has created.
+A graph may come from a file or from another host, so restoring it imports no module. A graph can only reference the
+user's functions, functions that compute with tensors, and functions of libraries whose objects the setup has created.
+``data_classes`` has the rules for the objects that are pickled.
 """
 
 import functools
@@ -20,7 +20,7 @@ from lmres.adapters.spi.side_effects import nested_code
 from lmres.autoresume.variables.frames import cell_contents
 from lmres.system.classes import subclasses
 
-_WALKED_STDLIB_MODULES = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
+_WALKED_STDLIB_MODULES = frozenset({"builtins", "collections", "types", "argparse", "dataclasses", "queue"})
 _WALKED_TORCH_MODULES = (
     "torch.nn",
     "torch.optim",
@@ -39,7 +39,7 @@ LOGGING_PACKAGES = frozenset(
         *("trackio", "opentelemetry", "prometheus_client", "matplotlib"),
     }
 )
-_LIBRARIES_WITHOUT_STATE = {
+_PICKLED_LIBRARIES = {
     *LOGGING_PACKAGES,
     *("lmres", "numpy", "scipy", "pandas", "pyarrow", "datasets", "h5py", "lmdb", "PIL", "cv2"),
     *("tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "yaml", "triton", "sympy", "typing_extensions"),
@@ -47,11 +47,10 @@ _LIBRARIES_WITHOUT_STATE = {
     *("requests", "urllib3", "httpx", "httpcore", "aiohttp", "grpc", "zmq", "redis", "sqlalchemy", "huggingface_hub"),
     *("filelock", "ray", "submitit", "pycocotools", "_pytest", "coverage"),
 }
-"""Modules whose objects are not walked.
+"""Packages whose objects are observed as a whole, like most of the standard library, because they have many parts.
 
-These objects hold per-process resources, such as connections, files and threads, or are only used for logging.
+The list only chooses the method. A change to such an object is found, and stored, like any other.
 """
-EXCLUDED_MODULES.update(_LIBRARIES_WITHOUT_STATE)
 _MATH_MODULES = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
 _OPERATOR_PREFIX = "torch:_VariableFunctionsClass."
 _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, str, list, dict, set, tuple)}
@@ -59,16 +58,24 @@ _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, st
 
 @functools.cache
 def is_walked(module: str) -> bool:
-    """Return whether a walk inspects instances of the classes that this module defines."""
+    """Return whether a walk reads the attributes of the instances of this module's classes one by one."""
     package = module.partition(".")[0]
-    if is_user_module(module) and package not in EXCLUDED_MODULES:
+    is_user_code = is_user_module(module)
+    if package in _PICKLED_LIBRARIES:  # the program may have a package of the same name, such as ``datasets``
+        return is_user_code and "__version__" not in getattr(sys.modules.get(package), "__dict__", {})
+    if is_user_code and package not in EXCLUDED_MODULES:
         return True
     if package in sys.stdlib_module_names:
         return module in _WALKED_STDLIB_MODULES
     if package == "torch":
         return module.startswith(_WALKED_TORCH_MODULES) and not module.startswith(_EXCLUDED_TORCH_MODULES)
+    return not is_excluded(module)
+
+
+def is_excluded(module: str) -> bool:
+    """Return whether an adapter takes care of the objects of this module."""
     parts = module.split(".")
-    return EXCLUDED_MODULES.isdisjoint(".".join(parts[:count]) for count in range(1, len(parts) + 1))
+    return not EXCLUDED_MODULES.isdisjoint(".".join(parts[:count]) for count in range(1, len(parts) + 1))
 
 
 def label_of(named: object) -> str:

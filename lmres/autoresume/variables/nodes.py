@@ -53,9 +53,10 @@ class Kind(enum.IntEnum):
     PASS = 9  # the iterator of a data loader
     FILE = 10  # ``data`` has the fields of ``FileNodeData``
     LONG = 11  # a long container that is not walked; ``data`` is the hash of a sample
-    INERT = 12  # holds no training state, such as a logger, a lock or a process group
+    INERT = 12  # a resource, such as a logger, a lock or a process group
     UNKNOWN = 13  # opaque; ``data`` is a hash of the state, if available
     HIDDEN = 14  # opaque and known to change, such as an iterator written in C or a queue of batches
+    PICKLED = 15  # an object of a library that is read as a whole; ``data`` has the fields of ``PickledNodeData``
 
 
 IMMUTABLE = (Kind.TUPLE, Kind.VALUE, Kind.SCOPE)

@@ -6,7 +6,7 @@ from lmres.adapters.spi.hints import EXCLUDED_MODULES
 from lmres.autoresume.variables.names import LOGGING_PACKAGES, is_walked
 from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, Part, is_node
 
-_STATELESS_PACKAGES = {
+_PACKAGES_WITHOUT_READERS = {
     *LOGGING_PACKAGES,
     *("lmres", "torch", "builtins", "typing", "types", "functools", "operator", "contextlib", "weakref", "re"),
     *("logging", "warnings", "threading", "_thread", "_io", "time", "os", "pathlib", "argparse", "signal"),
@@ -14,14 +14,14 @@ _STATELESS_PACKAGES = {
     *("tensor", "tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "triton", "fsspec", "filelock"),
     *("deepspeed", "megatron", "lightning", "pytorch_lightning"),  # inert only where their adapters exclude them
 }
-"""Packages whose uninspected objects are known to hold no training state."""
+"""Packages whose resources and opaque objects deliver no items to a generator that holds them."""
 _MAX_OBJECT_DEPTH = 2
 
 
 def exclude_modules(modules: Collection[str]) -> None:
     """Leave the objects of these modules out of object graphs, and do not report those of their packages as opaque."""
     EXCLUDED_MODULES.update(modules)
-    _STATELESS_PACKAGES.update(module.partition(".")[0] for module in modules)
+    _PACKAGES_WITHOUT_READERS.update(module.partition(".")[0] for module in modules)
     is_walked.cache_clear()
 
 
@@ -31,11 +31,11 @@ def is_queue(node: GraphNode) -> bool:
 
 
 def is_opaque(node: GraphNode) -> bool:
-    """Return whether an object may hold training state that a walk cannot inspect."""
+    """Return whether an iterator may read its items from an object whose position a walk cannot see."""
     package = node.label.partition(":")[0].partition(".")[0]
     if package == "concurrent" and node.label.endswith("Executor"):  # an executor's work is in its futures
         return False
-    return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _STATELESS_PACKAGES
+    return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _PACKAGES_WITHOUT_READERS
 
 
 def iter_upstream(graph: Graph, part: Part, skipped: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
@@ -60,7 +60,7 @@ def iter_upstream(graph: Graph, part: Part, skipped: Collection[int] = ()) -> It
         yield index, is_in_generator
 
         node = graph[index]
-        if node.kind is Kind.OBJECT:
+        if node.kind in (Kind.OBJECT, Kind.PICKLED):
             depth -= 1
         if node.kind is not Kind.PASS and depth >= 0:
             is_in_generator = node.kind is Kind.GENERATOR or (is_in_generator and node.first is None)

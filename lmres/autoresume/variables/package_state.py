@@ -25,6 +25,7 @@ from lmres.adapters.capture.nested import MISSING, items_of
 from lmres.adapters.runtime.call_stack import is_user_module
 from lmres.autoresume.variables import scopes, views
 from lmres.autoresume.variables.full_checks import ALLOWANCE_S, INTERVAL_FACTOR, full_digest
+from lmres.autoresume.variables.library_objects import is_plain_data
 from lmres.autoresume.variables.names import is_walked
 from lmres.autoresume.variables.nodes import ATOMS, Graph, Kind, is_node
 from lmres.autoresume.variables.opaque import is_opaque, is_queue
@@ -226,6 +227,8 @@ def _is_data(value: object) -> bool:
         return False
     for obj, node in reachable_view(value):
         if node.kind in _PROCESS_KINDS or is_opaque(node) or is_queue(node) or _is_model_or_optimizer(obj):
+            return False
+        if node.kind is Kind.PICKLED and not is_plain_data(obj):
             return False
         if node.kind is Kind.OBJECT and hasattr(type(obj), "__del__"):
             return False

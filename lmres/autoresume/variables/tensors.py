@@ -20,9 +20,9 @@ from lmres.adapters.capture.tensors import (
 )
 from lmres.adapters.capture.transfer import stack_into, to_host
 from lmres.autoresume.variables.baseline import Baseline, digest_of_array, version_of
-from lmres.autoresume.variables.full_checks import is_mapped
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
+from lmres.autoresume.variables.views import SPARSE, is_mapped, sparse_parts
 from lmres.errors import CaptureError
 
 MAX_BASELINE_BYTES = 1 << 17
@@ -114,8 +114,8 @@ class TensorCollector:
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Fill in the node of a tensor. The node of a view gets the base tensor as its item."""
         where: object = None
-        is_from_loop = node.first is None and not self._is_baseline and id(tensor) not in self._model_tensor_ids
-        if is_from_loop and _is_thin_subclass(tensor):
+        if id(tensor) not in self._model_tensor_ids and _is_thin_subclass(tensor) and self._is_new(node, tensor):
+            node.first = None
             with torch._C.DisableTorchFunctionSubclass():
                 plain = torch.Tensor.as_subclass(tensor, torch.Tensor).detach()
             self.describe(node, plain)
@@ -128,12 +128,11 @@ class TensorCollector:
         if id(tensor) in self._model_tensor_ids:
             source = ValueSource.KEPT
             where = self._model_tensor_ids[id(tensor)]
-        elif not _has_values(tensor) or (self._scratch and _storage_id(tensor) in self._scratch):
-            can_ignore = node.first is not None or self._is_baseline or tensor.is_meta or is_freed(tensor)
-            if can_ignore or _storage_id(tensor) in self._scratch:
-                node.kind = Kind.INERT
-            else:
-                node.kind = Kind.UNKNOWN
+        elif self._scratch and _storage_id(tensor) in self._scratch:
+            node.kind = Kind.INERT
+            return
+        elif not _has_values(tensor):
+            self._describe_unusual(node, tensor)
             return
         elif (base := self._base_of(tensor)) is not None:
             source = ValueSource.VIEW
@@ -178,6 +177,26 @@ class TensorCollector:
         if self._is_baseline and is_plain_constant and tensor.nbytes <= self._tensor_budget_bytes:
             self._tensor_budget_bytes -= tensor.nbytes
             node.data.append(as_bytes(to_host(tensor.detach())))
+
+    def _is_new(self, node: GraphNode, tensor: torch.Tensor) -> bool:
+        """Return whether the loop has created or changed a tensor whose values cannot be sampled."""
+        with torch._C.DisableTorchFunctionSubclass():
+            version = version_of(tensor)
+        if self._is_baseline:
+            self._baseline.digests[id(tensor)] = version
+        return not self._is_baseline and (node.first is None or self._baseline.digests.get(id(tensor)) != version)
+
+    def _describe_unusual(self, node: GraphNode, tensor: torch.Tensor) -> None:
+        """Fill in the node of a tensor that is not plain and dense. A sparse one is stored as its dense parts."""
+        if tensor.is_meta or is_freed(tensor) or not self._is_new(node, tensor):
+            node.kind = Kind.INERT
+        elif (parts := sparse_parts(tensor)) is not None:
+            node.kind = Kind.TUPLE
+            node.label = SPARSE
+            node.first = None
+            node.items = parts
+        else:
+            node.kind = Kind.UNKNOWN if node.first is None else Kind.HIDDEN
 
     def _base_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """Return the setup or model tensor that this tensor aliases, as the values of a ``state_dict`` do, or None."""

@@ -3,7 +3,6 @@
 These are immutable values (``Kind.VALUE``), and objects whose state is read and set as a whole (``Kind.STATE``).
 """
 
-import contextlib
 import datetime
 import decimal
 import enum
@@ -24,8 +23,9 @@ from lmres.adapters.capture import rng
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES, as_bytes
 from lmres.adapters.capture.values import decode, encode
-from lmres.autoresume.variables import names, shared_values
+from lmres.autoresume.variables import data_classes, names, shared_values
 from lmres.autoresume.variables.nodes import GraphNode, Kind
+from lmres.migrations import pandas_nodes
 
 PATH_LABELS = ("PosixPath", "PurePosixPath")
 SHARED_VALUE_LABEL = "multiprocessing.sharedctypes:Synchronized"
@@ -73,7 +73,6 @@ _DECODERS = {kind.__name__: make for kind, (_, make) in _CODECS.items()}
 _NUMPY = "numpy:"
 _MAPPED = "memmap"
 _PANDAS = "pandas:"
-MAX_CELLS = 4096
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 
@@ -90,10 +89,6 @@ def find_viewer(cls: type) -> Callable[[Any], GraphNode] | None:
         return lambda value: GraphNode(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
     if numpy is not None and cls is numpy.memmap:
         return _memmap_node
-    if label.startswith("pandas") and cls.__name__ == "DataFrame":
-        return dataframe_node
-    if label.startswith("pandas") and cls.__name__ in ("Period", "Timestamp", "Timedelta"):
-        return _pandas_time_node
 
     accessor = _find_accessor(cls)
     if accessor is not None:
@@ -123,67 +118,6 @@ def _memmap_node(value: Any) -> GraphNode:
     return GraphNode(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
 
 
-def dataframe_node(frame: Any, *, has_changed: bool = False) -> GraphNode:
-    """Build the node of a pandas ``DataFrame``.
-
-    A frame with plain cells is stored in full if it is small, such as a table of metrics, or if it is known to have
-    changed. For any other frame, only the shape is recorded for comparison.
-    """
-    label = names.label_of(type(frame))
-    if frame.size <= MAX_CELLS or has_changed:
-        columns = [[str(column.dtype), column.tolist()] for _, column in frame.items()]
-        with contextlib.suppress(TypeError, ValueError):  # some cells are not JSON-serializable
-            state = [frame.index.tolist(), frame.columns.tolist(), columns]
-            return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_numpy_to_python))
-    return GraphNode(Kind.HIDDEN if has_changed else Kind.UNKNOWN, label, data=list(frame.shape))
-
-
-def _pandas_time_node(value: Any) -> GraphNode:
-    name = type(value).__name__
-    if name == "Period":
-        return GraphNode(Kind.VALUE, _PANDAS + name, data=[value.ordinal, value.freqstr])
-    zone = getattr(value, "tz", None)
-    if zone:
-        zone = str(zone)
-    data = [int(value.asm8.view("i8")), value.asm8.dtype.str, zone]
-    return GraphNode(Kind.VALUE, _PANDAS + name, data=data)
-
-
-def _make_pandas_time(name: str, data: list[Any]) -> object:
-    pandas = sys.modules["pandas"]
-    if name == "Period":
-        ordinal, frequency = data
-        return pandas.Period(ordinal=ordinal, freq=frequency)
-    count, dtype, zone = data
-    raw = sys.modules["numpy"].int64(count).view(dtype)
-    if name == "Timedelta":
-        return pandas.Timedelta(raw)
-    return pandas.Timestamp(raw).tz_localize("UTC").tz_convert(zone)
-
-
-def _numpy_to_python(cell: Any) -> object:
-    if not isinstance(cell, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
-        raise TypeError(type(cell).__name__)
-    return cell.item()
-
-
-def _fill_dataframe(frame: Any, state: str) -> None:
-    pandas = sys.modules["pandas"]
-    index, titles, columns = json.loads(state)
-    series = {position: pandas.Series(cells, dtype=dtype) for position, (dtype, cells) in enumerate(columns)}
-    restored = pandas.DataFrame(series)
-    restored.index = _restored_axis(frame.index, index)
-    restored.columns = _restored_axis(frame.columns, titles)
-    frame._update_inplace(restored)
-
-
-def _restored_axis(live_axis: Any, saved_labels: list[object]) -> object:
-    """Return the live axis of a DataFrame if it has the saved labels, which keeps its type. Else return the labels."""
-    if json.dumps(live_axis.tolist(), default=str) == json.dumps(saved_labels):
-        return live_axis
-    return saved_labels
-
-
 def is_dataframe(node: GraphNode) -> bool:
     return node.label.startswith("pandas")
 
@@ -199,10 +133,12 @@ def make_value(node: GraphNode) -> object:
     if node.label in _DECODERS:
         return _DECODERS[node.label](node.data)
     if node.label.startswith(_PANDAS):
-        return _make_pandas_time(node.label.removeprefix(_PANDAS), node.data)
+        return pandas_nodes.make_time(node.label.removeprefix(_PANDAS), node.data)
     if node.label.startswith(_NUMPY):
         return sys.modules["numpy"].frombuffer(node.data, dtype=node.label.removeprefix(_NUMPY))[0]
     cls = names.find_class(node.label)
+    if cls is MISSING:
+        cls = data_classes.find_imported(node.label)
     if isinstance(cls, enum.EnumMeta):
         return cls.__members__.get(node.data, MISSING)
     return MISSING
@@ -226,6 +162,8 @@ def _state_of(value: Any) -> object:
 def restore_state(node: GraphNode, live: Any) -> object:
     """Load a ``Kind.STATE`` node into ``live``, or into a new object if ``live`` is ``MISSING``. Return the object."""
     data = node.data
+    if is_dataframe(node):
+        return pandas_nodes.restore_dataframe(live, data)
     if live is MISSING:
         live = _create_instance(node)
 
@@ -240,8 +178,6 @@ def restore_state(node: GraphNode, live: Any) -> object:
             text, position = data
             newline = live.__getstate__()[1]  # type: ignore[index]
             live.__setstate__((text, newline, position, None))  # type: ignore[attr-defined]
-    elif is_dataframe(node) and live is not MISSING:
-        _fill_dataframe(live, data)
     elif (accessor := _find_accessor(type(live))) is not None:
         accessor.set_state(live, decode(json.loads(data)))
     elif rng.is_generator(live):
@@ -254,8 +190,6 @@ def restore_state(node: GraphNode, live: Any) -> object:
 def _create_instance(node: GraphNode) -> object:
     name = node.label.partition(":")[2]
     numpy = sys.modules.get("numpy")
-    if is_dataframe(node) and "pandas" in sys.modules:
-        return sys.modules["pandas"].DataFrame()
     if node.label.startswith("torch"):
         device = node.data[0]
         return torch.Generator(device)

@@ -11,8 +11,8 @@ import functools
 import gc
 import io
 import itertools
+import mmap
 import os
-import pickle
 import queue
 import stat
 import sys
@@ -31,7 +31,16 @@ from torch.utils.hooks import RemovableHandle
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of
 from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
-from lmres.autoresume.variables import frames, itertools_state, late_hooks, names, values
+from lmres.autoresume.variables import (
+    data_classes,
+    frames,
+    itertools_state,
+    late_hooks,
+    names,
+    queues,
+    resources,
+    values,
+)
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.names import is_walked, label_of
 from lmres.autoresume.variables.nodes import ATOMS, MEMBER_PREFIXES, SYNTHETIC_PREFIX, GraphNode, Kind
@@ -43,6 +52,7 @@ EXHAUSTED = -1
 WEAK_REFERENCE = "weak reference"
 ID = "id"
 ARRAY = "numpy:ndarray"
+SPARSE = "sparse tensor"
 FINISHED_FUTURE = "finished future"
 NAMED = "named"
 """The ``data`` of a function or class node, which marks the object as being looked up by name."""
@@ -67,15 +77,17 @@ ITERATORS = {
     if getattr(factory, "__module__", "") in ("builtins", "itertools")
 }
 _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compiled_call_impl"}
+_SPARSE_LAYOUTS = (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
+_QUEUE_INTERNALS = ("mutex", "not_empty", "not_full", "all_tasks_done", "get", "put")
 _OPTIMIZER_INTERNALS = ("state", "step", "_zero_grad_profile_name")
 _CODE_TYPES = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
+_TRAINING_TYPES = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler, queue.Queue, functools.partial)
 _PROGRESS_BAR_PACKAGES = ("tqdm", "rich")
 ARCHIVE_LABELS = ("zipfile:ZipFile", "tarfile:TarFile")
-_MAX_STATE_BYTES = 1 << 16
 _POINTER_BYTES = 8
+_DIGEST_BYTES = 16
 _STDERR_FD = 2
 _viewers: dict[type, Viewer] = {}
-_stateless: set[type] = set()
 
 
 def to_node(value: object) -> GraphNode:
@@ -87,10 +99,39 @@ def to_node(value: object) -> GraphNode:
     return viewer(value)
 
 
+def kind_of(value: object) -> Kind:
+    """Return the kind of an object's view, without building the view of a plain object."""
+    viewer = _viewers.get(type(value))
+    if type(viewer) is functools.partial and viewer.func is _object_node:
+        return Kind.OBJECT
+    return to_node(value).kind
+
+
 def has_opaque_type(value: object) -> bool:
-    """Return whether a walk cannot read the state of such an object, as for most that are implemented in C."""
+    """Return whether a walk cannot read the attributes of such an object, as for most that are implemented in C."""
     cls = type(value)
-    return cls not in ATOMS and (_viewers.get(cls) or _choose_viewer(cls)) in (_hidden_node, _unknown_node)
+    viewers = (_hidden_node, _unknown_node, _pickled_node)
+    return cls not in ATOMS and (_viewers.get(cls) or _choose_viewer(cls)) in viewers
+
+
+def is_code(value: object) -> bool:
+    """Return whether an object is a function, a class or a module."""
+    return issubclass(type(value), _CODE_TYPES)
+
+
+def is_training_object(value: object) -> bool:
+    """Return whether an object is captured by other means than its attributes alone, as a model is."""
+    return issubclass(type(value), (*_TRAINING_TYPES, *WALKED_ATTRIBUTES, *SPECIAL))
+
+
+def is_mapped(value: object) -> bool:
+    """Return whether an object is an array that is backed by a memory-mapped file, and so is not process state."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not issubclass(type(value), numpy.ndarray):
+        return False
+    while (inner := getattr(value, "base", None)) is not None:
+        value = inner
+    return isinstance(getattr(value, "obj", value), mmap.mmap)
 
 
 def _partial_node(attributes: Sequence[str], instance: object) -> GraphNode:
@@ -132,10 +173,11 @@ def _choose_viewer(cls: Any) -> Viewer:
         return lambda bar: _node_with_attributes(
             label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)}
         )
-    is_unknown = module in ("_hashlib", "_blake2", "_sha3", "ctypes") or (is_walked(module) and module != "builtins")
-    if is_unknown or cls is RemovableHandle:
+    if cls is RemovableHandle or resources.defines(cls, "hexdigest"):
         return _unknown_node
-    return _inert_node
+    if names.is_excluded(module) or resources.is_resource_class(cls):
+        return _inert_node
+    return _pickled_node
 
 
 def _defining_module(cls: type) -> str:
@@ -182,22 +224,17 @@ def _hidden_node(value: object) -> GraphNode:
 
 
 def _unknown_node(value: Any) -> GraphNode:
-    """Build the node of an object implemented in C. Its pickled state is only hashed, to detect changes."""
+    """Build the node of an object that cannot be restored. A checksum shows its state, although it has no pickle."""
     cls = type(value)
-    state = b""
-    if cls not in _stateless and cls is not RemovableHandle:
-        try:
-            if hasattr(cls, "hexdigest"):
-                state = value.digest()
-            else:
-                state = pickle.dumps(value)
-        except Exception:  # pickling can raise any exception
-            state = b""
-        if not 0 < len(state) < _MAX_STATE_BYTES:
-            _stateless.add(cls)
-    if cls in _stateless:
+    if cls is RemovableHandle:
         return GraphNode(Kind.UNKNOWN, label_of(cls))
+    state = value.digest(_DIGEST_BYTES) if cls.__name__ == "HASHXOF" else value.digest()
     return GraphNode(Kind.UNKNOWN, label_of(cls), data=xxhash.xxh3_64_intdigest(state))
+
+
+def _pickled_node(value: object) -> GraphNode:
+    """Return the empty node of a library's object, unless it is a resource. ``library_objects`` fills it in."""
+    return GraphNode(Kind.INERT if resources.owns_resource(value) else Kind.PICKLED, label_of(type(value)))
 
 
 # -- objects and containers --------------------------------------------------------------------------------------------
@@ -246,7 +283,19 @@ def _layout(kind: type) -> _Layout:
     return _Layout(has_parts and not has_native_fields, base, slots)
 
 
-def _instance_dict(value: Any) -> dict[str, Any]:
+def has_plain_layout(value: object) -> bool:
+    """Return whether all of an object's state is in its attributes and items."""
+    return _layout(type(value)).is_plain
+
+
+def attributes_of(value: object) -> tuple[object, ...]:
+    """Return the attributes and items of an object with a plain layout."""
+    _, base, slots = _layout(type(value))
+    node = _object_node("", base, slots, value)
+    return node.names, node.values, node.keys, node.items
+
+
+def instance_dict(value: Any) -> dict[str, Any]:
     if not type(value).__dictoffset__:
         return {}
     attributes: dict[str, Any] = object.__getattribute__(value, "__dict__")
@@ -262,7 +311,7 @@ def _object_node(label: str, base: Any, slots: dict[str, types.MemberDescriptorT
         slots: The class's slot descriptors by name.
         value: The object.
     """
-    attributes = _instance_dict(value)
+    attributes = instance_dict(value)
     attributes = {} if attributes is value else attributes.copy()  # some dicts are their own ``__dict__``
     for name, slot in slots.items():
         try:  # noqa: SIM105 (this is hot)
@@ -393,7 +442,7 @@ def set_attribute(owner: Any, name: str, value: object) -> None:
 
 def _set_in_dict(owner: object, name: str, value: object) -> None:
     """Write an ordinary attribute, a member of a module, or a hook."""
-    table: Any = _instance_dict(owner)
+    table: Any = instance_dict(owner)
     key: str | int = name
     if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBER_PREFIXES:
         table = table[MEMBER_PREFIXES[name[0]]]
@@ -460,6 +509,8 @@ def create_empty(node: GraphNode, template: object) -> object:
         deque.__init__(instance, (), node.data)
     if issubclass(cls, torch.nn.Module):
         vars(instance).update(vars(torch.nn.Module()))
+    if issubclass(cls, queue.Queue):
+        queue.Queue.__init__(instance)
     if issubclass(cls, torch.optim.Optimizer):
         torch.optim.Optimizer.__setstate__(instance, {"defaults": {}, "state": defaultdict(dict)})
     return instance
@@ -477,6 +528,11 @@ def create_from_items(node: GraphNode, items: Sequence[Any], template: object) -
     cls = _class_of(node, template)
     if isinstance(cls, type) and issubclass(cls, (tuple, frozenset)) and is_walked(cls.__module__):
         return _container_base(cls).__new__(cls, items)
+
+    cls = data_classes.find_imported(node.label)
+    if isinstance(cls, type) and issubclass(cls, tuple) and data_classes.is_data_class(cls):  # a library's result
+        is_written_in_c = resources.defines(cls, "n_sequence_fields")
+        return cls(items) if is_written_in_c else tuple.__new__(cls, items)
     return MISSING
 
 
@@ -618,7 +674,7 @@ def _iterator_node(value: Any) -> GraphNode:
         function, _sentinel = arguments
         source = getattr(function, "__self__", None)
     if label_of(factory) not in ITERATORS or (
-        source is not None and to_node(source).kind in (Kind.INERT, Kind.UNKNOWN)
+        source is not None and to_node(source).kind in (Kind.INERT, Kind.UNKNOWN, Kind.PICKLED)
     ):
         return _hidden_node(value)
     if factory is iter and state == 0:  # a dict iterator is restored as a list iterator, and must compare equal
@@ -679,7 +735,10 @@ def count_waiters(condition: object) -> int:
 
 
 def _queue_node(value: queue.Queue[object]) -> GraphNode:
-    """Build the node of a queue, which is opaque if it appears to hold batches and inert otherwise."""
+    """Build the node of a queue. Between threads, it is opaque if it appears to hold batches, and inert otherwise."""
+    if not queues.is_channel(value):
+        attributes = {name: member for name, member in vars(value).items() if name not in _QUEUE_INTERNALS}
+        return _node_with_attributes(label_of(type(value)), attributes)
     head = list(value.queue)[:1]
     if head and isinstance(head[0], (torch.Tensor, tuple, list, dict)) and value.not_empty not in CHANNELS:
         return _hidden_node(value)
@@ -706,6 +765,22 @@ def _jagged_node(value: Any) -> GraphNode:
 
 def _jagged_tensor(values: torch.Tensor, offsets: torch.Tensor, lengths: torch.Tensor | None, dim: int) -> object:
     return torch.nested.nested_tensor_from_jagged(values, offsets, lengths, jagged_dim=dim)
+
+
+def sparse_parts(tensor: torch.Tensor) -> list[object] | None:
+    """Return the items from which a sparse tensor is rebuilt, or None for any other tensor."""
+    if type(tensor) is not torch.Tensor or tensor.layout not in _SPARSE_LAYOUTS or tensor.requires_grad:
+        return None
+    _, (_, parts) = tensor.__reduce_ex__(2)
+    return [_SPARSE_LAYOUTS.index(tensor.layout), *parts]
+
+
+def _sparse_tensor(layout_number: int, *parts: Any) -> object:
+    layout = _SPARSE_LAYOUTS[layout_number]
+    if layout is not torch.sparse_coo:
+        return torch.sparse_compressed_tensor(*parts, layout=layout, check_invariants=True)
+    indices, entries, size, is_coalesced = parts
+    return torch.sparse_coo_tensor(indices, entries, size, check_invariants=True, is_coalesced=is_coalesced)
 
 
 def _future_node(value: Future[object]) -> GraphNode:
@@ -739,6 +814,7 @@ _FACTORIES: dict[str, Callable[..., object]] = {
     "slice": slice,
     ID: id,
     _JAGGED: _jagged_tensor,
+    SPARSE: _sparse_tensor,
     FINISHED_FUTURE: _finished_future,
 }
 _BY_TYPE: dict[type, Viewer] = {
@@ -754,7 +830,8 @@ _BY_TYPE: dict[type, Viewer] = {
     types.FunctionType: _function_node,
     types.GeneratorType: _generator_node,
     **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file_node),
-    **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType, io.BytesIO), _inert_node),
+    **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType), _inert_node),
+    io.BytesIO: _pickled_node,
 }
 _BY_BASE: dict[type, Viewer] = {
     torch.Tensor: lambda _: GraphNode(Kind.TENSOR, "tensor"),

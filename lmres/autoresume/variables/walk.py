@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import queue
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,7 +18,7 @@ from lmres.adapters.capture.fingerprint import MAX_SIGNATURE_ELEMENTS
 from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.autoresume.variables import values, views
+from lmres.autoresume.variables import queues, values, views
 from lmres.autoresume.variables.baseline import (
     MAX_HASHED_BYTES,
     Baseline,
@@ -26,6 +27,7 @@ from lmres.autoresume.variables.baseline import (
     sample_of,
 )
 from lmres.autoresume.variables.counted import CountedSource
+from lmres.autoresume.variables.library_objects import LibraryCollector
 from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import (
     ATOMS,
@@ -39,6 +41,7 @@ from lmres.autoresume.variables.nodes import (
     encode,
     is_node,
 )
+from lmres.autoresume.variables.pickling import MAX_SMALL_BYTES
 from lmres.autoresume.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorCollector, ValueSource
 from lmres.errors import LmresError
 from lmres.system.collector import gc_paused
@@ -105,69 +108,114 @@ def walk(
             list.
     """
     tensors = TensorCollector(baseline, model_tensors, scratch, guesses)
-    objects: list[Any] = [None]
-    parts: dict[int, list[int]] = {}
-    excluded_ids = set(map(id, excluded))
-    is_baseline = not baseline.graph
+    walker = _Walker(baseline, tensors, set(map(id, excluded)), guesses, max_elements=max_elements, is_brief=is_brief)
+    with plain_tensor_ops(), gc_paused():
+        return walker.run(roots)
 
-    def to_part(value: object) -> Part:
+
+class _Walker:
+    """The state of one walk. See ``walk`` for the arguments."""
+
+    def __init__(
+        self,
+        baseline: Baseline,
+        tensors: TensorCollector,
+        excluded_ids: set[int],
+        guesses: list[DeviceAssumption] | None,
+        *,
+        max_elements: int,
+        is_brief: bool,
+    ) -> None:
+        self._baseline = baseline
+        self._is_baseline = not baseline.graph
+        self._tensors = tensors
+        self._excluded_ids = excluded_ids
+        self._guesses = guesses
+        self._max_elements = max_elements
+        self._is_brief = is_brief
+        self._graph: Graph = []
+        self._objects: list[Any] = [None]
+        self._parts: dict[int, list[int]] = {}
+        self._unread: deque[tuple[GraphNode, object]] = deque()
+        """The objects of libraries. They are read last, when it is known which of their parts the program refers to."""
+
+    def run(self, roots: Mapping[str, object]) -> WalkResult:
+        graph = self._graph
+        objects = self._objects
+        if self._max_elements:
+            library = LibraryCollector(self._baseline, objects, self._parts, MAX_SMALL_BYTES, Kind.INERT)
+        else:
+            library = LibraryCollector(self._baseline, objects, self._parts, MAX_BYTES if self._is_brief else math.inf)
+
+        graph.append(GraphNode(Kind.SCOPE, "", list(roots), self._to_parts(list(roots.values()))))
+        while len(graph) < len(objects) or self._unread:
+            if len(graph) < len(objects):
+                node = self._visit(objects[len(graph)])
+                graph.append(node)
+            else:
+                node, value = self._unread.popleft()
+                _describe_library_object(library, node, value)
+            if node.values:
+                node.values = self._to_parts(node.values)
+            if node.items:
+                node.items = self._to_parts(node.items)
+                node.keys = node.keys and self._to_parts(node.keys)
+
+        _store_long_keys(graph, objects)
+        _replace_object_ids(graph, objects, self._parts)
+        self._tensors.link_views(self._parts)
+        stored, rows = self._tensors.assign_names()
+        if self._is_baseline:
+            self._baseline.graph = graph
+        return WalkResult(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+    def _to_part(self, value: object) -> Part:
         if type(value) is str and len(value) <= MAX_INLINE_CHARS:
             return value
         if type(value) is CountedSource:
             value = value.source
-        reference = parts.get(id(value))
+        reference = self._parts.get(id(value))
         if reference is None:
-            reference = [len(objects)]
-            parts[id(value)] = reference
-            objects.append(value)
+            reference = [len(self._objects)]
+            self._parts[id(value)] = reference
+            self._objects.append(value)
         return reference
 
-    def to_parts(children: Sequence[Any]) -> Sequence[Part]:
+    def _to_parts(self, children: Sequence[Any]) -> Sequence[Part]:
         if len(children) > MAX_SHORT_LENGTH and set(map(type, children)) <= NUMBERS:
             return children
+        to_part = self._to_part
         return [child if type(child) in NUMBERS else to_part(child) for child in children]
 
-    with plain_tensor_ops(), gc_paused():
-        graph = [GraphNode(Kind.SCOPE, "", list(roots), to_parts(list(roots.values())))]
-        for value in itertools.islice(objects, 1, None):  # the list grows during the iteration
-            baseline_index = None if is_baseline else baseline.index_of(value)
-            if id(value) in excluded_ids or (max_elements and _element_count(value) > max_elements):
-                node = GraphNode(Kind.INERT, label_of(type(value)))
-            elif len(graph) > MAX_NODES:
-                node = GraphNode(Kind.HIDDEN, label_of(type(value)))
-            else:
-                node = _make_node(value, baseline, baseline_index, guesses, is_brief=is_brief)
+    def _visit(self, value: Any) -> GraphNode:
+        """Build the next node. Its parts are still the live objects."""
+        baseline = self._baseline
+        is_baseline = self._is_baseline
+        baseline_index = None if is_baseline else baseline.index_of(value)
+        if id(value) in self._excluded_ids or (self._max_elements and _element_count(value) > self._max_elements):
+            node = GraphNode(Kind.INERT, label_of(type(value)))
+        elif len(self._graph) > MAX_NODES:
+            node = GraphNode(Kind.HIDDEN, label_of(type(value)))
+        else:
+            node = _make_node(value, baseline, baseline_index, self._guesses, is_brief=self._is_brief)
 
-            if node.kind not in IMMUTABLE:
-                node.first = baseline_index
-                if is_baseline:
-                    baseline.add(value, len(graph))
+        kind = node.kind
+        if kind not in IMMUTABLE:
+            node.first = baseline_index
+            if is_baseline:
+                baseline.add(value, len(self._graph))
 
-            if node.kind is Kind.TENSOR:
-                tensors.describe(node, value)
-            elif node.kind is Kind.ARRAY:
-                tensors.describe_array(node, value)
-            elif is_baseline and node.kind in (Kind.SCOPE, Kind.ITERATOR):
-                _drop_loop_state(node)
-            elif node.label == "itertools:cycle" and any(
-                _estimate_bytes(saved) > MAX_BYTES for saved, *_ in node.values
-            ):
-                node = GraphNode(Kind.HIDDEN, node.label)  # the cycle may have cached an entire dataset
-
-            if node.values:
-                node.values = to_parts(node.values)
-            if node.items:
-                node.items = to_parts(node.items)
-                node.keys = node.keys and to_parts(node.keys)
-            graph.append(node)
-
-        _store_long_keys(graph, objects)
-        _replace_object_ids(graph, objects, parts)
-        tensors.link_views(parts)
-        stored, rows = tensors.assign_names()
-    if is_baseline:
-        baseline.graph = graph
-    return WalkResult(graph=graph, objects=objects, tensors=stored, parts=rows)
+        if kind is Kind.TENSOR:
+            self._tensors.describe(node, value)
+        elif kind is Kind.ARRAY:
+            self._tensors.describe_array(node, value)
+        elif kind is Kind.PICKLED:
+            self._unread.append((node, value))
+        elif is_baseline and kind in (Kind.SCOPE, Kind.ITERATOR):
+            _drop_loop_state(node)
+        elif node.label == "itertools:cycle" and any(_estimate_bytes(saved) > MAX_BYTES for saved, *_ in node.values):
+            node = GraphNode(Kind.HIDDEN, node.label)  # the cycle may have cached an entire dataset
+        return node
 
 
 def sampled_objects(walked: WalkResult) -> Iterator[object]:
@@ -181,7 +229,7 @@ def sampled_objects(walked: WalkResult) -> Iterator[object]:
         elif node.kind is Kind.ARRAY:
             is_sampled = (value.nbytes if node.label == views.ARRAY else memoryview(value).nbytes) > MAX_HASHED_BYTES
         else:
-            is_sampled = node.label == views.ARRAY or (node.kind is Kind.UNKNOWN and values.is_dataframe(node))
+            is_sampled = node.label == views.ARRAY or (node.kind is Kind.PICKLED and node.data[0] is None)
         if is_sampled:
             yield value
 
@@ -240,16 +288,26 @@ def _make_node(
         if issubclass(type(value), _SIZED) and _length(value) > MAX_SHORT_LENGTH:
             node = _constant_container_node(value, baseline, baseline_index, guesses)
             return node or _changed_container_node(value, is_from_setup=baseline_index is not None, is_brief=is_brief)
-        node = views.to_node(value)
-        is_large_frame = node.kind is Kind.UNKNOWN and values.is_dataframe(node)
-        if is_large_frame and baseline_index is not None and baseline.has_changed(value):
-            return values.dataframe_node(value, has_changed=True)
-        return node
+        if issubclass(type(value), queue.Queue):
+            queues.is_channel(value, is_from_loop=baseline_index is None and len(baseline.graph) > 1)
+        return views.to_node(value)
     except LmresError:
         raise
     except Exception as error:  # reading an object of an unknown class can raise any exception
         reraise_if_from_signal(error)
         return GraphNode(Kind.HIDDEN, label_of(type(value)))
+
+
+def _describe_library_object(library: LibraryCollector, node: GraphNode, value: object) -> None:
+    """Fill in a ``Kind.PICKLED`` node. As in ``_make_node``, an unreadable object does not fail the walk."""
+    try:
+        library.describe(node, value)
+    except LmresError:
+        raise
+    except Exception as error:  # the pickle protocol can raise any exception
+        reraise_if_from_signal(error)
+        node.kind = Kind.UNKNOWN if node.first is None else Kind.HIDDEN
+        node.names = node.values = node.items = ()
 
 
 def _store_long_keys(graph: Graph, objects: list[Any]) -> None:

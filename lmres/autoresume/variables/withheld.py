@@ -18,6 +18,7 @@ from typing import Any
 
 from lmres.autoresume.variables import loop_credentials, nodes
 from lmres.autoresume.variables.nodes import MEMBER_PREFIXES, Graph, GraphNode, Kind, RecordList
+from lmres.autoresume.variables.pickling import STREAM_FIELD
 
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "
@@ -60,6 +61,9 @@ def map_texts(node: GraphNode, convert: Callable[[str], str]) -> None:
     node.items = converted(node.items)
     if node.keys:
         node.keys = converted(node.keys)
+    if node.kind is Kind.PICKLED and node.data[STREAM_FIELD] is not None:
+        numbers, stream, *rest = node.data
+        node.data = [numbers, convert(stream.decode(BYTES_ENCODING)).encode(BYTES_ENCODING, errors="replace"), *rest]
     if node.kind is not Kind.VALUE:
         return
     if node.label == "str":

@@ -9,7 +9,8 @@ the baseline of this process (the *new* baseline). A *location* is a variable, a
    calling a constructor. Lists, dicts and tensors are recreated, because the live ones may be rows of a dataset. They
    are only filled in place if a warm-up iteration has attached them to a model, or if a CUDA graph may use them.
 4. Built-in iterators are recreated. A generator is advanced to the captured ``yield`` and then gets its variables.
-5. Anything that cannot be restored, such as a withheld string, is left unchanged, and ``compare`` reports it.
+5. A library's object is rebuilt from its pickle (``write_pickled``).
+6. Anything that cannot be restored, such as a withheld string, is left unchanged, and ``compare`` reports it.
 """
 
 import contextlib
@@ -17,23 +18,24 @@ import copy
 import enum
 import functools
 import inspect
+import queue
 import sys
 import threading
 import types
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.runtime.call_stack import is_user_module
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.autoresume.variables import compare, frames, itertools_state, names, values, views, withheld
+from lmres.autoresume.variables import compare, frames, itertools_state, names, queues, values, views, withheld
 from lmres.autoresume.variables.baseline import digest_of_array, digest_of_tensor, objects_in
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.counted import unwrap_proxy
@@ -52,9 +54,11 @@ from lmres.autoresume.variables.nodes import (
     same_value,
 )
 from lmres.autoresume.variables.opaque import has_opaque_source
+from lmres.autoresume.variables.pickling import STREAM_FIELD
 from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.walk import WalkResult
+from lmres.autoresume.variables.write_pickled import PickledWriter
 from lmres.autoresume.variables.write_tensors import TensorWriter, restore_file
 from lmres.errors import LmresError
 from lmres.system.torch_support import explain_error
@@ -359,12 +363,13 @@ class GraphWriter:
         # The objects that earlier writes created or found, by node index.
         self._built: dict[int, Any] = {}
         self._model_tensors: dict[int, object] = {}
+        self._pickled = PickledWriter(graph, self)
         # The remaining attributes describe the current or most recent write.
         self._depth = _Depth.PLAIN
         self._sweep = 0
         self.problems: list[str] = []
         self.lost: set[int] = set()
-        """The node indices of constants whose values could not be restored. Another walk would not reveal these."""
+        """The node indices of constants and pickles that could not be restored. Another walk would not reveal these."""
         self._restored: dict[int, object] = {}
         self._used_ids: set[int] = set()
         self._deferred: deque[Callable[[], None]] = deque()
@@ -425,9 +430,21 @@ class GraphWriter:
             self._model_tensors |= aliases
             self._write(roots)
 
-    def on_first_forward(self) -> None:
-        """Align the baselines. Must be called when a warm-up iteration reaches the program's first forward pass."""
+    def on_first_forward(self, walk: Callable[[], WalkResult]) -> None:
+        """Align the baselines. Must be called when a warm-up iteration reaches the program's first forward pass.
+
+        Args:
+            walk: Builds the object graph of the live program.
+        """
         self._baselines.align_at_first_forward()
+        old = self._baselines.old
+        if not any(node.kind is Kind.PICKLED for node in old):
+            return
+        live = walk()
+        withheld.reveal([self._graph, old], lambda: withheld.strings_in(live.graph))
+        for index, live_index in compare.match_nodes(old, live.graph).items():
+            if old[index].kind is live.graph[live_index].kind is Kind.PICKLED:
+                self._pickled.back_up(index, live.objects[live_index])
 
     def has_used(self, value: object) -> bool:
         """Return whether the most recent write used this object to restore a captured node."""
@@ -438,7 +455,8 @@ class GraphWriter:
         for index, value in self._restored.items():
             node = self._graph[index]
             is_stored = node.kind in (Kind.TENSOR, Kind.ARRAY) and node.data[SOURCE_FIELD] == ValueSource.STORED
-            if is_stored or node.kind in (Kind.OBJECT, Kind.STATE):
+            is_pickled = node.kind is Kind.PICKLED and node.data[STREAM_FIELD] is not None
+            if is_stored or is_pickled or node.kind in (Kind.OBJECT, Kind.STATE):
                 yield value
 
     def make(self, part: Part) -> Any:
@@ -446,6 +464,22 @@ class GraphWriter:
         self._restored = {}
         self._depth = max(self._depth, _Depth.OBJECTS)
         return self._restore_fully(part, MISSING)
+
+    def restore_parts(self, parts: Iterable[tuple[Part, object]]) -> list[Any]:
+        """Restore parts, each given with its live value, and run the deferred work so that they are complete."""
+        restored = [self._restore_part(part, live) for part, live in parts]
+        if any(type(value) not in ATOMS for value in restored):
+            self._run_deferred()
+        return restored
+
+    def defer(self, index: int, work: Callable[[], object]) -> None:
+        """Fill in a node's object later in this sweep. If that fails, the node counts as lost."""
+
+        def run() -> None:
+            if self._run_guarded(work) is MISSING:
+                self.lost.add(index)
+
+        self._deferred.append(run)
 
     def _write(self, roots: Mapping[str, object]) -> dict[str, Any]:
         """Run one sweep over the graph at the current depth, and return the restored roots."""
@@ -566,6 +600,8 @@ class GraphWriter:
         if restored is not MISSING:
             self._restored[index] = restored
             self._used_ids.add(id(restored))
+        elif node.kind is Kind.PICKLED and node.data[STREAM_FIELD] is not None:
+            self.lost.add(index)
         return restored
 
     def _restore_record(self, index: int, node: GraphNode) -> object:
@@ -674,6 +710,10 @@ class GraphWriter:
                 return self._restore_object(index, target, template, baseline)
             case Kind.TENSOR | Kind.ARRAY:
                 return self._restore_tensor(index, target, template, baseline, is_member)
+            case Kind.PICKLED if self._depth is _Depth.ALL or not isinstance(target, IterableDataset):
+                self._restored[index] = MISSING  # a cycle cannot lead through an object that is still being created
+                in_place = baseline.old is not None or id(target) in self._rules.in_place
+                return self._pickled.restore(index, target, in_place=in_place and target is not MISSING)
             case Kind.INERT if node.label == _EVENT_LABEL and node.first is None and template is MISSING:
                 event = threading.Event()  # the work that would set it has ended with the captured process
                 event.set()
@@ -791,9 +831,11 @@ class GraphWriter:
                 newly created.
             baseline: The object's nodes in both baselines.
         """
+        if isinstance(target, queue.Queue) and not queues.take_over(target):
+            raise ValueError("another thread uses a queue whose items should be restored")
         view = _matching_node(template, node)
         # The live object decides: its attributes are not its state, even if the snapshot has them.
-        if view is not None and view.kind in (Kind.STATE, Kind.INERT):
+        if view is not None and view.kind in (Kind.STATE, Kind.INERT) and not isinstance(target, queue.Queue):
             return
         self._fill_attributes(node, target, view, baseline, is_new=target is not template)
         if not isinstance(target, views.CONTAINERS):

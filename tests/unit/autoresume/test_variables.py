@@ -490,7 +490,6 @@ LOST: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "a cursor": (cursor, next),
     "a hash": (hashlib.sha256, lambda held: held.update(b"a")),
     "a number in C": (ctypes.c_int, lambda held: setattr(held, "value", 1)),
-    "a queue of batches": (queue.Queue, lambda held: held.put(torch.ones(1))),
     "a union of flags": (dict, lambda held: held.update(new=Parts.HEAD | Parts.BODY)),
     "a function without a name": (dict, lambda held: held.update(new=eval("lambda: 1", {}))),
     "records with objects": (lambda: np.zeros(2, [("name", object)]), lambda held: held.put(0, ("a",))),

@@ -36,11 +36,16 @@ class Program:
         graph, first = (nodes.decode(nodes.encode(each), Graph) for each in (found.graph, self.baseline.graph))
         return Capture(graph, first, {name: each.detach().clone() for name, each in found.tensors.items()})
 
+    def writer(self, capture: Capture, **rules: Any) -> GraphWriter:
+        graph, first, tensors = capture
+        return GraphWriter(graph, TensorWriter(tensors), WriteRules(**rules), first, self.set_up)
+
     def restore(self, capture: Capture, **rules: Any) -> list[VariableDifference]:
         """Write a state. Return what is not as it was captured."""
-        graph, first, tensors = capture
-        writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(**rules), first, self.set_up)
+        graph, first, _ = capture
+        writer = self.writer(capture, **rules)
         writer.write(self.roots)
+        print(*writer.problems)  # shown if a test fails
         for value in writer.stored_objects():
             self.baseline.mark_changed(value)
         now = walk(self.roots, self.baseline).graph
