@@ -161,6 +161,14 @@ class ControlFlow:
                 by_slot[innermost_slot] = index
         return [by_slot.get(slot, -1) for slot in self.iterator_slots(offset)]
 
+    def is_entered_once(self, offset: int, slot: int) -> bool:
+        """Return whether the running loop with its iterator in this slot is outside all other loops."""
+        start = self._loop_starts(offset)[self.iterator_slots(offset).index(slot)]
+        creation = start - 1 if self.instructions[start].opname == "FOR_ITER" else start
+        while self.instructions[creation].opname == "EXTENDED_ARG":
+            creation -= 1
+        return not self.is_in_loop(self.instructions[creation].offset)
+
     def is_in_loop(self, offset: int) -> bool:
         index = self.index(offset)
         return index in _reachable(list(self._successors[index]), self._successors)

@@ -520,9 +520,10 @@ def create_from_items(node: GraphNode, items: Sequence[Any], template: object) -
     """Recreate the object of a ``Kind.TUPLE`` node from its restored items, or return ``MISSING``."""
     if node.label in _FACTORIES:
         return _FACTORIES[node.label](*items)
-    if node.label == _BUILTIN_METHOD:  # only rebind the method that the program already uses here
+    if node.label == _BUILTIN_METHOD:  # any other method could reach beyond its object, as that of a file does
         owner, method_name = items
-        if getattr(template, "__name__", "") == method_name:
+        is_of_data = type(owner) in CONTAINERS and not method_name.startswith("_")
+        if is_of_data or method_name in ("__next__", "__getitem__", "send", getattr(template, "__name__", "")):
             return getattr(owner, method_name)
         return MISSING
     cls = _class_of(node, template)

@@ -108,6 +108,7 @@ class WriteRules:
         expects_edits: Whether the program may have been edited, as in an update or a new job.
         has_same_settings: Whether no setting is known to have changed, so that an empty location is assumed to be
             filled by the first iteration.
+        libraries: The packages whose functions may be restored, in addition to those of the new baseline's objects.
         move_pass: Restores the position of a data loader's iterator (see ``program.loaders``). Returns the iterator and
             whether it had to advance.
     """
@@ -127,6 +128,7 @@ class WriteRules:
     may_be_disabled: bool = False
     expects_edits: bool = False
     has_same_settings: bool = False
+    libraries: frozenset[str] = frozenset()
     move_pass: Callable[[GraphNode, Any, PartRestorer], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
@@ -360,6 +362,7 @@ class GraphWriter:
         self._baselines = _Baselines(graph, rules, old_baseline, new_baseline)
         self._has_placeholders = withheld.has_placeholders(graph)
         self._libraries = names.libraries_of(node.label for node in self._baselines.new if node.data != views.NAMED)
+        self._libraries |= rules.libraries
         # The objects that earlier writes created or found, by node index.
         self._built: dict[int, Any] = {}
         self._model_tensors: dict[int, object] = {}
@@ -743,7 +746,7 @@ class GraphWriter:
             case Kind.GENERATOR if not has_opaque_source(self._graph, [index], self._rules.skipped_nodes):
                 return self._restore_generator(index, live, baseline)
             case Kind.ITERATOR if not has_opaque_source(self._graph, [index], self._rules.skipped_nodes):
-                return self._restore_iterator(node, template)
+                return self._restore_iterator(index, template)
         return target
 
     def _restore_fully(self, part: Part, live: object) -> Any:
@@ -1089,7 +1092,8 @@ class GraphWriter:
         """
         variables = scope.variables()
         view = GraphNode(node.kind, "", list(variables), list(variables.values()))
-        self._fill_attributes(node, scope, view, baseline)
+        with self._keeping_length(node.kind is Kind.SCOPE):
+            self._fill_attributes(node, scope, view, baseline)
         frame = scope.frame
         if frame is None or not (self._depth is _Depth.ALL and with_loops and frames.has_known_layout()):
             return
@@ -1111,20 +1115,35 @@ class GraphWriter:
         for slot, part in zip(slots, node.items, strict=False):
             live = frames.read_stack(frame, slot)
             if hasattr(type(live), "__next__"):
-                iterator = self._restore_fully(part, live)
+                is_entered_once = node.kind is Kind.SCOPE or flow.is_entered_once(frame.f_lasti, slot)
+                with self._keeping_length(is_entered_once):
+                    iterator = self._restore_fully(part, live)
                 if hasattr(type(iterator), "__next__"):
                     frames.write_stack(frame, slot, iterator)
             if node.kind is Kind.SCOPE:
                 self._is_outermost = False
 
-    def _restore_iterator(self, node: GraphNode, template: object) -> object:
+    @contextlib.contextmanager
+    def _keeping_length(self, may_keep: bool) -> Iterator[None]:
+        """Unless ``may_keep``, give the ranges in this block their captured ends: a stream creates them anew."""
+        was_outermost = self._is_outermost
+        self._is_outermost &= may_keep
+        try:
+            yield
+        finally:
+            if not may_keep:
+                self._is_outermost = was_outermost
+
+    def _restore_iterator(self, index: int, template: object) -> object:
         """Recreate a built-in iterator at its captured position, or return ``MISSING``."""
+        node = self._graph[index]
         view = _matching_node(template, node)
         _, arguments = self._restore_items(node, view, _BaselineNodes())
         live_state = view.values[0] if view is not None else MISSING
-        state = self._restore_part(node.values[0], live_state)
+        with self._keeping_length(False):  # the current source of a chain or a cycle
+            state = self._restore_part(node.values[0], live_state)
 
-        if self._is_outermost and view is not None and type(arguments[0]) is type(view.items[0]) is range:
+        if self._is_outermost and view and arguments and type(arguments[0]) is type(view.items[0]) is range:
             remaining = arguments[0]
             stop = view.items[0].stop
             current = remaining.start - remaining.step
@@ -1141,6 +1160,8 @@ class GraphWriter:
         if node.label.endswith(_EAGER_ITERATORS) and any(hasattr(type(argument), "__next__") for argument in arguments):
             return MISSING
         self._run_deferred()  # fill the lists first, because a list iterator clamps its position to the length
+        if index in self._restored:  # an object that was filled just now holds this iterator too
+            return self._restored[index]
         iterator = views.ITERATORS[node.label](*arguments)
         if state is not None:
             itertools_state.set_state(iterator, state)
@@ -1178,7 +1199,9 @@ class GraphWriter:
             frame = generator.gi_frame
             if current_yield == views.EXHAUSTED:
                 return False
-            self._fill_scope(node, Scope(frame), baseline, with_loops=current_yield == node.data)
+            # A new generator needs only its arguments. Its code creates the rest, such as closures over its variables.
+            filled = node if current_yield or not node.data else _with_names(node, Scope(frame).variables())
+            self._fill_scope(filled, Scope(frame), baseline, with_loops=current_yield == node.data)
             if current_yield == node.data:
                 return True
 
@@ -1194,6 +1217,15 @@ class GraphWriter:
             self._has_moved = True
             next(generator, None)
         return False
+
+
+def _with_names(node: GraphNode, kept: Collection[str]) -> GraphNode:
+    """Return a copy of a node that has only these attributes."""
+    attributes = {name: part for name, part in zip(node.names, node.values, strict=True) if name in kept}
+    reduced = copy.copy(node)
+    reduced.names = list(attributes)
+    reduced.values = list(attributes.values())
+    return reduced
 
 
 def _plain_entries(node: GraphNode | None) -> set[object]:
