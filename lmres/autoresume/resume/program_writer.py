@@ -724,6 +724,20 @@ class ProgramWriter(VariableWriter):
         has_set_position = self.mover.has_loaded_state or not all(map(self._must_reread, self._source_counts))
         self.can_reread_data = has_set_position and not self._reread_all_data
 
+    def check_objects(self, frame: FrameType, arguments: ForwardArguments | None, *, with_loaders: bool) -> None:
+        """Report the objects that a joining replica could not restore. Its plain values may differ from the donor's."""
+        captured = self._captured
+        with self._contents.expose_framework_state():
+            walk = self._contents.walk(self._roots(frame, arguments))
+        captured.reveal_strings(walk.graph)
+        differences = compare.differences(
+            captured.graph, captured.baseline_graph, walk.graph, self._rules.skipped_nodes, self._writer.lost
+        )
+        lost = [diff for diff in differences if diff.is_unreadable or _is_missing_object(diff)]
+        self._check_variables(lost, move_iterators=False)
+        if with_loaders:
+            self._check_loaders()
+
     def _check_cuda_graphs(self, walk: WalkResult, matches: dict[int, int]) -> None:
         """Report the CUDA graphs that were not recorded anew. The program may still do that when it needs them."""
         metadata = self._captured.metadata
@@ -849,6 +863,15 @@ class ProgramWriter(VariableWriter):
 
 def _holds_placeholder(diff: VariableDifference) -> bool:
     return isinstance(diff.live, Description) and diff.live.class_name == type(PLACEHOLDER).__qualname__
+
+
+def _is_missing_object(diff: VariableDifference) -> bool:
+    """Return whether an object was not created. One that only the donor's setup has made belongs to that rank."""
+    if not isinstance(diff.saved, Description) or diff.saved.kind != "object":
+        return False
+    if isinstance(diff.live, Description):
+        return diff.live.class_name != diff.saved.class_name or diff.live == diff.saved
+    return not isinstance(diff.initial, Description)
 
 
 def _as_finding(diff: VariableDifference) -> str:
