@@ -17,7 +17,7 @@ from lmres.rendezvous.protocol.control_cycle import AgentStatus, CycleInputs, Cy
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
 from lmres.rendezvous.protocol.quorum_history import count_steps
-from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.records import Recovered, ResumeWarning, Stepped, Unprotected, VaultSummary
 from lmres.scout.failures import FAILURE_CLASSES, failure_traits
 
 MetricValues = dict[str, dict[tuple[str, ...], float]]
@@ -97,7 +97,7 @@ METRICS = (
         {"level": tuple(LEVELS)},
     ),
     # Snapshots and checkpoints
-    Metric("lmres_unprotected", "1 while this node trains without restorable snapshots, although they are enabled."),
+    Metric("lmres_unprotected", "1 while this node's snapshots are enabled, but missing or incomplete."),
     Metric(
         "lmres_kept_step",
         "Newest step that is in memory for all ranks (restorable), agreed among the replicas (verified), "
@@ -346,7 +346,8 @@ def _unlabeled(**values: float | None) -> MetricValues:
 
 def _training_gauges(inputs: CycleInputs) -> MetricValues:
     is_unprotected = any(isinstance(report, Unprotected) and report.reason for report in inputs.reports)
-    gauges = _unlabeled(lmres_unprotected=is_unprotected, lmres_step=inputs.lease.step)
+    is_refused = any(isinstance(report, ResumeWarning) and report.is_blocking for report in inputs.reports)
+    gauges = _unlabeled(lmres_unprotected=is_unprotected or is_refused, lmres_step=inputs.lease.step)
 
     curve = inputs.lease.losses
     if curve is not None and curve.points:

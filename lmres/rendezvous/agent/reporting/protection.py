@@ -7,9 +7,11 @@ control thread, the worker monitor's thread and the vault client's thread.
 
 import logging
 import threading
+from typing import Literal
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.interval import IntervalConfig
+from lmres.link.losses import ACCEPT_ADVICE, IGNORE_SETTING
 from lmres.link.messages import CannotSeek, FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
@@ -20,7 +22,7 @@ from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.protection_monitor import ProtectionChange, ProtectionMonitor
-from lmres.rendezvous.protocol.records import Epoch, ResumeWarning, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.records import Epoch, Ready, ResumeWarning, Unprotected, VaultSummary
 from lmres.system.advice import option_names
 from lmres.system.formatting import format_bytes, format_ranks, pluralize
 
@@ -53,17 +55,36 @@ _AFTER_FAILURE = {
     "exact": "after a failure the run stops, because recovery.accept is exact and an exact resume is not possible: {}",
     "equivalent": (
         "snapshots are incomplete, so after a failure the program continues from its own checkpoint, or else the run"
-        " ends with its state in files: {}. To continue from such a snapshot, set recovery.accept: any"
+        " ends with its state in files: {}"
     ),
 }
 """What a failure would lead to if a snapshot lacks state, by ``recovery.accept``."""
+_AFTER_REPLICA_FAILURE = (
+    "snapshots are incomplete, so a replica that fails stays out of the training, and if all fail the run ends with its"
+    " state in files: {}"
+)
+_NO_RESTARTS_REASON = (
+    "a crash of a worker would end the run, because this node has no restarts left and there is no standby. Snapshots"
+    " are still taken. Start the next job with a higher --max-restarts"
+)
 
 
 class ProtectionReporter:
-    """Tracks whether this node's training state is protected in the current generation, and reports changes."""
+    """Tracks whether this node's training state is protected in the current generation, and reports changes.
 
-    def __init__(self, context: AgentContext) -> None:
+    The run is *protected* while a failure would be recovered. Besides a safe snapshot, that needs the absence of any
+    *obstacle*: a snapshot that a resume would refuse, or a node that may not restart its workers.
+
+    Args:
+        context: The agent.
+        resume_warnings: Has this node's warning before the store does.
+    """
+
+    def __init__(self, context: AgentContext, resume_warnings: "ResumeWarningReporter") -> None:
         self._context = context
+        self._resume_warnings = resume_warnings
+        self._obstacle = ""
+        self._obstacle_step = 0  # The last step at which there was an obstacle.
         self._is_enabled = Checkpointing.from_policy(context.policy if context.attaches_to_workers else None).enabled
         self._lock = threading.Lock()
         self._plan: Plan | None = None
@@ -90,6 +111,7 @@ class ProtectionReporter:
             self._has_stepped = False
             self.record = None
             self._captured_steps = {}
+            self._obstacle_step = 0
             self._last_summary = summary
             self._monitor = ProtectionMonitor(
                 restored_step=plan.recovery_step, interval_steps=interval, summary=summary
@@ -173,16 +195,53 @@ class ProtectionReporter:
                 log.info("%s", notice)
             self._publish()
 
-            if summary is None or summary is self._last_summary or step is None or monitor.reason:
+            if step is None or self._has_obstacle(plan, step):
+                return
+            if summary is None or summary is self._last_summary or monitor.reason:
                 return
             if any(worker.has_left_loop or worker.reported.has_exited for worker in worker_group.current):
                 return  # The last snapshot of a short training becomes safe after the program has printed its result.
             safe_step = summary.safe_step or 0
-            if plan.recovery_step < safe_step <= step:  # The current workers have captured the safe step.
+            if max(plan.recovery_step, self._obstacle_step) < safe_step <= step:  # The current workers have taken it.
                 self._last_summary = summary
                 self._report_safe_step(safe_step, summary)
 
+    def _has_obstacle(self, plan: Plan, step: int) -> bool:
+        """Return whether a failure would not be recovered in spite of the snapshots, and report it if that is new."""
+        record = self._resume_warnings.record
+        own_warning = record.warning if record and record.is_blocking and record.generation == plan.generation else ""
+        obstacle = own_warning or self._obstacle_elsewhere(plan)
+        if not obstacle:
+            return False
+
+        self._obstacle_step = step
+        if not self._obstacle:
+            self._obstacle = obstacle
+            self._emit("protection_off", obstacle, step)
+            if self._summary_logger.withdraw():
+                log.warning("the run is no longer protected: %s", obstacle)
+            elif not own_warning:  # That one has been logged already.
+                log.warning("%s", obstacle)
+        return True
+
+    def _obstacle_elsewhere(self, plan: Plan) -> str:
+        """Return the obstacle that does not come from this node's workers, or an empty string."""
+        view = self._context.agent.view
+        node_id = self._context.me.node_id
+        for other, record in sorted(view.by_node(ResumeWarning, plan.generation).items()):
+            if other != node_id and record.is_blocking:
+                return f"on {other}, {record.warning}"
+
+        ready = view.get(Ready, plan.generation, node_id)
+        needs_restart = not (self._context.is_quorum_mode or self._context.agent.settings.config.is_large)
+        if needs_restart and ready is not None and ready.restarts_left == 0 and not healthy_standbys(view):
+            return _NO_RESTARTS_REASON
+        return ""
+
     def _report_safe_step(self, step: int, summary: VaultSummary) -> None:
+        if self._obstacle:
+            self._obstacle = ""
+            self._emit("protection_armed", f"the state of step {step} can be restored", step)
         view = self._context.agent.view
         replicas = 1
         if self._context.is_quorum_mode:
@@ -211,14 +270,17 @@ class ProtectionReporter:
     ) -> None:
         if change is None or self._plan is None:
             return
-        event = "protection_armed" if change.is_protected else "protection_off"
-        self._context.events.emit(
-            event, self._plan.generation, adapter="agent", parts=["checkpoint"], reason=change.reason, step=change.step
-        )
-        if change.is_protected:
-            log.info("the training state is protected again: %s", change.reason)
-        else:
+        if not change.is_protected:
+            self._emit("protection_off", change.reason, change.step)
             log.warning("%s%s", prefix, change.reason)
+        elif not self._obstacle:
+            self._emit("protection_armed", change.reason, change.step)
+            log.info("the training state is protected again: %s", change.reason)
+
+    def _emit(self, event: Literal["protection_armed", "protection_off"], reason: str, step: int) -> None:
+        assert self._plan is not None
+        generation = self._plan.generation
+        self._context.events.emit(event, generation, adapter="agent", parts=["checkpoint"], reason=reason, step=step)
 
     def _publish(self) -> None:
         assert self._plan is not None and self._monitor is not None
@@ -258,6 +320,12 @@ class ProtectionSummaryLogger:
         self._logged_copies: int | None = None
         self._had_standby = False
         self._changed_at_step: int | None = None
+
+    def withdraw(self) -> bool:
+        """Log the summary again at the next safe step. Return whether the log says that the run is protected."""
+        was_logged = self._logged_copies is not None
+        self._logged_copies = None
+        return was_logged
 
     def on_safe_step(self, step: int, summary: VaultSummary, *, standbys: int | None, replicas: int) -> None:
         """Log the summary at the first safe step, or after a lasting change in protection.
@@ -368,8 +436,11 @@ class ResumeWarningReporter:
         self._reasons[rank] = sanitize_text(message.reason[:MAX_REASON_CHARS])
         reason = next(filter(None, self._reasons.values()), "")
         policy = self._context.policy
-        accept = "any" if policy.mode == "quorum" else policy.recovery.accept
-        warning = _AFTER_FAILURE[accept].format(reason) if reason else ""
+        accept = policy.recovery.accept
+        template = _AFTER_REPLICA_FAILURE if policy.mode == "quorum" and accept != "any" else _AFTER_FAILURE[accept]
+        warning = template.format(reason) if reason else ""
+        if warning and accept != "any" and IGNORE_SETTING not in reason:
+            warning += f". {ACCEPT_ADVICE}"
 
         published_warning = self.record.warning if self.record is not None else ""
         if warning != published_warning:

@@ -81,8 +81,8 @@ class AgentReporter:
         self._first_rank = 0
         self._events = context.events
         self.recoveries = RecoveryReporter(context)
-        self._protection = ProtectionReporter(context)
         self._resume_warnings = ResumeWarningReporter(context)
+        self._protection = ProtectionReporter(context, self._resume_warnings)
         self._skipped_files = SkippedFileLogger()
         self._updates = UpdateReporter(context)
         self._plan_generation = 0
