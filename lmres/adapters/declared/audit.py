@@ -29,6 +29,7 @@ from lmres.adapters.declared import variables
 from lmres.adapters.declared.states import PlainState, source_of
 from lmres.adapters.declared.variables import CONTAINERS, SCALARS, Variable
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.link.losses import VariableLoss, container_of, is_ignored
 from lmres.system.formatting import join_truncated
 
 EAGER_LOOKS = 3
@@ -36,6 +37,7 @@ EAGER_LOOKS = 3
 MAX_COST_SHARE = 0.001
 SAMPLED_ELEMENTS = 256
 MAX_NAMES = 12
+MAX_UNREGISTERED = 256
 MAX_IMPORT_DELAY_S = 60.0
 """How long before the import of this module the program may have read a clock."""
 _IMPORTED_S = time.monotonic()
@@ -43,11 +45,13 @@ _SHARED_INTEGERS = range(-5, 257)
 """Python has one object for each of these, so its identity does not tell from which variable it comes."""
 
 
-def describe_unregistered(names: Sequence[str]) -> str:
-    """Return a sentence for ``Audit.unregistered``, or an empty string if there is nothing."""
-    if not names:
+def describe_unregistered(names: Sequence[str], ignored: Sequence[str] = ()) -> str:
+    """Return a sentence for ``Audit.unregistered``, or an empty string if ``recovery.ignore`` leaves nothing."""
+    lost = [name for name in names if not is_ignored(name, ignored)]
+    if not lost:
         return ""
-    return f"the loop changes state that is not registered with session.add_state: {join_truncated(names, MAX_NAMES)}"
+    text = f"the loop changes state that is not registered with session.add_state: {join_truncated(lost, MAX_NAMES)}"
+    return VariableLoss.of(text, lost if len(lost) <= MAX_NAMES else ())
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +208,7 @@ class Audit:
             is_covered = any(
                 name == known or name.startswith((f"{known}.", f"{known}[")) for known in self.unregistered
             )
-            if not is_covered and len(self.unregistered) <= MAX_NAMES:
+            if not is_covered and len(self.unregistered) < MAX_UNREGISTERED:
                 self.unregistered.append(name)
 
     def _compare(self, earlier: _Look, current: _Look) -> None:
@@ -222,7 +226,7 @@ class Audit:
             if same is None and replaced is not None and replaced.shape == tensor.shape:
                 same = replaced if holder or tensor.shape in shapes else None
             if same is not None and same.values != tensor.values:
-                self._note([holder or _container_of(path)])
+                self._note([holder or container_of(path)])
 
         for path in current.values:
             holder = current.holder_of(path, earlier)
@@ -340,9 +344,3 @@ def _has_changed(earlier: _Look, current: _Look, path: str) -> bool:
     elapsed_s = current.time_s - earlier.time_s
     is_duration = isinstance(old, (int, float)) and elapsed_s / 2 <= new - old <= current.time_s - _IMPORTED_S
     return not (_is_timestamp(new) or is_duration)
-
-
-def _container_of(path: str) -> str:
-    """Shorten the path of an item, such as ``averages[3]``, to that of its list."""
-    container, bracket, index = path.rpartition("[")
-    return container if bracket and index[:-1].isdigit() else path

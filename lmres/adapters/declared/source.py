@@ -93,4 +93,4 @@ class DeclaredSource(SnapshotSource):
         return self._contents.assemble(metadata, {}, tensors={}, states=self._substitutes)
 
     def inexact_reason(self) -> str:
-        return describe_unregistered(self.audit.unregistered)
+        return describe_unregistered(self.audit.unregistered, self._contents.ignored_variables)

@@ -20,6 +20,7 @@ from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity, Guard
 from lmres.adapters.steps.listeners import NEVER, CapturePoint, ForwardArguments, StepListener
 from lmres.errors import CaptureError
+from lmres.link.losses import ignore_advice
 
 
 class StateCollection(StepListener):
@@ -122,7 +123,9 @@ class StateCollection(StepListener):
                 raise
 
         extra_state_errors = (error for *_, error in snapshot.meta["extra_states"] if error)
-        inexact_reason = self._source.inexact_reason() or next(extra_state_errors, "")
+        inexact_reason = next(extra_state_errors, "") or self._source.inexact_reason()
+        if advice := ignore_advice([inexact_reason], self._contents.ignored_variables):
+            inexact_reason = f"{inexact_reason}. {advice}"
         if inexact_reason != self._inexact_reason:
             self._inexact_reason = inexact_reason
             self._reporter.report_cannot_seek(inexact_reason)

@@ -25,6 +25,8 @@ class StateContents:
     def __init__(self, engine: StepEngine) -> None:
         self.added_states: dict[str, Any] = {}
         """The objects registered with ``Session.add_state``, by name."""
+        self.ignored_variables: Sequence[str] = ()
+        """The policy's ``recovery.ignore``."""
         self.initial_rng = rng.pack(rng.get_rng())
         """The packed RNG states from the first start of the run."""
         self.setup_metadata = SetupMetadata()

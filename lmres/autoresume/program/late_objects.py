@@ -1,8 +1,9 @@
 """Find *late objects*: objects that the training loop creates and that cannot be rebuilt from a snapshot alone.
 
-A restore imports no modules and runs no constructors. It therefore cannot build instances of local classes, instances
-of classes from modules that the loop imported, objects with finalizers, or some nested functions. A resume recreates
-such an object by rerunning the iteration that created it (see ``structure``), and then restores its captured values.
+A restore imports no modules and runs no constructors of the program. It therefore cannot build instances of local
+classes, instances of classes from modules that the loop imported, objects with finalizers, or some nested functions. A
+resume recreates such an object by rerunning the iteration that created it (see ``structure``), and then restores its
+captured values.
 """
 
 import sys
@@ -11,6 +12,7 @@ from collections.abc import Collection
 from lmres.adapters.capture.nested import MISSING
 from lmres.autoresume.variables import names, views
 from lmres.autoresume.variables.nodes import GraphNode, Kind
+from lmres.autoresume.variables.pickling import PickledNodeData
 from lmres.autoresume.variables.walk import WalkResult
 
 _LOG_WRITER_LABELS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")
@@ -31,6 +33,8 @@ class LateObjectFinder:
             if node.first is not None:
                 continue
             if node.label.endswith(_LOG_WRITER_LABELS):
+                labels.add(node.label)
+            if node.kind is Kind.PICKLED and not self._setup_modules.issuperset(PickledNodeData(*node.data).modules):
                 labels.add(node.label)
             if node.kind not in (Kind.OBJECT, Kind.TUPLE):
                 continue
@@ -58,6 +62,8 @@ def can_be_built(node: GraphNode, libraries: Collection[str]) -> bool:
         node: The captured object.
         libraries: The packages whose functions a snapshot may refer to; see ``names.find_callable``.
     """
+    if node.kind is Kind.PICKLED:
+        return all(module in sys.modules for module in PickledNodeData(*node.data).modules)
     if node.data == views.NAMED:
         return names.find_callable(node.label, libraries) is not MISSING
     cls = names.find_class(node.label)

@@ -65,13 +65,14 @@ from lmres.autoresume.snapshots.contents import (
 from lmres.autoresume.variables import compare, frames, nodes, opaque, package_state, shared_values, views, withheld
 from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.difference import Description, VariableDifference
-from lmres.autoresume.variables.nodes import ATOMS, GraphNode, Kind
+from lmres.autoresume.variables.nodes import ATOMS, Graph, GraphNode, Kind
 from lmres.autoresume.variables.opaque import has_opaque_source
 from lmres.autoresume.variables.scopes import scope_of, scopes
 from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.write import GraphWriter, WriteRules
 from lmres.autoresume.variables.write_tensors import TensorWriter
+from lmres.link.losses import VariableLoss, is_ignored
 from lmres.system.log_output import write_log_line
 
 _ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
@@ -586,16 +587,42 @@ class ProgramWriter(VariableWriter):
         graph = self._captured.graph
         roots = graph[0].parts()
         cuda_graph_nodes = {index for index, _ in self._captured.metadata.graphs}
+        absent_kinds = (Kind.INERT,) if self._is_for_restore_point else (Kind.INERT, Kind.PICKLED)
+        ignored_nodes = self._ignored_nodes()
         for name, scope in scopes(frame).items():
             variables = scope.variables()
             if name not in roots:
                 continue
             scope_node = graph[roots[name][0]]
             for variable, part in scope_node.parts().items():
-                is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT and part[0] not in cuda_graph_nodes
-                if is_inert and type(variable) is str and variable not in variables:
+                if not nodes.is_node(part) or type(variable) is not str or variable in variables:
+                    continue
+                (index,) = part
+                if index in ignored_nodes or (graph[index].kind in absent_kinds and index not in cuda_graph_nodes):
                     scope.assign(variable, PLACEHOLDER)
         return self.written
+
+    def _ignored_nodes(self) -> set[int]:
+        """Return the captured nodes that ``recovery.ignore`` names, whichever other variables refer to them too."""
+        ignored = self._contents.ignored_variables
+        if not ignored:
+            return set()
+        graph = self._captured.graph
+        paths = nodes.reachable_nodes(graph, [0])
+        ids = {id(node) for path, node in paths if nodes.is_variable(path) and is_ignored(path, ignored)}
+        return {index for index, node in enumerate(graph) if id(node) in ids and node.kind is not Kind.SCOPE}
+
+    def _differences(self, live: Graph, unverified: list[Finding] | None = None) -> list[VariableDifference]:
+        """Compare the program with the snapshot, apart from the variables that the policy ignores."""
+        captured = self._captured
+        ignored = self._contents.ignored_variables
+        skipped = {*self._rules.skipped_nodes, *self._ignored_nodes()}
+        found = compare.differences(
+            captured.graph, captured.baseline_graph, live, skipped, self._writer.lost, unverified
+        )
+        if ignored and ranks.is_primary():
+            write_log_line(f"lmres: recovery.ignore lets this resume lose the state of: {', '.join(ignored)}")
+        return [diff for diff in found if not (nodes.is_variable(diff.path) and is_ignored(diff.variable, ignored))]
 
     def _adapt_to(self, walk: WalkResult, frame: FrameType, *, move_iterators: bool) -> dict[int, int]:
         """Adapt the captured graph and the write rules to the live objects. Return the matches between their nodes."""
@@ -690,16 +717,7 @@ class ProgramWriter(VariableWriter):
         with self._contents.expose_framework_state():
             walk = self._contents.walk(self._roots(frame, arguments))
         captured.reveal_strings(walk.graph)
-        differences = compare.merge_reorderings(
-            compare.differences(
-                captured.graph,
-                captured.baseline_graph,
-                walk.graph,
-                self._rules.skipped_nodes,
-                self._writer.lost,
-                self._findings.unverified,
-            )
-        )
+        differences = compare.merge_reorderings(self._differences(walk.graph, self._findings.unverified))
 
         updated = captured.metadata.updated
         if self._source_counts or updated or captured.metadata.graphs:
@@ -730,9 +748,7 @@ class ProgramWriter(VariableWriter):
         with self._contents.expose_framework_state():
             walk = self._contents.walk(self._roots(frame, arguments))
         captured.reveal_strings(walk.graph)
-        differences = compare.differences(
-            captured.graph, captured.baseline_graph, walk.graph, self._rules.skipped_nodes, self._writer.lost
-        )
+        differences = self._differences(walk.graph)
         lost = [diff for diff in differences if diff.is_unreadable or _is_missing_object(diff)]
         self._check_variables(lost, move_iterators=False)
         if with_loaders:
@@ -840,12 +856,16 @@ class ProgramWriter(VariableWriter):
         )
         unrestored = [diff for diff in changed if not self._is_renamed(diff)]
         if unrestored:
+            losses = []
             for diff in unrestored:
                 if self._rules.has_new_length and diff.is_other_range:  # the restore has kept the loop's new end
                     findings.equivalences.append(str(diff))
                 elif not _holds_placeholder(diff):
-                    (findings.differences if diff.is_unreadable else findings.misfits).append(_as_finding(diff))
-            findings.misfits.extend(self._writer.problems)
+                    loss = VariableLoss.of(str(diff), [diff.variable] if nodes.is_variable(diff.path) else [])
+                    losses.append(loss)
+                    (findings.differences if diff.is_unreadable else findings.misfits).append(loss)
+            variables = [name for loss in losses for name in loss.variables]
+            findings.misfits.extend(VariableLoss.of(problem, variables) for problem in self._writer.problems)
 
         # Without the setup's depth it is unknown which iteration has created an object, so no attempt could do better.
         can_rebuild = metadata.notes.setup_depth is not None and move_iterators and not metadata.unsought

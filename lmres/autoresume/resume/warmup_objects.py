@@ -20,7 +20,7 @@ from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
 
 MAX_STAND_IN_ELEMENTS = 1 << 16
 _PRESERVED_KINDS = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
-_REBUILDABLE_KINDS = (Kind.OBJECT, Kind.VALUE, Kind.TUPLE)
+_REBUILDABLE_KINDS = (Kind.OBJECT, Kind.VALUE, Kind.TUPLE, Kind.PICKLED)
 
 
 class WarmupObjects:
@@ -67,6 +67,8 @@ def _is_from_loop(node: GraphNode) -> bool:
 def _is_preserved(node: GraphNode) -> bool:
     if node.kind in _PRESERVED_KINDS:
         return True
+    if node.kind is Kind.PICKLED:  # it can be rebuilt unless some of its data is in tensors
+        return bool(node.items)
     if node.data == views.NAMED:  # a closure or a class may hold the counter that decides what the iteration does
         return not node.names
     is_module_or_optimizer = "training" in node.names or "param_groups" in node.names

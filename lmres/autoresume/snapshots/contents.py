@@ -118,7 +118,7 @@ class ProgramContents(StateContents):
         self.handovers = Handovers()
         self.unfinished_futures: list[Future[object]] = []
         """The futures created by the training loop that were unfinished when the state was last collected."""
-        self.forecast = Forecast(self.sources)
+        self.forecast = Forecast(self.sources, lambda: self.ignored_variables)
         self.list_orders = ListOrders([], 0)
         self._encoded_baseline = b""
         self._epoch_start_step = 0

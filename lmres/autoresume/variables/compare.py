@@ -26,11 +26,10 @@ from lmres.autoresume.variables.pickling import PickledNodeData
 from lmres.autoresume.variables.scopes import GENERIC_MODULES
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
-from lmres.autoresume.variables.views import WEAK_REFERENCE
+from lmres.autoresume.variables.views import HOOK_HANDLE, WEAK_REFERENCE
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
 SETS = ("builtins:set", "builtins:frozenset")
-_HOOK_HANDLE = "torch.utils.hooks:RemovableHandle"
 _FIRST_INDEX = re.compile(r"\[\d+\]")
 
 
@@ -285,7 +284,7 @@ def _opaque_externals(saved: Graph, node: GraphNode, live: Graph, live_node: Gra
 def _may_hide_state(saved: GraphNode, live: GraphNode | None) -> bool:
     """Return whether the loop has created an object of which nothing is known, not even whether it is the same."""
     is_unread = saved.kind is Kind.INERT and live is not None and live.kind is Kind.PICKLED
-    is_unreadable = saved.kind is Kind.UNKNOWN and saved.data is None and saved.label != _HOOK_HANDLE
+    is_unreadable = saved.kind is Kind.UNKNOWN and saved.data is None and saved.label != HOOK_HANDLE
     return saved.first is None and (is_unread or is_unreadable)
 
 

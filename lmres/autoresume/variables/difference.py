@@ -39,6 +39,11 @@ class VariableDifference(NamedTuple):
     container: str = ""
 
     @property
+    def variable(self) -> str:
+        """The path of the value or the container that differs."""
+        return self.container or self.path
+
+    @property
     def is_other_range(self) -> bool:
         """Whether both values are ranges."""
         return all(isinstance(value, Description) and value.kind == "range" for value in (self.saved, self.live))

@@ -32,6 +32,7 @@ SYNTHETIC_PREFIX = "<"
 """The prefix of attribute names that lmres adds, such as the root's attribute for the list of optimizers."""
 MEMBER_PREFIXES = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The name prefixes under which a module's parameters, buffers and submodules appear as attributes."""
+_LOOP = f"{SYNTHETIC_PREFIX}loop>"
 _LARGE_INT = 1
 _SURROGATE_STRING = 2
 _T = TypeVar("_T")
@@ -175,11 +176,16 @@ def path_of(path: str, node: GraphNode, part_key: PartKey) -> str:
             name = part_key.removeprefix("__main__").lstrip(":") + " "
         return f"{path}.{name}".replace(" .", ".").lstrip(".")
     if node.kind in (Kind.SCOPE, Kind.GENERATOR):
-        return f"{path}.<loop>".replace(" .", ".").lstrip(".")
+        return f"{path}.{_LOOP}".replace(" .", ".").lstrip(".")
     if node.kind is Kind.ITERATOR:
         return path
     key = part_key[0] if type(part_key) is tuple else part_key
     return f"{path}[{key!r}]"
+
+
+def is_variable(path: str) -> bool:
+    """Return whether a path leads from a variable to its value, as opposed to the position of a running loop."""
+    return not path.startswith(SYNTHETIC_PREFIX) and _LOOP not in path
 
 
 def encode(value: object) -> bytes:

@@ -29,6 +29,7 @@ from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import NUMBERS, Kind
 from lmres.errors import LmresError
 from lmres.system.credentials import MIN_CHARS, suggests_credential
+from lmres.system.warning_filters import ignore_warnings
 
 PROTOCOL = 5
 MAX_SMALL_BYTES = 1 << 18
@@ -136,7 +137,8 @@ def dump(
     Raises:
         TooLarge: If the pickle exceeds ``max_bytes``.
     """
-    return _Pickler(value, is_shared, max_bytes).run()
+    with ignore_warnings():
+        return _Pickler(value, is_shared, max_bytes).run()
 
 
 class _Pickler(pickle.Pickler):

@@ -17,7 +17,6 @@ import queue
 import stat
 import sys
 import types
-import warnings
 import weakref
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Sequence
@@ -45,6 +44,7 @@ from lmres.autoresume.variables.bytecode import control_flow
 from lmres.autoresume.variables.names import is_walked, label_of
 from lmres.autoresume.variables.nodes import ATOMS, MEMBER_PREFIXES, SYNTHETIC_PREFIX, GraphNode, Kind
 from lmres.autoresume.variables.scopes import Scope
+from lmres.system.warning_filters import ignore_warnings
 
 Viewer = Callable[[Any], GraphNode]
 EXHAUSTED = -1
@@ -52,6 +52,7 @@ EXHAUSTED = -1
 WEAK_REFERENCE = "weak reference"
 ID = "id"
 ARRAY = "numpy:ndarray"
+HOOK_HANDLE = label_of(RemovableHandle)
 SPARSE = "sparse tensor"
 FINISHED_FUTURE = "finished future"
 NAMED = "named"
@@ -659,8 +660,7 @@ def yield_number(generator: Any) -> int:
 
 def _iterator_node(value: Any) -> GraphNode:
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # raised by itertools in Python 3.12 and 3.13
+        with ignore_warnings(DeprecationWarning):  # raised by itertools in Python 3.12 and 3.13
             factory, arguments, *optional_state = itertools_state.reduce(value)
     except TypeError:
         return _hidden_node(value)
