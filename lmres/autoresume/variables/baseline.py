@@ -8,7 +8,7 @@ often updated through ``.data``. ``full_checks`` finds the changes that a sample
 
 import functools
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -208,17 +208,18 @@ def _size(value: Any) -> int:
     return 0
 
 
-def digest_of_container(container: Any) -> int:
+def digest_of_container(container: Any, rename: Callable[[str], str] = str) -> int:
     """Hash a container's length and a sample of its items, reproducibly across processes.
 
-    For a set only the length is hashed, because its order varies between processes.
+    For a set only the length is hashed, because its order varies between processes. ``rename`` is applied to
+    each string.
     """
     hasher = xxhash.xxh3_64(b"%d" % len(container))
     if isinstance(container, (set, frozenset)):
         return hasher.intdigest()
     for leaf in nested_items(sample_of(container)[::_SAMPLED_TENSORS]):
         if type(leaf) in ATOMS:
-            hasher.update(ascii(leaf).encode())
+            hasher.update(ascii(rename(leaf) if type(leaf) is str else leaf).encode())
         elif type(leaf) is torch.Tensor and leaf.is_cpu and leaf.layout is torch.strided:
             hasher.update(_sample_bytes(leaf))
     return hasher.intdigest()
