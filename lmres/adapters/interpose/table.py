@@ -609,3 +609,11 @@ ELASTIC_CHECKPOINTS = Patch(
     purpose="save only when all replicas are present; load independently of other replicas",
     reason="a checkpoint planner cannot control this",
 )
+ELASTIC_FILES = Patch(
+    "builtins.open io.open",
+    name=ESSENTIAL,
+    mode=AUTO,
+    when=QUORUM,
+    purpose="notice that a collective follows the writing of a file, and so may serve as a barrier",
+    reason="an audit hook would slow every step",
+)

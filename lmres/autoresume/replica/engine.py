@@ -25,6 +25,7 @@ from lmres.autoresume.replica.checks import ReplayControl
 from lmres.autoresume.replica.evaluations import EvaluationDetector
 from lmres.autoresume.replica.joining import Donors, JoiningReplica
 from lmres.autoresume.replica.rank_local_variables import Peers, RankLocalVariables
+from lmres.autoresume.replica.source_lines import current_call
 from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.writers import choose_writer
@@ -123,6 +124,7 @@ class ReplicaEngine:
         self._evaluations = EvaluationDetector()
         self._is_updating = False
         self._engine.callbacks.on_evaluation_forward = self._evaluations.on_forward
+        attachment.user_checkpoints.register_training_save_hook(self._evaluations.on_save)
 
     def _fail(self, error: Exception) -> None:
         fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
@@ -162,6 +164,15 @@ class ReplicaEngine:
     def has_other_forward(self) -> bool:
         """Whether the program has called a model without training it since the last boundary, even as in every step."""
         return self._evaluations.has_other_forward
+
+    @property
+    def has_written_file(self) -> bool:
+        """Whether the program has written a file since the last boundary that it does not write in every step."""
+        return self._evaluations.files.has_occasional
+
+    def record_barrier(self) -> bool:
+        """Record the barrier that the program is calling, and return whether it belongs to every step."""
+        return self._evaluations.barriers.record(current_call())
 
     @property
     def knows_training_step(self) -> bool:
@@ -244,6 +255,8 @@ class ReplicaEngine:
     def on_boundary(self, step: int, frame: FrameType, arguments: ForwardArguments | None) -> None:
         """Scan the variables if that is due, then run the boundary callback. Called by the engine."""
         self._evaluations.on_boundary()
+        if self.has_stepped:
+            self._evaluations.watch_files(self._engine.outside)
         boundary = StepBoundary(self._attachment, frame, arguments, self._variables)
         if self._variables is not None and self.is_protected and boundary.is_reachable:
             self._variables.on_boundary(step, frame)

@@ -15,6 +15,8 @@ from lmres.quorum.collectives.device import writable
 
 SUM = "sum"
 GATHER = "gather"
+BARRIER = "barrier"
+BROADCAST = "broadcast"
 _OTHER_REDUCTIONS = (
     (dist.ReduceOp.MIN, "minimum"),
     (dist.ReduceOp.MAX, "maximum"),
@@ -47,10 +49,11 @@ class EstimatePolicy(Protocol):
 
     may_wait: bool
 
-    def record_call(self, gathered: torch.Tensor | None) -> Need:
+    def record_call(self, kind: str, gathered: torch.Tensor | None) -> Need:
         """Record the collective that is starting, and return this rank's vote.
 
         Args:
+            kind: The name of the collective or of its result, such as ``BARRIER`` or ``SUM``.
             gathered: This rank's part if the collective is a gather, and otherwise None.
         """
 

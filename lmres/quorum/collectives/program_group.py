@@ -14,7 +14,8 @@ The program's ranks and world size never change. While a slot is missing, the re
 DDP gradients       the mean over the live replicas (``gradients.py``)
 ==================  ==================================================================
 
-The first two are estimates. An ``EstimatePolicy`` reports them, or makes all replicas restart as for a broadcast.
+The first two are estimates, which an ``EstimatePolicy`` reports. It can also declare that a collective needs all
+replicas, which then restart as for a broadcast.
 
 Each collective is one unit (``units.py``). It is complete when the call returns, even with ``async_op=True``.
 
@@ -41,7 +42,16 @@ from lmres.adapters.runtime.any_source import is_any_source_allowed
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, reject_graph_capture, writable
-from lmres.quorum.collectives.estimates import GATHER, SUM, EstimatePolicy, Need, extrapolate_sum, reduction_kind
+from lmres.quorum.collectives.estimates import (
+    BARRIER,
+    BROADCAST,
+    GATHER,
+    SUM,
+    EstimatePolicy,
+    Need,
+    extrapolate_sum,
+    reduction_kind,
+)
 from lmres.quorum.collectives.gloo import GlooGroup, allreduce_options
 from lmres.quorum.collectives.monitored_barrier import BarrierMonitor, BarrierTimeout
 from lmres.quorum.collectives.nccl import NcclAvailability, NcclGroup
@@ -212,7 +222,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             replicas: This process's quorum session.
             setup_results: The cache for the results of collectives during setup.
             before_unit: Called with the backend group and the output tensors before each collective (``desync.py``).
-            estimate_policy: Applies to reductions and gathers while a replica is missing.
+            estimate_policy: Applies to the program's collectives while a replica is missing.
         """
         ProgramGroup._estimate_policy = estimate_policy
         ProgramGroup.replicas = replicas
@@ -368,7 +378,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
         is_in_root_lane = self._local_group is None or self._local_group.rank == root_lane
         if not self.keeps_local_values and is_in_root_lane:
-            self._run_unit(attempt, tensors)
+            self._run_estimable_unit(BROADCAST, attempt, tensors)
         options.rootRank = root_lane
         self._run_in_replica("broadcast", tensors, options)
         return completed_work(tensors)
@@ -409,7 +419,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def barrier(self, opts: object = None) -> Work:
         self._run_in_replica("barrier")
-        self._run_unit(lambda group: group.run("barrier"), [])
+        self._run_estimable_unit(BARRIER, _run_barrier, [])
         return completed_work([])
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
@@ -419,7 +429,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         monitor.wait_for_replica()
         self._run_in_replica("barrier")
         try:
-            self._run_unit(lambda group: group.run("barrier"), [], before_attempt=monitor.wait_for_lane)
+            self._run_estimable_unit(BARRIER, _run_barrier, [], before_attempt=monitor.wait_for_lane)
         except BarrierTimeout:
             self._any_in_replica(True)
             raise
@@ -455,21 +465,27 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return next(filter(self.replicas.is_missing, range(self._num_slots)), None)
 
     def _run_estimable_unit(
-        self, kind: str, attempt: Callable[[GlooGroup], None], outputs: Tensors, gathered: torch.Tensor | None = None
+        self,
+        kind: str,
+        attempt: Callable[[GlooGroup], None],
+        outputs: Tensors,
+        gathered: torch.Tensor | None = None,
+        before_attempt: Callable[[], None] | None = None,
     ) -> None:
         """Run a unit like ``_run_unit``, and apply the ``EstimatePolicy`` if its result lacks a replica.
 
         Args:
-            kind: The name of the result, such as ``SUM``.
+            kind: The name of the collective or of its result, such as ``BARRIER`` or ``SUM``.
             attempt: Runs the collective in the given backend group.
             outputs: The tensors that the collective writes.
             gathered: This rank's part, if the collective is a gather.
+            before_attempt: See ``_run_unit``.
         """
         policy = self._estimate_policy
         if policy is None or not self.serves_program or is_in_backward():
-            self._run_unit(attempt, outputs)
+            self._run_unit(attempt, outputs, before_attempt)
             return
-        need = policy.record_call(gathered) if policy.may_wait else Need.LIVE
+        need = policy.record_call(kind, gathered) if policy.may_wait else Need.LIVE
 
         def attempt_unless_waiting(group: GlooGroup) -> None:
             missing_slot = self._missing_slot(group) if policy.may_wait else None
@@ -484,7 +500,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                     )
             attempt(group)
 
-        has_run = self._run_unit(attempt_unless_waiting, outputs)
+        has_run = self._run_unit(attempt_unless_waiting, outputs, before_attempt)
         contributors = self.replicas.contributors.slots
         if has_run and len(contributors) < self._num_slots:
             policy.report(kind, contributors)
@@ -530,6 +546,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if setup_results is not None:
             setup_results.save(tracker.group_id, tracker.num_started, outputs)
         return not is_cached
+
+
+def _run_barrier(group: GlooGroup) -> None:
+    group.run("barrier")
 
 
 def reject_unsupported_collectives(group_class: type, message: str) -> None:

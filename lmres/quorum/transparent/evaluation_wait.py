@@ -74,9 +74,7 @@ class EvaluationWait:
         boundary.capture()
         if self._is_first_rank:
             missing = ", ".join(str(slot) for slot in range(num_slots) if slot not in replicas.slots)
-            log.info(
-                "waiting for replica %s after step %d, because the next evaluation needs all replicas", missing, step
-            )
+            log.info("waiting for replica %s after step %d, because an evaluation or a barrier is due", missing, step)
             self._records.set_awaits_all(True)
         replicas.wait_for_all_replicas(step)
         if replicas.rank == 0:  # the rank that has set the flag may have been lost

@@ -1,8 +1,10 @@
-"""Apply ``quorum.on_missing`` to the reductions and gathers of an unchanged program, and report each estimate.
+"""Apply ``quorum.on_missing`` to the collectives of an unchanged program, and report each estimate.
 
-With ``wait``, two kinds of collectives need all replicas:
+With ``wait``, these collectives need all replicas:
 
-- One that follows an evaluation of a model, unless the same chain of source lines also makes it without an evaluation.
+- A barrier, unless it belongs to every step. Behind it, a rank may read the files that the other ranks have written.
+- A reduction or gather that follows an evaluation of a model, and any collective that follows the writing of a file,
+  because it may serve as a barrier. Neither does if the same chain of source lines also makes it without these.
 - A gather of samples or features, because a substitute's part would count twice.
 
 Any other collective serves or logs the training, and continues over the live replicas. One in a backward pass reduces
@@ -18,7 +20,7 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.autoresume.replica.engine import ReplicaEngine
 from lmres.autoresume.replica.source_lines import current_call, describe_current_call
 from lmres.link.messages import CollectiveEstimated, NeedsAllReplicas
-from lmres.quorum.collectives.estimates import Need
+from lmres.quorum.collectives.estimates import BARRIER, BROADCAST, Need
 from lmres.quorum.transparent.evaluation_wait import EvaluationWait
 
 MAX_TRAINING_CALLS = 4096
@@ -50,22 +52,25 @@ class MissingReplicaPolicy:
         self._has_announced = False
         self._reported: set[tuple[str, str]] = set()
 
-    def record_call(self, gathered: torch.Tensor | None) -> Need:
+    def record_call(self, kind: str, gathered: torch.Tensor | None) -> Need:
         engine = self._engine
-        is_routine = self._record_chain()
+        if kind == BARRIER:
+            needs_all = not engine.record_barrier()
+        else:
+            follows_evaluation = engine.is_evaluating and kind != BROADCAST  # its result is the source's alone
+            needs_all = not self._record_chain() and (follows_evaluation or engine.has_written_file)
+
         if gathered is not None and self._holds_samples(gathered):
             need = Need.ALL
-        elif is_routine or not engine.is_evaluating:
-            need = Need.LIVE
-        else:
+        elif needs_all:
             need = Need.ALL if engine.knows_training_step else Need.PROBABLY_ALL
+        else:
+            need = Need.LIVE if engine.knows_training_step else Need.PROBABLY_LIVE
 
         if need is Need.ALL and self._wait is not None and engine.steps:
             self._wait.record_need()
             if not self._has_announced:
                 self._has_announced = self._session.send(NeedsAllReplicas(self.describe_call()))
-        if need is Need.LIVE and not engine.knows_training_step:
-            return Need.PROBABLY_LIVE
         return need
 
     def _record_chain(self) -> bool:
@@ -78,7 +83,8 @@ class MissingReplicaPolicy:
         call = hash(current_call())
         if not self._engine.is_evaluating:
             self._calls.add(call)
-        if not self._engine.has_other_forward and len(self._training_calls) < MAX_TRAINING_CALLS:
+        is_only_training = not (self._engine.has_other_forward or self._engine.has_written_file)
+        if is_only_training and len(self._training_calls) < MAX_TRAINING_CALLS:
             self._training_calls.add(call)
         return call in self._previous_calls or call in self._training_calls
 
@@ -92,6 +98,8 @@ class MissingReplicaPolicy:
 
     def report(self, kind: str, slots: tuple[int, ...]) -> None:
         if self._engine.is_seeking:  # the donor's state replaces these results
+            return
+        if kind == BROADCAST or (kind == BARRIER and (self.may_wait or self._engine.record_barrier())):
             return
         source = self.describe_call()
         if (source, kind) in self._reported:
