@@ -206,7 +206,7 @@ def function_for_code(module: str, code: CodeType) -> SourceFunction:
 
 
 @functools.cache
-def _parse_file(path: str) -> ast.Module | None:
+def parse_file(path: str) -> ast.Module | None:
     """Parse a file once, since it may be edited while the program runs."""
     try:
         with tokenize.open(pinned_path(path)) as file:
@@ -217,7 +217,7 @@ def _parse_file(path: str) -> ast.Module | None:
 
 def _find_definition(code: CodeType) -> Any:
     """Return the AST node that defines a code object, or None if it cannot be found."""
-    tree = _parse_file(code.co_filename)
+    tree = parse_file(code.co_filename)
     if tree is None or code.co_name == "<module>":
         return tree
 

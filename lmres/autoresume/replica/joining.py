@@ -311,7 +311,8 @@ class JoiningReplica(ResumeListener):
         if local is not None and (local.step > captured.step or local.call_path.running != captured.call_path.running):
             local = None
         if self._variables is not None and record is not None and self._donor_state is not None:
-            own_values = OwnValues(contents, record, local, self._variables.store.rank)
+            store = self._variables.store
+            own_values = OwnValues(contents, record, store.read_counters(), local, store.rank)
             own_values.observe(captured)
             if not self._donor_state.is_complete:
                 complete = self._donors.fetch_complete_state(is_needed=own_values.needs_complete_state_now)
@@ -474,6 +475,7 @@ class JoiningReplica(ResumeListener):
             batches,
             steps_ahead=captured.step - step,
             own_nodes=own_nodes,
+            own_counts=None if own_values is None else own_values.batch_counts,
             omitted=self._omitted_tensors,
         )
         self._restore_state(

@@ -2,7 +2,8 @@
 
 ``rank_local_variables`` has found these variables. The first of the following that applies gives a variable its value:
 
-1. An integer that has moved in parallel with the donor's, such as a position in the data, is shifted to its offset.
+1. A counter that steers a loop must stay in step with the other ranks. It advances like the donor's, but only if its
+   progress and its bounds were equal in every comparison. Any other counter continues from its recorded value.
 2. A value that the prologue computes, such as the samples of an epoch, is computed again from the recorded inputs,
    unless the rank has a value from the same iteration of the outermost loop.
 3. The rank's newest value is taken from its snapshot or from its record in the store. So a running sum lacks the steps
@@ -18,19 +19,21 @@ difference that arose after the last comparison, such as a new best result on ra
 import logging
 from collections.abc import Iterator, Mapping
 from types import FrameType
+from typing import Any
 
 import torch
 
 from lmres.adapters.capture import rng
 from lmres.autoresume.program.source import SourceLoop
+from lmres.autoresume.replica.counters import LOADER_LENGTHS_ID, Counters, encode_position, progress_id
 from lmres.autoresume.replica.current_item import take_items
-from lmres.autoresume.replica.variable_history import RankRecord, VariableHistory, constant_offset
-from lmres.autoresume.replica.variable_scan import VariableScan, global_generators
+from lmres.autoresume.replica.variable_history import CounterRecord, Position, RankRecord, VariableHistory
+from lmres.autoresume.replica.variable_scan import VariableScan, global_generators, is_first_item, serialize
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.variables import locations
 from lmres.autoresume.variables.locations import Location, find_locations, keep_live_values
-from lmres.autoresume.variables.nodes import Graph, is_node
+from lmres.autoresume.variables.nodes import Graph, Kind, is_node
 from lmres.autoresume.variables.walk import MAX_SHORT_LENGTH
 
 log = logging.getLogger("lmres")
@@ -48,13 +51,26 @@ class OwnValues:
     Args:
         contents: Provides the live variables.
         record: The record of this rank's previous process.
+        counters: The last counters of that process.
         local: This rank's snapshot, if the heal restores it.
         rank: The global rank of this process.
+
+    Attributes:
+        batch_counts: For the loader passes that this rank wraps by itself, the number of delivered batches by length.
     """
 
-    def __init__(self, contents: ProgramContents, record: RankRecord, local: SnapshotReader | None, rank: int) -> None:
+    def __init__(
+        self,
+        contents: ProgramContents,
+        record: RankRecord,
+        counters: CounterRecord,
+        local: SnapshotReader | None,
+        rank: int,
+    ) -> None:
+        self.batch_counts: dict[int, int] = {}
         self._contents = contents
         self._record = record
+        self._counters = counters
         self._rank = rank
         self._local_step = 0 if local is None else local.step
         self._local = VariableHistory() if local is None else VariableHistory.read(local.metadata.notes)
@@ -69,6 +85,9 @@ class OwnValues:
         """The digests of the variables that the prologue has assigned."""
         self._assigned: set[int] = set()
         """The variables that have their values from the record, or from the loop's own item."""
+        self._positions: dict[int, Position] = {}
+        """The counters that were put into the donor's last state."""
+        self._has_taken_item = False
 
     def observe(self, donor: SnapshotReader) -> None:
         """Take the history of a new donor state, and add what this rank had found."""
@@ -155,7 +174,7 @@ class OwnValues:
             if donor.is_rank_local(variable):
                 is_replaced = variable in self._recomputed and own.outer.number != donor.outer.number
                 is_undone = variable in donor.samples and own.changes[variable].since > donor.step
-                is_usable = not (is_replaced or is_undone) and self._offset(variable) is None
+                is_usable = not (is_replaced or is_undone)
             else:
                 is_usable = donor.unchanged_since(variable) <= own.step <= donor.step and variable not in donor.volatile
             is_newer = own.step > self._local_step
@@ -166,12 +185,33 @@ class OwnValues:
         self._assigned |= _assign(scan, values)
 
     def keep_own(self, donor: SnapshotReader, frame: FrameType) -> set[int]:
-        """Keep this rank's values instead of the donor's, and shift the donor's positions to this rank's offsets."""
+        """Keep this rank's values instead of the donor's, and put its counters into the donor's graph."""
         graph = donor.graph
         scan = VariableScan(self._contents, frame)
+        counters = Counters(scan)
+        steering = counters.steering(frame) | self._recomputed.keys()
+        if LOADER_LENGTHS_ID in self._donor.differing:
+            self.batch_counts = {each.length: each.delivered for each in counters.free_passes}
+            self.batch_counts |= self._counters.batch_counts if self._are_counters_newest else {}
         kept = []
         for variable, location in find_locations(graph).items():
-            if self._donor.is_rank_local(variable) and self._shift(graph, variable, location, scan):
+            theirs = _read_position(graph, location)
+            if theirs is not None and self._donor.is_rank_local(variable):
+                live = encode_position(scan.value(variable)) if variable in scan.locations else None
+                in_step = self._in_step(variable, theirs, live) if variable in steering else None
+                own = self._recorded(variable, live) if in_step is None else in_step
+                if own is not None and type(own) is type(theirs):
+                    _write_position(graph, location, own)
+                    self._positions[variable] = own
+                    self._assigned.add(variable)
+                    if variable not in scan.locations or scan.cycle_of(variable) is None:
+                        continue
+            if (
+                variable in scan.locations
+                and scan.cycle_of(variable) is not None
+                and self._donor.is_rank_local(variable)
+            ):
+                kept.append(Location([location.owners[-2]], location.route[:-2], location.owners[:-2]))
                 continue
             if variable not in scan.locations or location.has_entries:
                 continue
@@ -191,26 +231,37 @@ class OwnValues:
     def take_own_item(self, frame: FrameType, loop: SourceLoop) -> None:
         """Let the innermost loop take an item, which is kept from then on. See ``current_item``."""
         take_items(frame, loop, 1)
+        self._has_taken_item = True
         self._assigned |= VariableScan(self._contents, frame).within_targets(loop)
 
-    def _offset(self, variable: int) -> int | None:
-        own = self._newest.early_values.get(variable, {})
-        return constant_offset(own, self._donor.early_values.get(variable, {}))
+    def _in_step(self, counter: int, theirs: Position, live: Position | None) -> Position | None:
+        """Return the position at the donor's step, if the ranks have always made the same progress. Otherwise None."""
+        donor = self._donor
+        if progress_id(counter) in donor.differing or counter not in donor.origins:
+            return None
+        origin = self._newest.origins.get(counter)
+        if isinstance(theirs, int):
+            return None if origin is None else theirs - donor.origins[counter] + origin
+        if not isinstance(live, tuple):
+            return None
+        _, stop, step = live
+        if origin is None:  # this rank's range has as many items left as the donor's
+            left = len(range(*theirs))
+            return range(*live).start + (len(range(*live)) - left) * step, stop, step
+        return theirs[0] - donor.origins[counter] + origin, stop, step
 
-    def _shift(self, graph: Graph, variable: int, location: Location, scan: VariableScan) -> bool:
-        """Shift the donor's integer or range to this rank's offset. Return whether that settles the variable."""
-        offset = self._offset(variable)
-        if type(location.part) is int and offset is not None:
-            graph[location.owner].set_parts([location.route[-1]], location.part + offset)
-            return True
-        is_range = is_node(location.part) and graph[location.part[0]].label == "range"
-        if not is_range or variable not in self._donor.volatile:
-            return False
-        if offset is not None and variable in scan.locations and type(live := scan.value(variable)) is range:
-            node = graph[location.part[0]]  # type: ignore[index]
-            start, _, step = node.data
-            node.data = [start + offset, live.stop, step]
-        return True  # the remainder of a running loop's range has no meaning at another step
+    @property
+    def _are_counters_newest(self) -> bool:
+        """Whether the recorded counters are closer to the donor's step than the live ones."""
+        return not self._has_taken_item and self._local_step < min(self._counters.step, self._donor.step)
+
+    def _recorded(self, counter: int, live: Position | None) -> Position | None:
+        """Return a counter's last recorded position, or None if the rules for other values apply."""
+        record = self._counters
+        is_replaced = counter in self._recomputed and record.outer_number != self._donor.outer.number
+        if is_replaced or not self._are_counters_newest:
+            return live if counter in self._assigned or isinstance(live, tuple) else None
+        return record.positions.get(counter, live if isinstance(live, tuple) else None)
 
     def _has_own_value(self, variable: int, scan: VariableScan) -> bool:
         """Return whether a rank-local variable is kept. The setup's value of a large running average is of no use."""
@@ -248,6 +299,7 @@ class OwnValues:
         donor = self._donor
         self.assign_recorded(frame)
         scan = VariableScan(self._contents, frame)
+        self._complete_positions(scan)
         process_wide = set(map(id, global_generators().values()))
         for variable in filter(donor.is_rank_local, donor.changes.keys() & scan.locations.keys()):
             value = scan.value(variable)
@@ -256,6 +308,19 @@ class OwnValues:
             if rng.is_generator(value) and is_advanced and self._local_step < step:
                 self._reseed(value, variable, f"step {step}")
         return sorted(self._lacking_samples(scan))
+
+    def _complete_positions(self, scan: VariableScan) -> None:
+        """Set the counters that a write leaves out: a kept cycle's, and one that equals that of the donor's setup."""
+        for counter, own in self._positions.items():
+            if type(own) is not int or counter not in scan.locations or scan.value(counter) == own:
+                continue
+            if (cycle := scan.cycle_of(counter)) is None:
+                _assign(scan, {counter: serialize(own)})
+                continue
+            iterator: Any = scan.walk.objects[cycle]
+            items: Any = scan.walk.objects[scan.walk.graph[scan.locations[counter].owner].items[0][0]]
+            for _ in range((own - scan.value(counter)) % len(items)):
+                next(iterator)
 
     def _lacking_samples(self, scan: VariableScan) -> Iterator[str]:
         donor = self._donor
@@ -289,16 +354,30 @@ class OwnValues:
         """Return the history that this rank continues: the donor's, with this rank's own observations."""
         own = self._newest
         history = self._donor
-        history.early_values = {
-            variable: own.early_values.get(variable, {}) if history.is_rank_local(variable) else values
-            for variable, values in history.early_values.items()
-        }
+        history.origins = {key: origin for key, origin in history.origins.items() if not history.is_rank_local(key)}
+        history.origins |= {key: origin for key, origin in own.origins.items() if history.is_rank_local(key)}
         if history.outer.inputs is not None:
             own_inputs = own.outer.inputs if own.outer.number == history.outer.number else None
             for variable in list(filter(history.is_rank_local, history.outer.inputs)):
                 del history.outer.inputs[variable]
             history.outer.inputs.update(own_inputs or {})
         return history
+
+
+def _read_position(graph: Graph, location: Location) -> Position | None:
+    """Return the integer at a location of a captured graph, or the range that an iterator there has left."""
+    if not is_node(location.part):
+        return 0 if is_first_item(graph, location) else encode_position(location.part)
+    node = graph[location.part[0]]
+    is_remainder = node.label == "range" and graph[location.owner].kind is Kind.ITERATOR
+    return encode_position(range(*node.data)) if is_remainder else None
+
+
+def _write_position(graph: Graph, location: Location, position: Position) -> None:
+    if is_node(location.part) and isinstance(position, tuple):
+        graph[location.part[0]].data = list(position)
+    else:
+        graph[location.owner].set_parts([location.route[-1]], position)
 
 
 def _assign(scan: VariableScan, values: Mapping[int, bytes]) -> set[int]:

@@ -5,7 +5,8 @@ A donor cannot provide such a value, so each rank keeps a ``VariableHistory`` wh
 1. It *scans* its variables after its first steps, and then as often as the time budget allows. Replicas exchange the
    digests of these scans. A variable whose digests differ once is *rank-local* from then on. The first change of a
    plain value causes a scan too, because a best result may first differ between two exchanges.
-2. It writes its rank-local values to the store, because its snapshots are lost with its node.
+2. It writes its rank-local values to the store, because its snapshots are lost with its node. Its own ``counters``,
+   such as a position in its shard, are written after every step, as far as the store's load allows.
 3. Rank-local *samples*, such as ``order[rank::world]``, are watched at every step. If the outermost loop computes them,
    the rank records the inputs, from which a joining replica computes its own. If they change elsewhere while a replica
    is missing, that replica cannot get its own. The rank then keeps its last snapshot, and all replicas return to it.
@@ -26,8 +27,10 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.autoresume.attachment import ProgramAttachment
+from lmres.autoresume.replica.counters import LOADER_LENGTHS_ID, CounterReader, Counters, progress_id
 from lmres.autoresume.replica.variable_history import (
     Change,
+    CounterRecord,
     DigestTable,
     OuterIteration,
     RankRecord,
@@ -49,7 +52,7 @@ MAX_TIME_FRACTION = 0.001
 """The share of the training time that periodic scans may take."""
 MIN_SCAN_INTERVAL_S = 2.0
 MAX_SCANS_PER_S = 100
-"""The limit for the periodic scans of all ranks together, each of which sends requests to the store."""
+"""The limit for the periodic scans of all ranks together, and for their records of counters. Each reaches the store."""
 MAX_TABLE_ENTRIES = 2048
 MAX_INPUT_BYTES = 32 << 20
 """Larger samples are not recorded as inputs of a prologue."""
@@ -109,6 +112,8 @@ class RankLocalVariables:
         self._sample_starts: dict[int, tuple[int, int]] = {}
         """The length of each list of samples, and the digest of its first item."""
         self._watches: list[SampleWatch | PlainValueWatch] = []
+        self._counter_reader: CounterReader | None = None
+        self._counters_due_s = 0.0
         self._has_own_items = False
         """Whether the items of the outermost loop differ between ranks."""
         self._before_prologue: _BeforePrologue | None = None
@@ -140,6 +145,8 @@ class RankLocalVariables:
         must_save = self._has_saved or has_changed
         if is_exchange or must_save or self.store.comparisons:
             self._run(self._scan_and_publish, step, frame, is_exchange, must_save)
+        if self._counter_reader is not None and time.monotonic() >= self._counters_due_s:
+            self._run(self._record_counters, self._counter_reader, step, frame)
 
     def on_outer_head(self, frame: FrameType) -> None:
         """Count an iteration of the outermost loop, and record the inputs of its prologue if they may be needed."""
@@ -187,7 +194,7 @@ class RankLocalVariables:
         history.write(self._engine.notes)
         self._scan(history.step, scan)
 
-    def _run(self, work: Callable[..., None], *arguments: object) -> None:
+    def _run(self, work: Callable[..., object], *arguments: object) -> None:
         if self._has_failed or not self._contents.setup_metadata:
             return
         try:
@@ -203,15 +210,15 @@ class RankLocalVariables:
         start_s = time.monotonic()
         self._has_saved = False
         scan = VariableScan(self._contents, frame)
-        self._scan(step, scan)
+        counters = self._scan(step, scan)
         if is_exchange:
-            self._exchange(step)
+            self._exchange(step, counters)
         self.store.write_record(self._make_record(scan), must_wait=must_save)
         if is_exchange:
             self._choose_interval(step, start_s)
 
-    def _scan(self, step: int, scan: VariableScan) -> None:
-        """Add a scan to the history."""
+    def _scan(self, step: int, scan: VariableScan) -> Counters:
+        """Add a scan to the history, and return its counters."""
         is_first = not self._digests
         if is_first:  # a resume has restored the notes by now
             outer = self._history.outer
@@ -237,20 +244,22 @@ class RankLocalVariables:
 
         self._digests = scan.digests
         self._find_samples(scan, changed)
+        counters = Counters(scan)
         unrecorded = history.samples | (scan.changed_since_setup() if is_first else set())
         for variable in changed | (unrecorded - history.changes.keys()):
             history.changes[variable] = Change(scan.digests[variable], step)
             if variable in history.watched:
                 history.first_changes[variable] = history.changes[variable]
             self._unoffered.add(variable)
-            if (number := locations.position_of(scan.value(variable))) is not None:
-                history.record_early_value(variable, number)
+            if variable in counters.values:
+                history.origins.setdefault(variable, counters.values[variable])
         for variable in history.changes.keys() - scan.locations.keys():
             del history.changes[variable]
 
         self._on_new_samples(scan, changed & history.samples)
-        self._watch(scan)
+        self._watch(scan, counters)
         history.write(self._engine.notes)
+        return counters
 
     def _find_samples(self, scan: VariableScan, changed: set[int]) -> None:
         """Update the history's ``samples``, and the ``volatile`` variables that are none."""
@@ -275,14 +284,21 @@ class RankLocalVariables:
                 history.samples.discard(variable)
         self._sample_starts = starts
 
-    def _watch(self, scan: VariableScan) -> None:
-        """Watch the rank-local samples, and the program's plain values that have never changed."""
+    def _watch(self, scan: VariableScan, counters: Counters) -> None:
+        """Watch the rank-local samples and counters, and the program's plain values that have never changed."""
         history = self._history
         newest_first = sorted(history.rank_local_samples, key=lambda variable: -history.unchanged_since(variable))
         unchanged = (variable for variable in scan.locations if variable not in history.changes)
         plain_values = PlainValueWatch(scan, filter(scan.is_program_data, unchanged))
         history.watched = plain_values.variables
         self._watches = [SampleWatch(scan, newest_first), plain_values]
+
+        items = set().union(*(scan.within_targets(each.loop) for each in self._engine.loops.training_loops))
+        own = (history.differing & history.changes.keys() & counters.values.keys()) - items
+        own -= set(filter(counters.is_loop_position, own))
+        often_first = sorted(own, key=lambda counter: (counter not in history.volatile, counter))
+        passes = counters.free_passes if LOADER_LENGTHS_ID in history.differing else []
+        self._counter_reader = CounterReader(scan, often_first, passes) if own or passes else None
 
     def _on_new_samples(self, scan: VariableScan, changed: set[int]) -> None:
         """Handle changed samples: record how the prologue computed them, or that no other replica can compute them."""
@@ -328,7 +344,13 @@ class RankLocalVariables:
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
-    def _exchange(self, step: int) -> None:
+    def _record_counters(self, reader: CounterReader, step: int, frame: FrameType) -> None:
+        self._counters_due_s = time.monotonic() + self.store.world_size / MAX_SCANS_PER_S
+        batch_counts = reader.read_batch_counts(self._contents.passes)
+        record = CounterRecord(step, self._history.outer.number, reader.read_positions(frame), batch_counts)
+        self.store.write_record(record, must_wait=False)
+
+    def _exchange(self, step: int, counters: Counters) -> None:
         history = self._history
         self._exchanges += 1
         peer = self._peers.next_rank()
@@ -339,7 +361,21 @@ class RankLocalVariables:
         offered = sorted(candidates, key=lambda variable: (variable not in history.changes, variable))
         self._unoffered = set(offered[MAX_TABLE_ENTRIES:])
         digests = {variable: self._digests[variable] for variable in offered[:MAX_TABLE_ENTRIES]}
-        self.store.exchange(DigestTable(step, digests, history.differing), self._digests, uncompared, peer)
+        counted = self._counter_digests(counters)
+        digests |= {key: digest for key, digest in counted.items() if key not in history.differing}
+        self.store.exchange(DigestTable(step, digests, history.differing), self._digests | counted, uncompared, peer)
+
+    def _counter_digests(self, counters: Counters) -> dict[int, int]:
+        """Return the digests of the counters together with their bounds, and those of their progress."""
+        history = self._history
+        bounds = counters.bounds(history.volatile) if history.volatile else {}  # a batch's length is no bound
+        digests = {counter: self._digests[counter] ^ bound for counter, bound in bounds.items()}
+        if lengths := sorted(each.length for each in counters.free_passes):
+            digests[LOADER_LENGTHS_ID] = locations.digest(lengths)
+        for counter in history.origins.keys() & counters.values.keys():
+            progress = counters.values[counter] - history.origins[counter]
+            digests[progress_id(counter)] = locations.digest(progress) ^ bounds.get(counter, 0)
+        return digests
 
     def _choose_interval(self, step: int, start_s: float) -> None:
         """Choose the steps between two exchanges. It is a power of two, so that the ranks' exchanges coincide."""
@@ -379,14 +415,13 @@ class RankLocalVariables:
                 serialized[variable] = changes[variable].digest, data
         self._serialized = serialized
 
-        early_values = {key: values for key, values in history.early_values.items() if history.is_rank_local(key)}
         own = VariableHistory(
             step=history.step,
             changes=changes,
             differing=history.differing,
             watched=history.watched,
             first_changes=history.first_changes,
-            early_values=early_values,
+            origins=history.origins,
             outer=OuterIteration(history.outer.number, inputs),
         )
         return RankRecord(own, {variable: data for variable, (_, data) in serialized.items()})

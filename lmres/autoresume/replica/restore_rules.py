@@ -61,12 +61,21 @@ class _DonorIteratorRestorer(LoaderRestorer):
         graph: The donor's object graph.
         fetched_batches: The batches that the program holds, which are refilled in place.
         steps_ahead: The number of steps by which the donor's state is ahead of this process.
+        own_counts: From ``OwnValues.batch_counts``. A pass of such a length is moved there instead.
     """
 
-    def __init__(self, passes: LoaderTracker, graph: Graph, fetched_batches: FetchedBatches, steps_ahead: int) -> None:
+    def __init__(
+        self,
+        passes: LoaderTracker,
+        graph: Graph,
+        fetched_batches: FetchedBatches,
+        steps_ahead: int,
+        own_counts: Mapping[int, int],
+    ) -> None:
         super().__init__(passes, graph, from_other_rank=True)
         self._fetched_batches = fetched_batches
         self._steps_ahead = steps_ahead
+        self._own_counts = own_counts
 
     def move(self, iterator: Any, loader: Any, position: LoaderPosition, state: Any = None) -> None:
         """Move an iterator to the donor's position, by reading forward if possible, or else by restarting its pass.
@@ -81,6 +90,10 @@ class _DonorIteratorRestorer(LoaderRestorer):
         current_batches = self._fetched_batches.batches(iterator)
         pass_start = position.rng_at_creation, position.rng_at_first_index, position.sampler
         assert live_pass is not None
+        if (count := self._own_counts.get(live_pass.length)) is not None:
+            if count == live_pass.delivered:
+                return
+            position = position._replace(delivered=count, length=live_pass.length, is_over=False)
         ahead = position.delivered - live_pass.delivered
         is_same_pass = self._fetched_batches.pass_starts.get(id(iterator)) == pass_start
         self._fetched_batches.pass_starts[id(iterator)] = pass_start
@@ -110,6 +123,7 @@ class DonorRules(CrossRankRules):
         fetched_batches: The batches that the program holds, or None before the restore point, where no loader is moved.
         steps_ahead: The number of steps by which the donor's state is ahead of this process's variables.
         own_nodes: The nodes that keep this rank's values, from ``OwnValues.keep_own``.
+        own_counts: The positions of this rank's own loader passes, from ``OwnValues.batch_counts``.
         omitted: The names of the tensors that the donor did not send.
     """
 
@@ -123,11 +137,14 @@ class DonorRules(CrossRankRules):
         *,
         steps_ahead: int = 0,
         own_nodes: Collection[int] = (),
+        own_counts: Mapping[int, int] | None = None,
         omitted: Collection[str] = (),
     ) -> None:
         mover = None
         if fetched_batches is not None:
-            mover = _DonorIteratorRestorer(contents.passes, captured.graph, fetched_batches, steps_ahead)
+            mover = _DonorIteratorRestorer(
+                contents.passes, captured.graph, fetched_batches, steps_ahead, own_counts or {}
+            )
         super().__init__(captured, contents, mover)
         self._fetched_batches = fetched_batches or ()
         self._own_nodes = own_nodes

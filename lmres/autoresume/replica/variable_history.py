@@ -4,13 +4,14 @@ Variables are identified by the ids of ``variables.locations``. The records are 
 part of each snapshot and of each donor state, and a ``RankRecord`` is written to the run's store.
 """
 
-from collections.abc import Mapping
+from typing import TypeAlias
 
 import msgspec
 
 from lmres.adapters.schema.notes import Notes
 
-MAX_EARLY_VALUES = 3
+Position: TypeAlias = int | tuple[int, int, int]
+"""The value of an integer, or the start, stop and step of a range."""
 
 
 class Change(msgspec.Struct, array_like=True, frozen=True):
@@ -49,7 +50,7 @@ class VariableHistory(msgspec.Struct):
         recomputable: The ``samples`` that the current prologue has computed.
         watched: Plain values that have never changed. Their first change is noticed in its step.
         first_changes: The first changes of the variables that were ``watched``.
-        early_values: The first observed values of the changing integers, by step.
+        origins: The first observed value of each counter that has changed. See ``counters``.
         outer_s: How long an iteration of the outermost loop takes at least.
     """
 
@@ -63,7 +64,7 @@ class VariableHistory(msgspec.Struct):
     recomputable: set[int] = set()
     watched: set[int] = set()
     first_changes: dict[int, Change] = {}
-    early_values: dict[int, dict[int, int]] = {}
+    origins: dict[int, int] = {}
     outer: OuterIteration = OuterIteration()
     outer_s: float = 0.0
 
@@ -99,26 +100,6 @@ class VariableHistory(msgspec.Struct):
                     differing.add(variable)
         return differing
 
-    def record_early_value(self, variable: int, value: int) -> None:
-        values = self.early_values.setdefault(variable, {})
-        if len(values) < MAX_EARLY_VALUES:
-            values[self.step] = value
-
-
-def constant_offset(own: Mapping[int, int], donor: Mapping[int, int]) -> int | None:
-    """Return by how much an integer is ahead of the donor's, if the two have moved in parallel. Otherwise None.
-
-    A position in the data often does: it starts at ``rank * batch_size``, and advances by the global batch size.
-
-    Args:
-        own: This rank's values, by step.
-        donor: The donor's values, by step.
-    """
-    steps = own.keys() & donor.keys()
-    offsets = {own[step] - donor[step] for step in steps}
-    has_moved = len({donor[step] for step in steps}) > 1
-    return offsets.pop() if has_moved and len(offsets) == 1 else None
-
 
 class RankRecord(msgspec.Struct, frozen=True):
     """What a rank leaves in the store for its next process, which may run on another node.
@@ -130,6 +111,19 @@ class RankRecord(msgspec.Struct, frozen=True):
 
     history: VariableHistory = msgspec.field(default_factory=VariableHistory)
     values: dict[int, bytes] = {}
+
+
+class CounterRecord(msgspec.Struct, frozen=True):
+    """A rank's own counters after ``step``, in the iteration ``outer_number`` of the outermost loop.
+
+    Attributes:
+        batch_counts: The number of batches that each of its own loader passes has delivered, by the pass's length.
+    """
+
+    step: int = 0
+    outer_number: int = 0
+    positions: dict[int, Position] = {}
+    batch_counts: dict[int, int] = {}
 
 
 class DigestTable(msgspec.Struct, frozen=True):

@@ -25,6 +25,7 @@ from lmres.autoresume.variables.scopes import GENERIC_MODULES, Scope, scopes
 from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
 
+CYCLE = "itertools:cycle"
 _MAX_DEPTH = 4
 
 
@@ -57,11 +58,20 @@ def serialize(value: object) -> bytes:
     return data
 
 
+def is_first_item(graph: Graph, location: Location) -> bool:
+    """Return whether a location is the position 0 in a list or a tuple, which a graph stores as None."""
+    if location.part is not None or graph[location.owner].label != "builtins:iter":
+        return False
+    source = graph[location.owner].items[0]
+    return is_node(source) and graph[source[0]].label != "range"
+
+
 class VariableScan:
     """The program's variables at one moment. It keeps their values alive, so drop it before the program continues.
 
     Attributes:
         locations: The variables, by id. Those of iterable datasets are left out, because a heal rereads these.
+            So are the items that an ``itertools.cycle`` has copied from a sequence.
     """
 
     def __init__(self, contents: ProgramContents, frame: FrameType) -> None:
@@ -71,9 +81,21 @@ class VariableScan:
         streams = {index for index, obj in enumerate(self.walk.objects) if issubclass(type(obj), IterableDataset)}
         found = find_locations(self.walk.graph)
         self.locations = {key: place for key, place in found.items() if streams.isdisjoint(place.owners)}
+        cycles = set(map(self.cycle_of, self.locations)) - {None}
+        for key in [key for key, place in self.locations.items() if not cycles.isdisjoint(place.owners)]:
+            if self.cycle_of(key) is None:
+                del self.locations[key]
+
+    def cycle_of(self, variable: int) -> int | None:
+        """Return the node of the ``itertools.cycle`` whose position in a sequence a variable is, if any."""
+        location = self.locations[variable]
+        is_position = location.route[-1] == "state" and len(location.owners) > 2
+        labels = [self.walk.graph[owner].label for owner in location.owners[-2:]] if is_position else []
+        return location.owners[-2] if labels == [CYCLE, "builtins:iter"] else None
 
     def value(self, variable: int) -> Any:
-        return locations.value_at(self.walk, self.locations[variable])
+        location = self.locations[variable]
+        return 0 if is_first_item(self.walk.graph, location) else locations.value_at(self.walk, location)
 
     @functools.cached_property
     def digests(self) -> dict[int, int]:
@@ -96,10 +118,14 @@ class VariableScan:
         """Return whether a variable holds a tensor or an array that may be a batch."""
         return any(may_be_batch(node) for _, node in reachable_nodes(self.walk.graph, self.locations[variable].part))
 
+    def position(self, variable: int) -> int | None:
+        """Return the value of an integer or the start of a range. None for any other value."""
+        return locations.position_of(self.value(variable))
+
     def is_iterator_state(self, variable: int) -> bool:
         """Return whether a variable is the position of a built-in iterator, which cannot be assigned."""
         is_in_iterator = self.walk.graph[self.locations[variable].owner].kind is Kind.ITERATOR
-        return is_in_iterator and locations.position_of(self.value(variable)) is not None
+        return is_in_iterator and self.position(variable) is not None
 
     def is_program_data(self, variable: int) -> bool:
         """Return whether a variable is held by running code, by the program's objects or by torch's datasets.

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from lmres.autoresume.replica.variable_history import DigestTable, RankRecord
+from lmres.autoresume.replica.variable_history import CounterRecord, DigestTable, RankRecord
 
 log = logging.getLogger("lmres")
 
@@ -23,7 +23,7 @@ _POLL_DELAYS_S = (0.01, 0.04, 0.2, 0.75, 2.0)
 """The pauses before each attempt to read the peer's table."""
 _TABLE_KEYS = 5
 """A rank's tables take turns in this many keys, because the peer may read one a few steps later."""
-_Record = TypeVar("_Record", DigestTable, RankRecord)
+_Record = TypeVar("_Record", CounterRecord, DigestTable, RankRecord)
 
 
 class KeyValueStore(Protocol):
@@ -41,7 +41,7 @@ class Comparison(NamedTuple):
 
 
 class VariableStore:
-    """One rank's keys in the store. Only ``read_record`` blocks; the other requests run in background threads.
+    """One rank's keys in the store. Only the reads block; the other requests run in background threads.
 
     Args:
         store: The run's store.
@@ -64,28 +64,40 @@ class VariableStore:
         self._store = store
         self._run_in_thread = run_in_thread
         self._lock = threading.Lock()
-        self._unwritten: deque[bytes] = deque(maxlen=1)
+        self._queue_lock = threading.Lock()
+        self._unwritten: dict[str, bytes] = {}
 
     def read_record(self) -> RankRecord:
         """Return the record of this rank's previous process. Raises RuntimeError if the store fails."""
         return self._read(f"variables/{self.rank}", RankRecord)
 
-    def write_record(self, record: RankRecord, *, must_wait: bool) -> None:
+    def read_counters(self) -> CounterRecord:
+        """Return the last counters of this rank's previous process. Raises RuntimeError if the store fails."""
+        return self._read(f"counters/{self.rank}", CounterRecord)
+
+    def write_record(self, record: RankRecord | CounterRecord, *, must_wait: bool) -> None:
         """Replace this rank's record. If ``must_wait`` is true, wait up to ``WRITE_WAIT_S`` for the store."""
+        key = f"{'variables' if isinstance(record, RankRecord) else 'counters'}/{self.rank}"
         is_done = threading.Event()
 
         def write() -> None:
             try:
                 with self._lock:
-                    if self._unwritten:  # another thread may have written this record, or a newer one
-                        self._store.set(f"variables/{self.rank}", self._unwritten.pop())
-            except RuntimeError as error:  # the next scan writes a newer record
+                    with self._queue_lock:
+                        newest = self._unwritten.pop(key, None)
+                    if newest is not None:  # another thread may have written this record, or a newer one
+                        self._store.set(key, newest)
+            except RuntimeError as error:  # a newer record follows
                 log.debug("failed to write this rank's variables to the store: %s; retrying later", error)
             finally:
                 is_done.set()
 
-        self._unwritten.append(msgspec.msgpack.encode(record))
-        self._run_in_thread(write, "lmres-variables")
+        data = msgspec.msgpack.encode(record)
+        with self._queue_lock:
+            is_queued = key in self._unwritten  # while the store is slow, each step would add a thread
+            self._unwritten[key] = data
+        if must_wait or not is_queued:
+            self._run_in_thread(write, "lmres-variables")
         if must_wait:
             is_done.wait(WRITE_WAIT_S)
 
@@ -123,5 +135,4 @@ class VariableStore:
         try:
             return kind() if data is None else msgspec.msgpack.decode(data, type=kind)
         except msgspec.DecodeError as error:
-            log.warning("ignoring a rank's saved variables, because the store key %s has invalid data: %s", key, error)
-            return kind()
+            raise RuntimeError(f"the store key {key} has invalid data: {error}") from error

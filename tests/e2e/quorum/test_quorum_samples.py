@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.replicas import Run, training
 
 
@@ -70,3 +71,28 @@ def test_a_new_node_follows_into_an_epoch_that_begins_while_it_joins(tmp_path: P
     epochs = {note["step"]: note["epoch"] for note in run.notes(0)}
     assert max(epochs.values()) == 2
     assert all(note["epoch"] == epochs[note["step"]] for note in run.notes(1))
+
+
+@pytest.mark.parametrize(("fault", "stalls_in"), [("worker", 15), ("node", 15), ("worker", 45), ("node", 45)])
+def test_a_replica_continues_from_its_own_position_after_a_wrap(tmp_path: Path, fault: str, stalls_in: int) -> None:
+    """Until step 23, the positions of both ranks are equal."""
+    notes = tmp_path / "notes"
+    with training(tmp_path, *"abs", program="quorum_wrapping.py", env={"STALLS_IN": str(stalls_in)}) as run:
+        wait_until("the stall", (notes / "stalls").exists)
+        run.wait_standby()
+        (notes / "hold").touch()
+        first = run.notes(1)[-1]["pid"]
+        lost = [run.holder(first)] if fault == "node" else []
+        if lost:
+            lost[0].kill_node()
+        else:
+            os.kill(first, signal.SIGKILL)
+        run.wait_steps(0, 40)
+        (notes / "hold").unlink()
+        wait_until("a wrap of the new worker", lambda: run.notes(1)[stalls_in + 40 :])
+        run.finish(*lost)
+
+    for count, note in enumerate(run.notes(1)):
+        assert note["rows"] == dict.fromkeys(note["rows"], 1000 + count % 37), note
+        assert note["passes"] == (count + 1) // 37
+    assert len({note["pid"] for note in run.notes(0)}) == 1

@@ -1,8 +1,10 @@
 """What quorum mode concludes from a few observations: the next evaluation, and a rank's position in the data."""
 
+import ast
+
 import pytest
 
-from lmres.autoresume.replica.variable_history import constant_offset
+from lmres.autoresume.replica.wraps import find_wraps
 from lmres.quorum.transparent.evaluation_wait import next_need
 
 
@@ -24,14 +26,18 @@ def test_only_a_regular_evaluation_is_foreseen(boundaries, expected):
 
 
 @pytest.mark.parametrize(
-    ("own", "donor", "expected"),
+    ("source", "expected"),
     [
-        ({1: 4, 2: 12, 3: 20}, {1: 0, 2: 8, 3: 16}, 4),
-        ({2: 8, 3: 16, 4: 24}, {1: 4, 2: 12, 3: 20}, -4),
-        ({1: 10, 2: 20}, {1: 30, 2: 60}, None),  # sums of unequal shards
-        ({1: 4, 2: 4}, {1: 0, 2: 0}, None),
-        ({1: 4}, {1: 0, 2: 8}, None),
+        ("at = (at + size) % len(shard)", {"at": "shard"}),
+        ("self.at %= self.count", {"at": "count"}),
+        ("state['at'] = 0 if state['at'] == last else state['at'] + 1", {"at": "last"}),
+        ("at += size\nif at + size > count:\n    at = 0\n    epoch += 1", {"at": "count", "epoch": "count"}),
+        ("def take():\n    rows = shard[at : at + size]\n    if len(rows) < size:\n        at = 0", {"at": "shard"}),
+        ("step += 1\nif step % period == 0 and rank == 0:\n    saved = step", {}),
+        ("seen += len(batch)\nstart = step % count", {}),
     ],
 )
-def test_only_integers_that_move_in_parallel_have_an_offset(own, donor, expected):
-    assert constant_offset(own, donor) == expected
+def test_the_bound_of_a_counter_is_found_only_where_it_wraps(source, expected):
+    found = dict(find_wraps(ast.parse(source)))
+    assert found.keys() == expected.keys()
+    assert all(bound in found[name] for name, bound in expected.items())

@@ -1,0 +1,110 @@
+"""Find in the program's source at which bounds its counters wrap around.
+
+A position such as ``start = (start + size) % len(shard)`` is the same on all ranks until one of them reaches the end of
+its shard. That may first happen while a replica is missing, so comparing the values does not show in time that each
+rank has its own. The ranks therefore compare the bounds too. The analysis goes by names, and follows no calls.
+"""
+
+import ast
+import functools
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from types import FrameType
+
+from lmres.adapters.runtime.call_stack import program_stack
+from lmres.autoresume.program.source import function_for_frame, parse_file
+
+Bounds = Mapping[str, frozenset[str]]
+"""For each name that a wrap assigns, the names that decide when it does."""
+
+
+def bounds_in_modules(modules: Iterable[str]) -> Bounds:
+    """Return the wraps of these modules, which must be the program's own."""
+    paths = (getattr(sys.modules.get(module), "__file__", None) for module in modules)
+    return _bounds_in_files(frozenset(filter(None, paths)))
+
+
+@functools.cache
+def _bounds_in_files(paths: frozenset[str]) -> Bounds:
+    bounds: dict[str, frozenset[str]] = {}
+    for tree in filter(None, map(parse_file, paths)):
+        for name, names in find_wraps(tree):
+            bounds[name] = bounds.get(name, frozenset()) | names
+    return bounds
+
+
+def find_wraps(tree: ast.Module) -> Iterator[tuple[str, set[str]]]:
+    """Yield each name that a wrap assigns, with the names that decide when it does.
+
+    A wrap takes a counter modulo a bound, or compares the counter and then assigns it. In the second form, it also
+    decides about the other names that it assigns, such as an epoch.
+    """
+    for function in ast.walk(tree):
+        if not isinstance(function, (ast.Module, ast.FunctionDef)):
+            continue
+        nodes = list(_own_nodes(function))
+        sources: dict[str, set[str]] = {}
+        for node in nodes:
+            if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
+                sources.setdefault(node.targets[0].id, set()).update(_names(node.value))
+            elif isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
+                sources.setdefault(node.target.id, set()).add(node.target.id)
+
+        for node in nodes:
+            if isinstance(node, ast.AugAssign) and isinstance(node.op, ast.Mod):
+                yield from ((name, _read_by([node.value], sources)) for name in _assigned(node))
+            elif isinstance(node, (ast.Assign, ast.If)):
+                assigned = _assigned(node)
+                for operands in _limit_tests(node.value if isinstance(node, ast.Assign) else node.test):
+                    if not assigned.isdisjoint(_read_by(operands, sources)):
+                        yield from ((name, _read_by(operands, sources)) for name in assigned)
+
+
+def _limit_tests(expression: ast.expr) -> Iterator[list[ast.expr]]:
+    """Yield the operands of each comparison and each remainder in an expression."""
+    for node in ast.walk(expression):
+        if isinstance(node, ast.Compare):
+            yield [node.left, *node.comparators]
+        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mod):
+            yield [node.left, node.right]
+
+
+def _read_by(expressions: Iterable[ast.expr], sources: Mapping[str, set[str]]) -> set[str]:
+    """Return the names in expressions, and those from which a temporary among them is computed."""
+    names = {name for expression in expressions for name in _names(expression)}
+    return names.union(*(sources.get(name, ()) for name in names if name not in sources.get(name, ())))
+
+
+def _own_nodes(parent: ast.AST) -> Iterator[ast.AST]:
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, ast.FunctionDef):
+            yield node
+            yield from _own_nodes(node)
+
+
+def _name_of(node: ast.AST) -> str:
+    """Return the name of a variable, an attribute or a dict's entry, or an empty string."""
+    if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant) and isinstance(node.slice.value, str):
+        return node.slice.value
+    return node.attr if isinstance(node, ast.Attribute) else getattr(node, "id", "")
+
+
+def _names(expression: ast.expr) -> set[str]:
+    return set(map(_name_of, ast.walk(expression))) - {"", "self"}
+
+
+def _assigned(statement: ast.stmt) -> set[str]:
+    return {_name_of(node) for node in ast.walk(statement) if isinstance(getattr(node, "ctx", None), ast.Store)} - {""}
+
+
+def names_in_loop_conditions(frame: FrameType) -> set[str]:
+    """Return the names that decide when a running loop ends: in a ``while``, or in an ``if`` that leaves the loop."""
+    names = set()
+    for caller in program_stack(frame):
+        for loop in function_for_frame(caller).active_loops(caller):
+            for node in ast.walk(loop.statement.node):
+                if isinstance(node, ast.While) and node is loop.statement.node:
+                    names |= _names(node.test)
+                if isinstance(node, ast.If) and isinstance(node.body[-1], (ast.Break, ast.Return)):
+                    names |= _names(node.test)
+    return names
