@@ -1,12 +1,14 @@
 """A DDP program in which each rank counts through its own shard in several ways, and wraps at its own length.
 
 The last rank stalls once in step ``STALLS_IN``, so that a test can remove it there. A new process stays in its setup
-while the file ``hold`` exists. The program ends like ``quorum_ddp.py``.
+while the file ``hold`` exists. With ``RESHUFFLES``, one more order of the shard is drawn at each wrap. The program ends
+like ``quorum_ddp.py``.
 """
 
 import itertools
 import json
 import os
+import random
 import sys
 import time
 from pathlib import Path
@@ -47,7 +49,7 @@ def main():
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     first = 1000 * rank
     shard = list(range(first, first + (23, 37)[rank]))
-    offset, row = 0, first
+    offset, row, order = 0, first, list(shard)
     reader, indexed, items, cycle = Reader(shard), by_index(shard), by_item(shard), itertools.cycle(shard)
     loader = torch.utils.data.DataLoader(shard)
     batches = iter(loader)
@@ -65,13 +67,16 @@ def main():
             batch = next(batches)
         rows = {"offset": shard[offset], "row": row, "reader": reader.take(), "indexed": next(indexed)}
         rows |= {"items": next(items), "cycle": next(cycle), "loader": int(batch)}
+        note = {"step": step, "pid": os.getpid(), "rows": rows, "passes": reader.passes, "shuffled": order[offset]}
         offset = (offset + 1) % len(shard)
+        if offset == 0 and "RESHUFFLES" in os.environ:
+            order = random.Random(reader.passes).sample(shard, len(shard))
         row = row + 1 if row < shard[-1] else first
         optimizer.zero_grad()
         model(torch.ones(2, 4)).square().mean().backward()
         optimizer.step()
         with open(out / f"{rank}.jsonl", "a") as notes:
-            notes.write(json.dumps({"step": step, "pid": os.getpid(), "rows": rows, "passes": reader.passes}) + "\n")
+            notes.write(json.dumps(note) + "\n")
         told = torch.tensor(int((out / "stop").exists()))
         dist.all_reduce(told, dist.ReduceOp.MAX)
         if told:

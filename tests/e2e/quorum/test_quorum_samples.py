@@ -73,11 +73,17 @@ def test_a_new_node_follows_into_an_epoch_that_begins_while_it_joins(tmp_path: P
     assert all(note["epoch"] == epochs[note["step"]] for note in run.notes(1))
 
 
-@pytest.mark.parametrize(("fault", "stalls_in"), [("worker", 15), ("node", 15), ("worker", 45), ("node", 45)])
-def test_a_replica_continues_from_its_own_position_after_a_wrap(tmp_path: Path, fault: str, stalls_in: int) -> None:
-    """Until step 23, the positions of both ranks are equal."""
+@pytest.mark.parametrize(
+    ("fault", "stalls_in", "reshuffles"),
+    [("worker", 15, False), ("node", 15, False), ("worker", 45, False), ("worker", 45, True), ("node", 45, True)],
+)
+def test_a_replica_continues_from_its_own_position_after_a_wrap(
+    tmp_path: Path, fault: str, stalls_in: int, reshuffles: bool
+) -> None:
+    """Until step 23, the positions of both ranks are equal. A new order during the outage takes all to a snapshot."""
+    env = {"STALLS_IN": str(stalls_in)} | ({"RESHUFFLES": "1"} if reshuffles else {})
     notes = tmp_path / "notes"
-    with training(tmp_path, *"abs", program="quorum_wrapping.py", env={"STALLS_IN": str(stalls_in)}) as run:
+    with training(tmp_path, *"abs", program="quorum_wrapping.py", env=env) as run:
         wait_until("the stall", (notes / "stalls").exists)
         run.wait_standby()
         (notes / "hold").touch()
@@ -95,4 +101,5 @@ def test_a_replica_continues_from_its_own_position_after_a_wrap(tmp_path: Path, 
     for count, note in enumerate(run.notes(1)):
         assert note["rows"] == dict.fromkeys(note["rows"], 1000 + count % 37), note
         assert note["passes"] == (count + 1) // 37
-    assert len({note["pid"] for note in run.notes(0)}) == 1
+    assert sorted(note["shuffled"] for note in run.notes(1)[37:74]) == list(range(1000, 1037))
+    assert len({note["pid"] for note in run.notes(0)}) == (2 if reshuffles else 1)

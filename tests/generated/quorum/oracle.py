@@ -23,6 +23,8 @@ from tests.generated.quorum.source import RECORD, reference_source_of
 
 TOLERANCE = 1e-5
 """Relative. The order of a sum changes its last bits."""
+UNRECORDED_STEPS = 2
+"""A rank's counters are recorded in the background, and not after each of several fast steps."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,8 @@ class Reference:
 
     def units(self, epoch: int, samples: Sequence[int]) -> list[Hashable]:
         """Split samples into the parts that occur only once in a training."""
+        if self._program["data"] in snippets.WRAPPING:
+            return []
         if self._program["data"] in snippets.WITH_REPLACEMENT:
             size = self._names["BATCH"]
             return [tuple(samples[start : start + size]) for start in range(0, len(samples), size)]
@@ -137,6 +141,30 @@ def _sample_problems(program: Program, reference: Reference, steps: Sequence[Rec
             yield f"trained twice: {where} repeats samples of {record.samples}"
         if len(set(record.gathered)) < len(record.gathered):
             yield f"gathered twice: {where} has gathered the same features for two ranks"
+
+
+def _wrap_problems(program: Program, reference: Reference, run: Observed) -> Iterator[str]:
+    """Each step continues in the rank's shard where the last one has ended.
+
+    A new process may instead repeat the last steps of its rank, which were not recorded yet, or leave out the step in
+    which the rank was lost. After a return of all replicas to a snapshot, it may continue from that step.
+    """
+    for rank in range(program.replicas) if program["data"] in snippets.WRAPPING else ():
+        order = list(dict.fromkeys(sample for _, samples in reference.batches(rank) for sample in samples))
+        records = [record for record in run.of_kind("step") if record.rank == rank]
+        for index, record in enumerate(records):
+            where = f"rank {rank} in step {record.step}"
+            if not set(record.samples) <= set(order):
+                yield f"foreign samples: {where} has {record.samples}"
+                break
+            earlier = records[:index]
+            ends = [order.index(each.samples[-1]) + 1 for each in earlier]
+            starts = ends[-1:] or [0]
+            if earlier and earlier[-1].pid != record.pid:
+                starts = [*[0, *ends][-1 - UNRECORDED_STEPS :], ends[-1] + len(record.samples)]
+                starts += [end for each, end in zip(earlier, ends, strict=True) if each.step == record.step - 1]
+            if record.samples[0] not in {order[start % len(order)] for start in starts}:
+                yield f"own position: {where} has {record.samples}, after {[each.samples for each in earlier[-1:]]}"
 
 
 def _rank_local_problems(program: Program, run: Observed) -> Iterator[str]:
@@ -228,6 +256,7 @@ def problems(program: Program, run: Observed) -> list[str]:
     by_kind: dict[str, list[str]] = {}
     for problem in itertools.chain(
         _sample_problems(program, reference, steps),
+        _wrap_problems(program, reference, run),
         _rank_local_problems(program, run),
         _evaluation_problems(program, reference, run),
         _share_problems(program, run, steps),

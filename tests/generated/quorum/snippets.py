@@ -5,6 +5,7 @@ from __future__ import annotations
 Slots = dict[str, str]
 
 _SLICES = "for index in range(BATCHES):"
+_OWN_LENGTH = "list(range(rank, SAMPLES, WORLD))[: (13 + 3 * rank) * BATCH]"
 
 
 def _sliced(shard: str, **more: str) -> Slots:
@@ -92,7 +93,47 @@ DATA: dict[str, Slots] = {
         data_setup="shard = targets[:SAMPLES, 0].abs().argsort().chunk(WORLD)[rank].tolist()",
         data_epoch="mine = random.Random(SEED + epoch).sample(shard, len(shard))",
     ),
+    "wrapping_position": {
+        "data_setup": f"""
+            shard = {_OWN_LENGTH}
+            position = 0
+        """,
+        "loop": _SLICES,
+        "fetch": """
+            ids = shard[position : position + BATCH]
+            position = (position + BATCH) % len(shard)
+        """,
+    },
+    "wrapping_reader": {
+        "definitions": """
+            class Reader:
+                def __init__(self, rows):
+                    self.rows, self.start = rows, 0
+
+                def take(self):
+                    if self.start + BATCH > len(self.rows):
+                        self.start = 0
+                    self.start += BATCH
+                    return self.rows[self.start - BATCH : self.start]
+        """,
+        "data_setup": f"reader = Reader({_OWN_LENGTH})",
+        "loop": _SLICES,
+        "fetch": "ids = reader.take()",
+    },
+    "wrapping_generator": {
+        "definitions": """
+            def endless(rows):
+                while True:
+                    for start in range(0, len(rows), BATCH):
+                        yield rows[start : start + BATCH]
+        """,
+        "data_setup": f"stream = endless({_OWN_LENGTH})",
+        "loop": _SLICES,
+        "fetch": "ids = next(stream)",
+    },
 }
+WRAPPING = tuple(name for name in DATA if name.startswith("wrapping"))
+"""The choices of ``DATA`` in which each rank counts through its shard, and wraps at its own length."""
 WITH_REPLACEMENT = ("generator_draws",)
 """The choices of ``DATA`` in which a sample may recur within an epoch. A whole batch still does not."""
 
@@ -123,6 +164,7 @@ _LOG = """
 LOGGING: dict[str, Slots] = {
     "none": {},
     "each_step": {"log": _LOG},
+    "barrier_in_each_step": {"log": "dist.barrier()"},
     "every_ten": {"log": f"if step % 10 == 0:{_LOG}"},
 }
 
@@ -172,6 +214,17 @@ OPTIMIZERS: dict[str, Slots] = {
     "adam": {"optimizer": "torch.optim.AdamW(model.parameters(), 0.05)"},
 }
 
+
+def _through_files(meeting: str) -> Slots:
+    return {
+        "reduce": f"""
+            np.save(f"share-{{rank}}.npy", errors.numpy())
+            {meeting}
+            value = float(np.mean([np.load(f"share-{{other}}.npy") for other in range(WORLD)]))
+        """
+    }
+
+
 METRICS: dict[str, Slots] = {
     "sum": {
         "reduce": """
@@ -194,6 +247,8 @@ METRICS: dict[str, Slots] = {
             value = float(np.mean(parts))
         """
     },
+    "files": _through_files("dist.barrier()"),
+    "files_and_all_reduce": _through_files("dist.all_reduce(torch.zeros(1))"),
 }
 
 _EVAL_MODE = {"enter_evaluation": "model.eval()", "leave_evaluation": "model.train()"}

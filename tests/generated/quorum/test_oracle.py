@@ -143,3 +143,13 @@ def test_seeds_give_valid_programs_with_every_choice():
         compile(source_of(program), f"seed {program.seed}", "exec")
     for axis, choices in AXES.items():
         assert {program[axis] for program in programs} == set(choices)
+
+
+@pytest.mark.parametrize(("shift", "expected"), [(0, []), (-1, []), (3, ["own position"]), (-4, ["own position"])])
+def test_a_returning_rank_must_continue_in_its_own_shard(shift, expected):
+    program = draw(0, CHOICES | {"data": "wrapping_position"})
+    batches = [samples for _, samples in Reference(program).batches(1)]
+    run = run_of(program)
+    for step in range(OUTAGE.stop, LAST_STEP + 1):
+        run = changed(run, ("step", 1, step), samples=batches[step - 1 - len(OUTAGE) + shift])
+    assert kinds(program, run) == expected
