@@ -95,7 +95,7 @@ for epoch in itertools.count():
         time.sleep(pause)
     if is_over:
         break
-dist.barrier()
+dist.all_reduce(torch.zeros(1))  # unlike a barrier, this lets the program end while a replica is missing
 while Path(out, f"{rank} saves").exists():
     time.sleep(0.01)
 Path(out, f"{rank} has saved").touch()
