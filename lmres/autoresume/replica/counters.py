@@ -110,7 +110,9 @@ class Counters:
                     continue
                 if is_node(part):
                     yield _length(self._scan.walk.objects[part[0]])
-                    if depth and (self._graph[part[0]].names or is_named or self._graph[part[0]].kind is Kind.TUPLE):
+                    node = self._graph[part[0]]
+                    has_fields = node.names or node.keys or (node.kind is Kind.TUPLE and not is_named)
+                    if depth and has_fields:
                         yield from self._sizes(part, names, excluded, depth - 1)
                 elif is_named and type(part) is int:
                     yield part

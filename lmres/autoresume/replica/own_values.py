@@ -189,7 +189,10 @@ class OwnValues:
         graph = donor.graph
         scan = VariableScan(self._contents, frame)
         counters = Counters(scan)
-        steering = counters.steering(frame) | self._recomputed.keys()
+        # A counter that the prologue resets belongs to the epoch. Any other value of the prologue is already right.
+        steering = (counters.steering(frame) - self._recomputed.keys()) | (
+            self._donor.volatile & self._recomputed.keys()
+        )
         if LOADER_LENGTHS_ID in self._donor.differing:
             self.batch_counts = {each.length: each.delivered for each in counters.free_passes}
             self.batch_counts |= self._counters.batch_counts if self._are_counters_newest else {}
@@ -237,7 +240,7 @@ class OwnValues:
     def _in_step(self, counter: int, theirs: Position, live: Position | None) -> Position | None:
         """Return the position at the donor's step, if the ranks have always made the same progress. Otherwise None."""
         donor = self._donor
-        if progress_id(counter) in donor.differing or counter not in donor.origins:
+        if self._has_taken_item or progress_id(counter) in donor.differing or counter not in donor.origins:
             return None
         origin = self._newest.origins.get(counter)
         if isinstance(theirs, int):

@@ -2,11 +2,12 @@
 
 A position such as ``start = (start + size) % len(shard)`` is the same on all ranks until one of them reaches the end of
 its shard. That may first happen while a replica is missing, so comparing the values does not show in time that each
-rank has its own. The ranks therefore compare the bounds too. The analysis goes by names, and follows no calls.
+rank has its own. The ranks therefore compare the bounds too. The analysis goes by names.
 """
 
 import ast
 import functools
+import itertools
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from types import FrameType
@@ -39,9 +40,9 @@ def find_wraps(tree: ast.Module) -> Iterator[tuple[str, set[str]]]:
     A wrap takes a counter modulo a bound, or compares the counter and then assigns it. In the second form, it also
     decides about the other names that it assigns, such as an epoch.
     """
-    for function in ast.walk(tree):
-        if not isinstance(function, (ast.Module, ast.FunctionDef)):
-            continue
+    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
+    results = {each.name: [node for node in _own_nodes(each) if isinstance(node, ast.Return)] for each in functions}
+    for function in (tree, *functions):
         nodes = list(_own_nodes(function))
         sources: dict[str, set[str]] = {}
         for node in nodes:
@@ -55,14 +56,17 @@ def find_wraps(tree: ast.Module) -> Iterator[tuple[str, set[str]]]:
                 yield from ((name, _read_by([node.value], sources)) for name in _assigned(node))
             elif isinstance(node, (ast.Assign, ast.If)):
                 assigned = _assigned(node)
-                for operands in _limit_tests(node.value if isinstance(node, ast.Assign) else node.test):
+                tested: list[ast.AST] = [node.value if isinstance(node, ast.Assign) else node.test]
+                if isinstance(node, ast.Assign) and isinstance(node.value, ast.Call):
+                    tested += results.get(_name_of(node.value.func), ())
+                for operands in _limit_tests(tested):
                     if not assigned.isdisjoint(_read_by(operands, sources)):
                         yield from ((name, _read_by(operands, sources)) for name in assigned)
 
 
-def _limit_tests(expression: ast.expr) -> Iterator[list[ast.expr]]:
-    """Yield the operands of each comparison and each remainder in an expression."""
-    for node in ast.walk(expression):
+def _limit_tests(expressions: Iterable[ast.AST]) -> Iterator[list[ast.expr]]:
+    """Yield the operands of each comparison and each remainder in these expressions."""
+    for node in itertools.chain.from_iterable(map(ast.walk, expressions)):
         if isinstance(node, ast.Compare):
             yield [node.left, *node.comparators]
         elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mod):

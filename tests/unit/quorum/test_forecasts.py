@@ -29,6 +29,8 @@ def test_only_a_regular_evaluation_is_foreseen(boundaries, expected):
     ("source", "expected"),
     [
         ("at = (at + size) % len(shard)", {"at": "shard"}),
+        ("def advance(at):\n    return (at + 1) % len(shard)\nat = advance(at)", {"at": "shard"}),
+        ("def row(step):\n    return (step + 1) % len(shard)\nat = row(step)", {}),
         ("self.at %= self.count", {"at": "count"}),
         ("state['at'] = 0 if state['at'] == last else state['at'] + 1", {"at": "last"}),
         ("at += size\nif at + size > count:\n    at = 0\n    epoch += 1", {"at": "count", "epoch": "count"}),
