@@ -22,7 +22,7 @@ from tests.generated import choices as restart_choices
 from tests.generated.quorum import case as quorum_case
 from tests.generated.quorum import choices as quorum_choices
 from tests.generated.quorum import runner as quorum_runner
-from tests.generated.runner import IMPORTED, Result, Runner
+from tests.generated.runner import IMPORTED, STRUCK, Result, Runner
 
 FAILURES = ("unexpected", "different", "invalid")
 OUTCOMES = ("equal", "stopped", *FAILURES)
@@ -107,6 +107,18 @@ def count_kinds(results: Sequence[Result]) -> str:
     return "\n".join(f"{count:5}  {kind}" for kind, count in (*sorted(outages.items()), *problems.most_common()))
 
 
+def count_coverage(results: Sequence[Result]) -> str:
+    """Return how many programs have had the chance to show a loss of state, or the effect of a fault of lmres."""
+    automatic = [result for result in results if result.choices["interval"] == "auto"]
+    late = sum(result.resumed_step > restart_choices.STEPS for result in automatic)
+    planted = [result for result in results if result.choices["own_fault"] != "none"]
+    struck = sum(result.resumes[0].startswith(STRUCK) for result in planted)
+    return (
+        f"automatic interval: {late} of {len(automatic)} programs have resumed after their first epoch\n"
+        f"faults of lmres: {struck} of {len(planted)} have struck"
+    )
+
+
 def report(result: Result) -> str:
     lines = [f"seed {result.seed}: {result.outcome} ({result.seconds} s)"]
     if result.outcome != "equal":
@@ -127,8 +139,7 @@ def new_case(folder: Path, program: Program) -> Path:
 def run_programs(programs: Sequence[Program], arguments: argparse.Namespace, temporary: Path) -> list[Result]:
     deadline = time.monotonic() + 60 * arguments.minutes
     os.environ["TMPDIR"] = str(temporary)  # torchrun leaves folders there
-    layers = {program.layer for program in programs} if arguments.mode is RESTART else {""}
-    runner = Runner(IMPORTED, layers)
+    runner = Runner(IMPORTED, {each.origin for each in programs}) if arguments.mode is RESTART else Runner(IMPORTED)
 
     def run(program: Program) -> Result | None:
         if time.monotonic() > deadline:
@@ -173,8 +184,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     has_failed = any(result.outcome in FAILURES for result in results)
     if has_failed and len(programs) == 1:
         print_programs(arguments.mode, programs, arguments.keep or Path(tempfile.gettempdir()))
-    if arguments.mode is QUORUM:
-        print(count_kinds(results))
+    print(count_kinds(results) if arguments.mode is QUORUM else count_coverage(results))
     print(summary(results, by_choice=arguments.by_choice))
     if len(results) < len(programs):
         print(f"{len(programs) - len(results)} programs have not run; repeat the command with --results to continue")

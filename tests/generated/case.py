@@ -12,6 +12,7 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.e2e.kit.own_faults import FOLDER_VARIABLE, STALL_POLICY, OwnFaults
 from tests.generated import snippets
 from tests.generated.choices import ENDINGS, STEPS, Program
 from tests.generated.libraries import LIBRARIES
@@ -24,6 +25,7 @@ SET_ASIDE_LINK = "set-aside-state"
 DEADLINE = "SLURM_JOB_END_TIME"
 FIRST_FAULT = "fired/0"
 """Exists once the first fault has occurred."""
+OWN_FAULT = "own-fault"
 LATE_S = 2
 AUTO_STEP_S = 0.1
 """The duration of the steps before the first fault under the automatic interval, which is a time."""
@@ -81,6 +83,12 @@ def write_case(program: Program, case: Path, source: str = "") -> None:
         policy.append(f"checkpoint.interval_steps: {program['interval']}")
     if program["form"] == "declared":
         policy.append("workers.resume: declared")
+    if program["own_fault"] != "none":
+        kind, _, always = program["own_fault"].partition("_")
+        rank = random.Random(f"{program.seed} own fault").choice([None, int(program["ranks"]) - 1])
+        OwnFaults(case / OWN_FAULT).plant(program["phase"], kind, always=bool(always), rank=rank)
+        if kind == "stalls":
+            policy.append(STALL_POLICY.strip())
     (case / "policy.yaml").write_text("".join(f"{line}\n" for line in policy if line))
     for name in ("clean", "work"):
         (case / name).mkdir()
@@ -113,22 +121,24 @@ def jobs_of(program: Program, case: Path, port: int) -> list[Job]:
     has_next_job = any(action in ENDINGS for action in program.actions)
     directory = str(case / CHECKPOINTS) if program["directory"] == "yes" else None
     limits = (5, 3600) if program["fault"] == "deadline" else (None, None)
-    jobs = [Job(_commands(program, port, directory, has_id=has_next_job), limits[0])]
+    jobs = [Job(_commands(program, case, port, directory, has_id=has_next_job), limits[0])]
     if has_next_job:
         directory = directory or str(case / SET_ASIDE_LINK)
-        commands = _commands(program, port + 1, directory, has_id=True)
+        commands = _commands(program, case, port + 1, directory, has_id=True)
         if program["fault"] == "deadline":  # which may have passed before the first job reached its fault
-            commands = [({}, words) for _, words in commands]
+            commands = [(env | {"FAULTS": "none"}, words) for env, words in commands]
         jobs.append(Job(commands, limits[1]))
     return jobs
 
 
-def _commands(program: Program, port: int, directory: str | None, *, has_id: bool) -> list[Command]:
+def _commands(program: Program, case: Path, port: int, directory: str | None, *, has_id: bool) -> list[Command]:
     worker = ["--no-python", "bash", "train.sh"] if _has_wrapper(program) else ["train.py"]
     run_id = f"seed-{program.seed}"
     env = {"FAULTS": program.faults}
     if program["interval"] == "auto":
         env["STEP_S"] = str(AUTO_STEP_S)
+    if program["own_fault"] != "none":
+        env[FOLDER_VARIABLE] = str(case / OWN_FAULT)
     ranks = int(program["ranks"])
     if program["launcher"] == "lmres_run":
         options = ["--policy=../policy.yaml"]
@@ -160,8 +170,10 @@ def describe(program: Program, case: Path) -> str:
     parts = [f"# seed {program.seed}: {choices}"]
     if program.expected_stop:
         parts.append(f"# The run may stop, because {program.expected_stop}.")
-    if program.layer:
-        parts.append(f"# The commands must be those of the layer {program.layer}.")
+    if program.origin.layer:
+        parts.append(f"# The commands must be those of the layer {program.origin.layer}.")
+    if program.origin.imported:
+        parts.append(f"# The fault of lmres needs a sitecustomize that imports {', '.join(program.origin.imported)}.")
     parts.append(source_of(program))
     if wrapper := snippets.FOLDERS[program["folder"]].wrapper:
         parts += ["# train.sh", wrapper, ""]

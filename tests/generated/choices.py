@@ -9,7 +9,9 @@ import random
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from tests.e2e.kit.own_faults import OWN_FAULTS, REFUSAL_PHASES, RESUME_PHASES
 from tests.generated import snippets
 from tests.generated.libraries import LIBRARIES
 
@@ -80,13 +82,27 @@ AXES: dict[str, dict[str, float]] = {
     "stopping": _weights(snippets.STOPPING),
     "format": _weights(snippets.FORMATS),
     "second_fault": {name: weight for name, (weight, _) in SECOND_FAULTS.items()},
+    "own_fault": {"none": 40, "raises": 5, "raises_always": 1.5, "stalls": 1.5, "stalls_always": 0},
+    "phase": dict.fromkeys(RESUME_PHASES, 1) | dict.fromkeys(REFUSAL_PHASES, 0.5),
 }
 """The choices of each axis, with their weights. The axis ``outputs`` has several choices at once."""
 PLAIN = {
-    **dict.fromkeys(("library", "stopping", "second_fault"), "none"),
+    **dict.fromkeys(("library", "stopping", "second_fault", "own_fault"), "none"),
     **{"model": "plain", "optimizers": "one", "validation": "tensor", "format": "torch"},
 }
 """The choices that add nothing to a program, for tests of the other axes."""
+
+
+class Origin(NamedTuple):
+    """The process from which the commands of a program are forked.
+
+    Attributes:
+        layer: The layer of ``tests/environments.py`` that has the program's libraries, or an empty name.
+        imported: The modules of the tests that change lmres in it.
+    """
+
+    layer: str = ""
+    imported: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -104,9 +120,11 @@ class Program:
         return [name for name in self["outputs"].split("+") if name]
 
     @property
-    def layer(self) -> str:
-        """The layer of ``tests/environments.py`` that has the program's libraries, or an empty name."""
-        return LIBRARIES[self["library"]].layer
+    def origin(self) -> Origin:
+        imported = () if self["own_fault"] == "none" else OWN_FAULTS
+        if self["own_fault"].startswith("stalls"):
+            imported += ("tests.e2e.kit.short_limits",)
+        return Origin(LIBRARIES[self["library"]].layer, imported)
 
     @property
     def epochs(self) -> int:
@@ -119,6 +137,8 @@ class Program:
             return "the loop changes an object whose state cannot be read"
         if self["fault"] == "standby_has_other_data":
             return "the only standby has other data"
+        if self["own_fault"].endswith("always"):
+            return f"the phase {self['phase']} fails in every attempt"
         return ""
 
     @property
@@ -170,6 +190,23 @@ def override(choices: dict[str, str], fixed: Mapping[str, str], axes: Mapping[st
     return {**choices, **fixed}
 
 
+def _make_room_for_own_fault(choices: dict[str, str]) -> None:
+    """Change the choices that would keep a fault of lmres from striking, or give it another result."""
+    choices["second_fault"] = "none"  # together they could use up the attempts
+    if snippets.FOLDERS[choices["folder"]].wrapper:
+        choices["folder"] = "rmtree"  # the workers of a script are not forked, so nothing is planted in them
+    if LIBRARIES[choices["library"]].layer:
+        choices["library"] = "none"  # each combination would need an origin of its own
+    if choices["phase"] in REFUSAL_PHASES:
+        choices["fault"] = "standby_has_other_data"
+    if choices["own_fault"].endswith("always"):
+        # The run continues from the program's own checkpoint, so the program must be able to do that exactly.
+        if choices["checkpoint"] in ("complete", "numbered"):
+            choices |= {"folder": "exist_ok", "outputs": "models+best_model+small_files", "stopping": "none"}
+        else:
+            choices["checkpoint"] = "none"
+
+
 def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
     """Return the program of a seed. ``fixed`` overrides some of its choices."""
     choices = draw_axes(seed, AXES)
@@ -178,6 +215,8 @@ def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
     choices["outputs"] = "+".join(dict.fromkeys(outputs))
     choices = override(choices, fixed or {}, AXES | {"outputs": weights})
 
+    if choices["own_fault"] != "none":
+        _make_room_for_own_fault(choices)
     if snippets.FOLDERS[choices["folder"]].wrapper:
         choices["ranks"] = "1"  # each rank would run the script's commands
         choices["second_fault"] = "none"  # each start imports torch, which takes longer than all else

@@ -25,6 +25,7 @@ from typing import Any
 import psutil
 
 from tests.e2e.kit.forked import AGENT, COMPILER, ForkedProcess, start_python
+from tests.e2e.kit.own_faults import OwnFaults
 from tests.e2e.kit.relay import Relay
 from tests.generated import oracle
 from tests.generated.case import (
@@ -32,6 +33,7 @@ from tests.generated.case import (
     DEADLINE,
     FIRST_FAULT,
     LATE_S,
+    OWN_FAULT,
     SET_ASIDE_LINK,
     Command,
     Job,
@@ -39,9 +41,10 @@ from tests.generated.case import (
     jobs_of,
     write_case,
 )
-from tests.generated.choices import Program
+from tests.generated.choices import Origin, Program
 
 JOB_TIMEOUT_S = 150
+STRUCK = "own fault in the generations"
 _MODULES = {"python": [], "lmres": ["-m", "lmres.cli.main"], "torchrun": AGENT}
 _PORTS = range(20000, 29000, 4)
 """Below the ports that the kernel assigns, so that none is taken between its choice and its use."""
@@ -60,6 +63,7 @@ _LAYER_IMPORTS = {
     ),
 }
 """What is imported once for the programs of each layer of ``tests/environments.py``."""
+_PLAIN = Origin()
 
 Process = ForkedProcess | subprocess.Popen[bytes]
 
@@ -72,7 +76,8 @@ class Result:
         outcome: ``equal``, ``stopped`` or ``different``; ``unexpected`` for a stop that the program gives no reason
             for; or ``invalid`` if the program fails without lmres, or the run has ended without its fault.
         details: The differences, or the reason for the stop.
-        resumes: The step from which each start has resumed, and the levels that lmres has reported.
+        resumes: The step from which each start has resumed, and the levels that lmres has reported. A fault
+            that was planted in lmres comes first.
     """
 
     seed: int
@@ -81,6 +86,11 @@ class Result:
     details: list[str] = field(default_factory=list)
     resumes: list[str] = field(default_factory=list)
     seconds: float = 0.0
+
+    @property
+    def resumed_step(self) -> int:
+        """The latest step from which a start has resumed."""
+        return max((int(text.split()[1]) for text in self.resumes if text.startswith("step ")), default=0)
 
 
 def python_of(layer: str) -> Path:
@@ -93,26 +103,32 @@ class Runner:
 
     Args:
         imported: More modules for the process from which the commands are forked.
-        layers: The layers that the programs need. The empty name stands for the present environment.
+        origins: Those of the programs that will run.
     """
 
-    def __init__(self, imported: tuple[str, ...] = (), layers: Collection[str] = ("",)) -> None:
+    def __init__(self, imported: tuple[str, ...] = (), origins: Collection[Origin] = (_PLAIN,)) -> None:
         self._imported = imported
         self._lock = threading.Lock()
         self._ports = itertools.cycle(random.sample(_PORTS, len(_PORTS)))
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("PET_", "SLURM_"))}
         self.env |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
-        for layer in layers:
-            assert python_of(layer).exists(), f"the layer {layer} is missing; run tests/run.sh tests/generated/objects"
-            assert self.start([os.devnull], self.env, 1, 2, layer=layer).wait(JOB_TIMEOUT_S) == 0
+        for origin in origins:
+            python = python_of(origin.layer)
+            assert python.exists(), f"{python} is missing; tests/run.sh tests/generated/objects builds it"
+            assert self.start([os.devnull], self.env, 1, 2, origin=origin).wait(JOB_TIMEOUT_S) == 0
 
     def start(
-        self, arguments: Sequence[str], env: Mapping[str, str], *outputs: int, folder: Any = None, layer: str = ""
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        *outputs: int,
+        folder: Any = None,
+        origin: Origin = _PLAIN,
     ) -> Process:
-        imported = (*_LAYER_IMPORTS[layer], *self._imported)
+        imported = (*_LAYER_IMPORTS[origin.layer], *origin.imported, *self._imported)
         with self._lock:
             return start_python(
-                arguments, env, *outputs, folder=folder, python=str(python_of(layer)), imported=imported
+                arguments, env, *outputs, folder=folder, python=str(python_of(origin.layer)), imported=imported
             )
 
     def free_ports(self) -> int:
@@ -132,10 +148,13 @@ class Runner:
     def run_written(self, program: Program, case: Path) -> Result:
         """Run a program in the folder that ``write_case`` has filled."""
         began = time.monotonic()
-        with contextlib.closing(Shell(self, case, program.layer)) as shell:
+        with contextlib.closing(Shell(self, case, program.origin)) as shell:
             outcome, details = self._judge(program, shell)
         resumes = [_describe_resume(event) for event in shell.events()]
         resumes = [text for text, _ in itertools.groupby(filter(None, resumes))]
+        if program["own_fault"] != "none":
+            generations = sorted({strike["generation"] for strike in OwnFaults(case / OWN_FAULT).strikes()})
+            resumes.insert(0, f"{STRUCK} {generations}" if generations else "own fault not reached")
         return Result(program.seed, program.choices, outcome, details, resumes, round(time.monotonic() - began, 1))
 
     def _judge(self, program: Program, shell: Shell) -> tuple[str, list[str]]:
@@ -195,10 +214,10 @@ def _describe_resume(event: Mapping[str, Any]) -> str:
 class Shell:
     """Runs the jobs of one case, with a home and a runtime directory of their own. ``close`` ends what is left."""
 
-    def __init__(self, runner: Runner, case: Path, layer: str = "") -> None:
+    def __init__(self, runner: Runner, case: Path, origin: Origin = _PLAIN) -> None:
         self.case = case
         self._env = runner.env
-        self._fork = functools.partial(runner.start, layer=layer)
+        self._fork = functools.partial(runner.start, origin=origin)
         self._processes: list[Process] = []
         self._relays = [Relay(self._fork), Relay(self._start_without_agent)]
         self._private = {"HOME": str(case / "home"), "XDG_RUNTIME_DIR": str(case / "run")}
@@ -211,7 +230,7 @@ class Shell:
         ):
             script = case / "bin" / name / command
             script.parent.mkdir(parents=True, exist_ok=True)
-            script.write_text(f'#!/bin/sh\nexec {python_of(layer)} {arguments} "$@"\n')
+            script.write_text(f'#!/bin/sh\nexec {python_of(origin.layer)} {arguments} "$@"\n')
             script.chmod(0o755)
 
     def _start_without_agent(self, arguments: Sequence[str], *more: Any, folder: str) -> Process:

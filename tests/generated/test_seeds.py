@@ -4,11 +4,12 @@ import contextlib
 
 import pytest
 
+from tests.e2e.kit.own_faults import OwnFaults
 from tests.generated import oracle
-from tests.generated.case import CHECKPOINTS, Job, clean_job, describe, write_case
+from tests.generated.case import CHECKPOINTS, OWN_FAULT, Job, clean_job, describe, write_case
 from tests.generated.choices import AXES, PLAIN, draw
 from tests.generated.objects.classes import CLASSES
-from tests.generated.runner import Runner, Shell
+from tests.generated.runner import STRUCK, Runner, Shell
 
 SEEDS = (505, 24)
 """A setup that clears its folder, two optimizers and early stopping, with a killed worker; and an incomplete checkpoint
@@ -17,7 +18,7 @@ on SIGTERM, a validation loader and the automatic interval, with a next job."""
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
-    assert not draw(seed).layer, "the default check installs no layer"
+    assert not draw(seed).origin.layer, "the default check installs no layer"
     ends_like_a_clean_run(draw(seed), tmp_path)
 
 
@@ -39,10 +40,33 @@ def test_a_rare_combination_does_so_too(tmp_path, case):
     ends_like_a_clean_run(draw(RARE[case], PLAIN | {"interval": "7"}), tmp_path)
 
 
+KILLED = PLAIN | {"folder": "rmtree", "checkpoint": "none", "fault": "kill", "point": "step", "interval": "7"}
+
+
+@pytest.mark.parametrize("fault", ["kill_in_repeated_step", "preemption_in_warm_up"])
+def test_a_second_fault_in_the_recovery_changes_nothing(tmp_path, fault):
+    ends_like_a_clean_run(draw(1, KILLED | {"second_fault": fault}), tmp_path)
+
+
+def test_a_fault_of_lmres_costs_one_attempt(tmp_path):
+    result = ends_like_a_clean_run(draw(1, KILLED | {"own_fault": "raises", "phase": "variables"}), tmp_path)
+    assert result.resumes[0] == f"{STRUCK} [2]"
+
+
+@pytest.mark.parametrize(("own_fault", "outcome"), [("raises_always", "stopped"), ("raises", "unexpected")])
+def test_a_stop_passes_only_if_the_seed_expects_it(tmp_path, own_fault, outcome):
+    program = draw(1, KILLED | {"own_fault": own_fault, "phase": "models"})
+    write_case(program, tmp_path)
+    OwnFaults(tmp_path / OWN_FAULT).plant("models", "raises", always=True)
+    result = Runner(origins=[program.origin]).run_written(program, tmp_path)
+    assert result.outcome == outcome, result
+
+
 def ends_like_a_clean_run(program, tmp_path):
-    result = Runner().run(program, tmp_path)
+    result = Runner(origins=[program.origin]).run(program, tmp_path)
     assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
-    assert any(not text.startswith("step 0 ") for text in result.resumes if text.startswith("step ")), result
+    assert result.resumed_step, result
+    return result
 
 
 @pytest.mark.parametrize("folder", ["numbered", "backup", "wrapper_tee"])
@@ -61,7 +85,12 @@ def test_a_complete_checkpoint_continues_exactly_without_lmres(tmp_path):
     libraries = [name for name in CLASSES if not CLASSES[name].layer]
     for seed in range(24):
         choices = {axis: list(AXES[axis])[seed % len(AXES[axis])] for axis in axes}
-        choices |= {"library": libraries[seed % len(libraries)], "second_fault": "none", "interval": "3"}
+        choices |= {
+            "library": libraries[seed % len(libraries)],
+            "second_fault": "none",
+            "own_fault": "none",
+            "interval": "3",
+        }
         choices |= {"data": list(AXES["data"])[seed // 2], "checkpoint": ("complete", "numbered")[seed % 2]}
         program = draw(seed, choices | {"folder": "exist_ok", "outputs": "models", "fault": "kill", "point": "step"})
         case = tmp_path / str(seed)

@@ -11,6 +11,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.generated.choices import Origin
 from tests.generated.objects.classes import CLASSES
 from tests.generated.objects.trial import run_trial
 from tests.generated.runner import IMPORTED, Runner
@@ -32,7 +33,7 @@ def main() -> int:
         os.environ["TMPDIR"] = temporary  # torchrun leaves folders there
         folder = (arguments.keep or Path(temporary)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        runner = Runner(IMPORTED, {CLASSES[name].layer for name in names})
+        runner = Runner(IMPORTED, {Origin(CLASSES[name].layer) for name in names})
 
         def run(name: str) -> str:
             trial = run_trial(runner, CLASSES[name], Path(tempfile.mkdtemp(prefix=f"{name}-", dir=folder)))

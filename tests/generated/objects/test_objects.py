@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.generated.choices import Origin
 from tests.generated.objects.classes import CLASSES
 from tests.generated.objects.trial import run_trial
 from tests.generated.runner import IMPORTED, Runner
@@ -15,7 +16,7 @@ REFUSED: set[str] = set()
 
 
 def run(snippet, folder, **more):
-    return run_trial(Runner(IMPORTED, [snippet.layer]), snippet, folder, **more)
+    return run_trial(Runner(IMPORTED, [Origin(snippet.layer)]), snippet, folder, **more)
 
 
 @pytest.mark.parametrize("name", CLASSES)

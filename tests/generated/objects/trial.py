@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.generated.case import write_case
-from tests.generated.choices import PLAIN, STEPS, Program, draw
+from tests.generated.choices import PLAIN, STEPS, Origin, Program, draw
 from tests.generated.runner import Result, Runner
 from tests.generated.snippets import Snippet
 from tests.generated.source import FEATURES, fill, module_of
@@ -58,11 +58,11 @@ report(f"done: weights {{hashlib.sha256(weights).hexdigest()[:16]}}")
 class _Program(Program):
     """A program whose fault has a fixed step."""
 
-    needed_layer: str
+    layer: str
 
     @property
-    def layer(self) -> str:
-        return self.needed_layer
+    def origin(self) -> Origin:
+        return Origin(self.layer)
 
     @property
     def faults(self) -> str:
@@ -86,8 +86,7 @@ class Trial:
         saved; ``reset`` if the run has ended with other results; or else ``failed``."""
         outcome = self.result.outcome
         if outcome == "equal":
-            steps = [int(text.split()[1]) for text in self.result.resumes if text.startswith("step ")]
-            has_resumed = steps[-1] > 2 * STEPS and self.result.resumes[-1] == "exact"
+            has_resumed = self.result.resumed_step > 2 * STEPS and self.result.resumes[-1] == "exact"
             return "exact" if has_resumed else "failed"
         if outcome == "unexpected" and any(re.search(r"\btracked\b", line) for line in self.said_before_fault):
             return "refused"
