@@ -64,8 +64,8 @@ _ESTIMATE_METHODS = {
 }
 _FAILED_CHECK_PREFIXES = ("the replay failed", "its state cannot be digested")
 _NO_STANDBY_FOR_EVALUATION = (
-    "this evaluation or gather needs all replicas, and the run has no standby. If a node is lost, it waits for a new"
-    " one, and after join_timeout the run saves its state and ends. To go on with estimated figures instead, set"
+    "this collective needs all replicas, and the run has no standby. If a node is lost, it waits for a new one, and"
+    " after join_timeout the run saves its state and ends. To go on without the replica's part instead, set"
     " quorum.on_missing: estimate"
 )
 _NO_RANK = -1
