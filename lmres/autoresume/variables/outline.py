@@ -9,6 +9,7 @@ import sys
 import types
 import weakref
 from collections import deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
@@ -22,9 +23,9 @@ from lmres.autoresume.variables.nodes import ATOMS, Kind
 MAX_OBJECTS = 512
 MAX_ITEMS = 64
 """The number of items of a container that are part of an outline."""
-SAMPLED_ELEMENTS = 256
+SAMPLED_ELEMENTS = 128
 _BYTES_PER_ITEM = 32
-_CONTAINERS = (list, tuple, set, frozenset, deque)
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque, bytes, bytearray)
 Location = tuple[int, object]
 """The id of an object, and the key of one of its parts."""
 
@@ -48,55 +49,80 @@ class Outline:
         return {location for location, value in self.parts.items() if later.parts.get(location, value) != value}
 
 
+_Parts = Iterable[tuple[object, object]]
+_PartReader = Callable[[Any, Outline], _Parts]
+"""Returns the parts of one object with their keys, and adds its size and its sample to the outline."""
+_readers: dict[type, _PartReader] = {}
+
+
 def outline_of(root: object) -> Outline:
     outline = Outline()
+    parts = outline.parts
     found = [root]
     seen = {id(root)}
     for holder in found:  # the list grows during the iteration
-        for key, part in _parts(holder, outline):
-            cls = type(part)
-            outline.parts[id(holder), key] = hash(repr(part) if cls is float else part) if cls in ATOMS else id(part)
-            if cls not in ATOMS and id(part) not in seen and len(found) < MAX_OBJECTS:
-                seen.add(id(part))
+        read = _readers.get(type(holder)) or _readers.setdefault(type(holder), _choose_reader(holder))
+        holder_id = id(holder)
+        for key, part in read(holder, outline):
+            if type(part) in ATOMS:
+                parts[holder_id, key] = hash(part) if part == part else 0  # noqa: PLR0124 (NaN is hashed by its id)
+                continue
+            part_id = id(part)
+            parts[holder_id, key] = part_id
+            if part_id not in seen and len(found) < MAX_OBJECTS:
+                seen.add(part_id)
                 found.append(part)
     return outline
 
 
-def _parts(value: Any, outline: Outline) -> list[tuple[object, object]]:
-    """Return the parts of one object with their keys, and add its size and its sample to the outline."""
+def _choose_reader(value: object) -> _PartReader:
     cls = type(value)
-    if views.is_code(value) or resources.is_resource_class(cls) or views.is_mapped(value):
-        return []
-    if issubclass(cls, torch.Tensor):
-        return [("version", value.is_inference() or value._version)]
     numpy = sys.modules.get("numpy")
     if numpy is not None and issubclass(cls, numpy.ndarray):
-        return [*_array_parts(numpy.ndarray.view(value, numpy.ndarray), outline), *views.instance_dict(value).items()]
-    if cls is dict:
-        outline.size_bytes += len(value) * _BYTES_PER_ITEM
-        return [("length", len(value)), *enumerate(islice(value.values(), MAX_ITEMS))]
+        return _array_parts
+    if issubclass(cls, torch.Tensor):
+        return lambda tensor, _: [("version", tensor.is_inference() or tensor._version)]
     if cls in _CONTAINERS:
-        items = list(islice(value, MAX_ITEMS))
-        if all(type(item) is weakref.ref for item in items) and cls is list and items:  # a list of observers
-            return []
-        outline.size_bytes += len(value) * _BYTES_PER_ITEM
-        return [("length", len(value)), *enumerate(items)]
-    if cls in (bytes, bytearray):
-        outline.size_bytes += len(value)
-        return [("length", len(value))]
+        return _container_parts
+    if views.is_code(value) or resources.is_resource_class(cls):
+        return lambda *_: ()
     if views.kind_of(value) is Kind.STATE:
-        return [("state", ascii(views.to_node(value).data))]
-
+        return lambda holder, _: [("state", ascii(views.to_node(holder).data))]
     if any(type(vars(base).get("nbytes")) is types.GetSetDescriptorType for base in cls.__mro__):
-        outline.size_bytes += value.nbytes  # a buffer of an extension, such as an Arrow array
+        return _buffer_parts
+    return _object_parts
+
+
+def _object_parts(value: object, outline: Outline) -> _Parts:
     views.instance_dict(value)  # an object has other referents until its ``__dict__`` is first used
-    return list(enumerate(gc.get_referents(value)[:MAX_ITEMS]))
+    return enumerate(gc.get_referents(value)[:MAX_ITEMS])
 
 
-def _array_parts(array: Any, outline: Outline) -> list[tuple[object, object]]:
+def _buffer_parts(value: Any, outline: Outline) -> _Parts:
+    """Add the size of an extension's buffer, such as an Arrow array."""
+    outline.size_bytes += value.nbytes
+    return ()
+
+
+def _container_parts(value: Any, outline: Outline) -> _Parts:
+    length = ("length", len(value))
+    if type(value) in (bytes, bytearray):
+        outline.size_bytes += len(value)
+        return [length]
+    if type(value) is list and value and type(value[0]) is weakref.ref:  # the observers of an object come and go
+        return ()
+    outline.size_bytes += len(value) * _BYTES_PER_ITEM
+    return [length, *enumerate(islice(value.values() if type(value) is dict else value, MAX_ITEMS))]
+
+
+def _array_parts(value: Any, outline: Outline) -> _Parts:
+    if views.is_mapped(value):
+        return ()
+    ndarray = sys.modules["numpy"].ndarray
+    array = ndarray.view(value, ndarray)
     outline.size_bytes += array.nbytes
     sample = array.flat[:: (array.size // SAMPLED_ELEMENTS) | 1]
     digest = xxhash.xxh3_64_intdigest(sample.tobytes(), seed=array.size)
     if not array.dtype.hasobject:
         outline.samples.add(digest)
-    return [("sample", digest)]
+    return [("sample", digest), *views.instance_dict(value).items()]
