@@ -129,7 +129,7 @@ def temporary_registry(monkeypatch):
         if isinstance(value, list):
             monkeypatch.setattr(registry, name, list(value))
     monkeypatch.setattr(values, "state_accessors", list(values.state_accessors))
-    monkeypatch.setattr(opaque, "_STATELESS_PACKAGES", set(opaque._STATELESS_PACKAGES))
+    monkeypatch.setattr(opaque, "_PACKAGES_WITHOUT_READERS", set(opaque._PACKAGES_WITHOUT_READERS))
     yield
     names.EXCLUDED_MODULES.discard("toy.reader")
     names.is_walked.cache_clear()
