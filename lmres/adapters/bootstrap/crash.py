@@ -295,10 +295,12 @@ def fail_worker(session: WorkerSession, type_name: str, message: str, hint: Erro
         hint: See ``Crashed``.
     """
     try:
+        import contextlib
         import signal
 
         session.mark_crashing()
-        _remove_signal_handlers()
+        with contextlib.suppress(ImportError):  # that may be the very failure, which must still be logged
+            _remove_signal_handlers()
         signal.alarm(REPORT_TIMEOUT_S)
         # The agent logs a damaged or lost snapshot in more detail, with the files and the fallback step.
         write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")

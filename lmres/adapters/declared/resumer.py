@@ -106,6 +106,8 @@ class DeclaredResumer(ResumeListener):
             if step > self._step and not self._settings.must_use_snapshot:
                 self._engine.notes.repeats_no_steps = True
                 self._attachment.verifier.report_user_checkpoint(step, self._step)
+                # A failed attempt that ended early may have saved that checkpoint.
+                self._attachment.verifier.required_steps.begin(step, self._settings.required_step, had_forward=False)
                 self._engine.start_training(step)
             else:
                 self._findings.user_checkpoint_step = step

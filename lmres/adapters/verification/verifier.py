@@ -589,7 +589,7 @@ class ResumeVerifier:
             self._require_same_results(verification, vote)
         if self.accept != "any":
             self._require_same_data(vote)
-        if self.findings.may_have_stale_batch and self.accept != "any":
+        if self.findings.may_have_stale_batch and self.accept != "any" and not self.findings.is_edited:
             self._require_same_batch(vote)
         if vote.deviation:
             self._require_explanation(vote)

@@ -62,6 +62,7 @@ from lmres.rendezvous.protocol.leases import with_losses, with_progress_point
 from lmres.rendezvous.protocol.peer_loss import is_undisturbed
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner import signals
+from lmres.rendezvous.protocol.planner.fallback import is_verification_failure
 from lmres.rendezvous.protocol.planner.preemption import (
     INTERRUPT_REASON,
     STORE_HOST_LINGER_MS,
@@ -324,9 +325,10 @@ class ControlLoop:
         previous = self._workers_plan
         if previous is None or previous.generation + 1 != plan.generation:  # other nodes have made those steps
             return 0 if plan.rehearsal else plan.steps_made
-        # The ranks need not make equally many steps, and a failed attempt has made none.
+        # The ranks need not make equally many steps.
         local_step = min((worker.progress.step for worker in self.workers.current), default=0)
-        return max(self._required_step, local_step)
+        is_retry = plan.recovery_step == previous.recovery_step or is_verification_failure(plan.cause)
+        return max(self._required_step, local_step) if is_retry else local_step
 
     def _unresolved_error(self, plan: Plan) -> ExceptionInfo | None:
         """Return the user exception behind this plan's restart, if the launch command itself allows no restarts."""

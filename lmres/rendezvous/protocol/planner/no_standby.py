@@ -54,7 +54,9 @@ def handle_no_standby(
         advice = readmit_advice(context.view)
         reason = f"{details}; {STANDBY_WAIT}{advice}"
         # Without final evidence, the nodes are only late, and the generation may still continue.
-        evicted = tuple(v.node.node_id for v in case.vacancies if v.hard and v.node.node_id and case.is_final)
+        # An agent that is gone or declared lost stops its workers by itself.
+        unfit = (v.node.node_id for v in case.vacancies if v.hard and v.node.node_id and not v.since_revision)
+        evicted = tuple(unfit) if case.is_final else ()
         return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.is_final, evicted=evicted)
 
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
