@@ -132,6 +132,7 @@ class Attachment(abc.ABC):
         self.guard = EngineGuard(engine, reporter)
         self.user_checkpoints = UserCheckpointHooks(engine, reporter, settings.job_began_s)
         contents.has_loaded_checkpoint = lambda: self.user_checkpoints.variables_before_load is not None
+        contents.ignored_variables = settings.ignore
         self.hashes = StepHashes(context.vault.step_hashes)
         self.verifier = ResumeVerifier(engine, self.hashes, settings, reporter, context.on_failure)
         engine.gate.connect(lambda: self.verifier.is_verifying, context.on_failure)

@@ -201,8 +201,8 @@ class DeclaredResumer(ResumeListener):
         """Record what the snapshot is known, or likely, to lack."""
         findings = self._findings
         metadata = self._captured.metadata
-        if metadata.unregistered:
-            findings.differences.append(describe_unregistered(metadata.unregistered))
+        if loss := describe_unregistered(metadata.unregistered, self._attachment.contents.ignored_variables):
+            findings.differences.append(loss)
         if not metadata.is_declared:
             findings.unverified.append(Finding("not_declared"))
         findings.unverified += (Finding("stored_at_exit", (name,)) for name in metadata.stored_at_exit)

@@ -55,6 +55,7 @@ from lmres.adapters.verification.ranks import encode_flag
 from lmres.adapters.verification.required_steps import RequiredSteps
 from lmres.adapters.verification.step_hashes import HashKind, HashValue, PendingHash, StepHashes, resolve_hash
 from lmres.errors import ErrorHint, Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
+from lmres.link.losses import ACCEPT_ADVICE, ignore_advice
 from lmres.link.settings import Acceptance, ResumeSettings
 
 MAX_SHOWN_FINDINGS = 6
@@ -72,9 +73,6 @@ _UNCOMPARED_BATCH = "its batch of that step cannot be compared: check that both 
 _OTHER_BATCH = "it reads other batches at the restored position: check that both hosts have the same data"
 _NOTHING_COMPARED = "no difference is known, but nothing could be compared with the run before the restart"
 _NOT_EXACT_ADVICE = "To continue anyway, set recovery.accept: any"
-_INCOMPLETE_ADVICE = (
-    "Register such state with lmres.session().add_state(NAME, OBJECT). To continue without it, set recovery.accept: any"
-)
 _OTHER_DATA_ADVICE = "If each host has its own data by design, set recovery.accept: any"
 
 
@@ -700,7 +698,8 @@ class ResumeVerifier:
         may_fall_back = self.findings.user_checkpoint_step or not self._settings.is_new_job
         error_class = Incomplete if may_fall_back else NotExact
         missing = join_findings(self.findings.differences)
-        self._fail(error_class(f"the snapshot is incomplete: {missing}. {_INCOMPLETE_ADVICE}"))
+        advice = ignore_advice(self.findings.differences, self._settings.ignore) or ACCEPT_ADVICE
+        self._fail(error_class(f"the snapshot is incomplete: {missing}. {advice}"))
 
     def _downgrade(self, reasons: Sequence[str], verified: str = "none") -> None:
         """Lower the resume level to ``state``, or fail if the policy does not accept that."""
