@@ -30,9 +30,9 @@ from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.errors import LmresError, StateError
+from lmres.errors import LmresError, ResumeError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
-from lmres.link.settings import ResumeSettings
+from lmres.link.settings import Acceptance, ResumeSettings
 from lmres.scout.corruption.program_changes import ProgramChanges
 
 _NO_VAULT_SETTINGS = ResumeSettings(
@@ -85,17 +85,21 @@ class ReplicaEngine:
         vault: WorkerVault = NoVault()
         settings = _NO_VAULT_SETTINGS
         self.stored_snapshot = None
-        self._accepts_any = False
+        resume_step = 0
         try:
             if encoded_settings is not None:
                 decoded = ResumeSettings.decode(encoded_settings)
+                resume_step = decoded.resume_step
+                # No resume is exact, because no replica trains the batches of a missing one.
+                accept: Acceptance = "any" if decoded.accept == "any" else "equivalent"
+                settings = replace(settings, accept=accept, ignore=decoded.ignore)  # also without a vault
                 vault, self.stored_snapshot = open_vault(decoded, rank, self.reporter)
-                self._accepts_any = decoded.accept == "any"
-                # The other replicas train on, so a replica can neither end the run nor use its own checkpoint.
-                settings = replace(decoded, accept="any", steps_made=0)
+                settings = replace(decoded, accept=accept, steps_made=0)
         except StateError as error:  # the next plan falls back to an older snapshot
             fail_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:
+            if resume_step:  # the snapshot may be the only one
+                self._fail(ResumeError(f"the snapshot of step {resume_step} cannot be opened: {error}"))
             self.reporter.report_protection_off(str(error))
 
         counter.use_external_count(0)
@@ -294,7 +298,8 @@ class ReplicaEngine:
 
     def track_local_variables(self, store: VariableStore, peers: Peers) -> None:
         """Start finding and saving the variables that differ between ranks. See ``RankLocalVariables``."""
-        self._variables = RankLocalVariables(self._attachment, store, peers, requires_own_samples=not self._accepts_any)
+        is_strict = self._settings.accept != "any"
+        self._variables = RankLocalVariables(self._attachment, store, peers, requires_own_samples=is_strict)
 
     def check_numerics(self) -> None:
         """Terminate this worker if a numerical fault has corrupted its parameters."""

@@ -5,6 +5,9 @@ The program runs its setup alone, and then seeks along the running replicas' cal
 right iteration. At the restore point, it first restores the *local snapshot*, if the vault has one for its slot. It
 then applies successive donor states, following ``restore_rules``, until it has received a complete state. Throughout,
 ``own_values`` decides which variables keep the values of this rank.
+
+The replica takes part in the training only after the verifier has accepted the restored state. Any error before that
+ends the process.
 """
 
 import contextlib
@@ -21,8 +24,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.findings import Finding, Reason
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state
 from lmres.adapters.spi.registry import exactness_findings, managed_modules
@@ -30,6 +33,7 @@ from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
+from lmres.autoresume.program.call_path import leaves_position_in_frame
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
@@ -190,7 +194,9 @@ class JoiningReplica(ResumeListener):
         self._seeker: Seeker | None = None
         if self._call_path.running:
             match_any_caller = self._is_update and settings.failures > 0
-            self._seeker = Seeker(self._call_path, self, self._sandbox, match_any_caller=match_any_caller)
+            self._seeker = Seeker(
+                self._call_path, self, self._sandbox, match_any_caller=match_any_caller, on_error=self._on_seek_error
+            )
             self._seeker.start()
 
     def _join(self) -> None:
@@ -220,16 +226,21 @@ class JoiningReplica(ResumeListener):
             self.stop()
             self._attachment.engine.set_resumer(None)
             raise
-        except Exception as error:
-            reraise_if_from_signal(error)
+        except BaseException as error:  # the program could catch it, and train on with a part of the state
             log.debug("failed to heal this replica from the running replicas", exc_info=True)
             self._fail(f"failed to load the training state from the running replicas: {explain_error(error)}")
 
+    def _on_seek_error(self, error: Exception) -> None:
+        with self._handle_errors():
+            raise error
+
     def _fail(self, reason: str) -> NoReturn:
-        self.stop()
-        self._attachment.engine.set_resumer(None)
         error = ResumeError(f"the joining replica {reason}")
-        self._on_failure(error)
+        try:
+            self.stop()
+            self._attachment.engine.set_resumer(None)
+        finally:
+            self._on_failure(error)
         raise error
 
     # -- called by the seeker ------------------------------------------------------------------------------------------
@@ -308,6 +319,8 @@ class JoiningReplica(ResumeListener):
 
         self._join()
         captured = self._read_state()
+        is_edited = self._is_update or contents.has_edited_source(captured.metadata.set_up)
+        self._attachment.verifier.findings.is_edited = is_edited
         if local is not None and (local.step > captured.step or local.call_path.running != captured.call_path.running):
             local = None
         if self._variables is not None and record is not None and self._donor_state is not None:
@@ -425,9 +438,7 @@ class JoiningReplica(ResumeListener):
         self._local_restore = None
         if self._donor_state is None:  # no replica is training, and the local snapshot is the newest
             assert self._local_snapshot is not None and self._stored is not None
-            self._start_participating(
-                self._local_snapshot, self._stored, time.perf_counter(), is_at_forward=arguments is not None
-            )
+            self._start_participating(self._local_snapshot, self._stored, time.perf_counter(), boundary)
             return
 
         if local_step and not self._donor_state.is_complete:  # the donor has advanced during the local restore
@@ -449,7 +460,7 @@ class JoiningReplica(ResumeListener):
         if self._update is not None:
             self._update.apply(frame)
             self._update = None
-        self._start_participating(captured, donor_state.as_restored(), start_s, is_at_forward=arguments is not None)
+        self._start_participating(captured, donor_state.as_restored(), start_s, boundary)
 
     def _apply_donor_state(
         self,
@@ -499,6 +510,8 @@ class JoiningReplica(ResumeListener):
         own_values, self._own_values = self._own_values, None
         if own_values is None or self._variables is None:
             return
+        if own_values.lost_state:
+            self._attachment.verifier.findings.differences.append(own_values.lost_state)
         lacking = own_values.finish(frame, donor.step)
         if lacking and not donor.call_path.exit:
             problem = (
@@ -550,12 +563,12 @@ class JoiningReplica(ResumeListener):
         contents = self._attachment.contents
         objects = self._attachment.engine.objects
         is_local = isinstance(rules, LocalSnapshotRules)
-        differences = self._attachment.verifier.findings.differences
+        findings = self._attachment.verifier.findings
         is_last = is_complete and (not is_local or self._donor_state is None)
         rng_restorers = [] if is_local else rules.save_rank_local_rng()
 
         if loop is not None and (problem := writer.fast_forward_loop(frame, loop)):
-            differences.append(problem)
+            findings.misfits.append(problem)
         written = writer.write(frame, arguments, move_iterators=True)
         if self._uneven_batches_message and writer.mover.length_ratio != 1:
             raise ResumeError(self._uneven_batches_message)
@@ -564,16 +577,22 @@ class JoiningReplica(ResumeListener):
         self._attachment.engine.dispatcher.on_new_model()
         if self._donor_state is not None and self._donor_state.is_live:  # the donor has already trained
             buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
+        problems: list[Reason] = []
         if is_complete:
-            skipped = differences if is_last else []
             restore.load_state(
-                captured, ProgramWriter, live_objects, contents, objects, tensors=writer.shards, problems=skipped
+                captured, ProgramWriter, live_objects, contents, objects, tensors=writer.shards, problems=problems
             )
         if is_last:
             engine.loops.restore_ended_loops(captured.call_path.ended, written[ENDED_LOOPS_ROOT])
-            differences += [*rules.mover.differences, *rules.mover.lost_data]
+            for failure in problems:  # writing the variables may have restored what an object has failed to load
+                is_partial = isinstance(failure, Finding) and failure.code == "partial_restore"
+                (findings.unverified if is_partial else findings.misfits).append(failure)
+            findings.misfits.extend(rules.mover.lost_data)
             with rng.preserve_rng():
                 self._restore_internals(captured, live_objects)
+        if is_complete:
+            with rng.preserve_rng():
+                writer.check_objects(frame, arguments, with_loaders=is_last)
 
         for restore_rng in rng_restorers:
             restore_rng()
@@ -595,7 +614,7 @@ class JoiningReplica(ResumeListener):
         self._donors.adopt_groups()
 
     def _start_participating(
-        self, captured: SnapshotReader, restored: RestoredSnapshot, start_s: float, *, is_at_forward: bool
+        self, captured: SnapshotReader, restored: RestoredSnapshot, start_s: float, boundary: StepBoundary
     ) -> None:
         """Finish the heal: switch to the quorum's process groups, report the restore, and start training.
 
@@ -603,7 +622,7 @@ class JoiningReplica(ResumeListener):
             captured: The last state that was restored.
             restored: The snapshot behind ``captured``, whose source and size are reported.
             start_s: The ``time.perf_counter()`` value from which the reported duration is measured.
-            is_at_forward: Whether the state was restored at a forward pass instead of the loop head.
+            boundary: The restore point.
         """
         engine = self._attachment.engine
         contents = self._attachment.contents
@@ -615,12 +634,14 @@ class JoiningReplica(ResumeListener):
             verifier.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
             verifier.before_step()
 
-        self._donors.start_participating()
-        if is_at_forward:
-            verifier.findings.differences.append(
-                captured.metadata.unsought or "the state was restored at the first forward"
-            )
-        verifier.findings.differences.extend(exactness_findings(engine.objects.roots))
+        if boundary.arguments is not None:
+            unsought = captured.metadata.unsought
+            has_position = leaves_position_in_frame(engine.loops.inspect_stack(boundary.frame).problem)
+            if unsought and not has_position:
+                verifier.findings.differences.append(unsought)
+            else:
+                verifier.findings.unverified.append(unsought or Finding("loop_not_found"))
+        verifier.findings.unverified += exactness_findings(engine.objects.roots)
         verifier.call_after_step(check_structure)
 
         duration_ms = (time.perf_counter() - start_s) * 1000
@@ -632,6 +653,7 @@ class JoiningReplica(ResumeListener):
         if captured is self._local_snapshot:
             verifier.load_expected(0, captured.next_batch_hash)
         verifier.on_restored(captured.step, contents.fingerprint(with_buffers=True))
+        verifier.before_step()
         places.record_loop_start(engine)
         local = self._local_snapshot
         is_on_new_host = local is None or local.metadata.set_up.node != contents.setup_metadata.node
@@ -648,4 +670,5 @@ class JoiningReplica(ResumeListener):
         engine.set_resume_step(captured.step)
         engine.set_eval_is_training(enabled=captured.metadata.evaluation_counts)
         stepped_ids = [optimizer_ids[index] for index in captured.metadata.stepped if 0 <= index < len(optimizer_ids)]
+        self._donors.start_participating()
         engine.start_training(captured.step, stepped_ids)

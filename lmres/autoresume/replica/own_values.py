@@ -102,6 +102,12 @@ class OwnValues:
         return self._depends_on_prologue and self._donor.outer_s < SHORT_ITERATION_S
 
     @property
+    def lost_state(self) -> str:
+        """What only this rank had and could not capture, if no local snapshot shows that. Otherwise an empty string."""
+        own = self._record.history.unrestorable
+        return "" if self._local_step or own == self._donor.unrestorable else own
+
+    @property
     def has_missed_prologue(self) -> bool:
         """Whether the donor has begun another iteration of the outermost loop since this process ran its prologue."""
         return self._depends_on_prologue and self._outer_number not in (None, self._donor.outer.number)

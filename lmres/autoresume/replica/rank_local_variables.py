@@ -142,7 +142,7 @@ class RankLocalVariables:
             self._checkpointer.capture_soon()
         is_exchange = self._exchanges < INITIAL_SCANS or step % self._interval == 1
         has_changed = self._before_prologue is not None or any(watch.has_changed(frame) for watch in self._watches)
-        must_save = self._has_saved or has_changed
+        must_save = self._has_saved or has_changed or self._contents.forecast.reason != self._history.unrestorable
         if is_exchange or must_save or self.store.comparisons:
             self._run(self._scan_and_publish, step, frame, is_exchange, must_save)
         if self._counter_reader is not None and time.monotonic() >= self._counters_due_s:
@@ -236,6 +236,7 @@ class RankLocalVariables:
         if step != history.step:
             self._changed_last = changed if step == history.step + 1 else set()
         history.step = step
+        history.unrestorable = str(self._contents.forecast.reason)
         history.outer_s = max(history.outer_s, time.monotonic() - self._header_s)
         while self.store.comparisons:
             comparison = self.store.comparisons.popleft()
@@ -422,6 +423,7 @@ class RankLocalVariables:
             watched=history.watched,
             first_changes=history.first_changes,
             origins=history.origins,
+            unrestorable=history.unrestorable,
             outer=OuterIteration(history.outer.number, inputs),
         )
         return RankRecord(own, {variable: data for variable, (_, data) in serialized.items()})

@@ -52,6 +52,7 @@ class VariableHistory(msgspec.Struct):
         first_changes: The first changes of the variables that were ``watched``.
         origins: The first observed value of each counter that has changed. See ``counters``.
         outer_s: How long an iteration of the outermost loop takes at least.
+        unrestorable: What the rank's last snapshot could not capture, or an empty string.
     """
 
     step: int = 0
@@ -67,6 +68,7 @@ class VariableHistory(msgspec.Struct):
     origins: dict[int, int] = {}
     outer: OuterIteration = OuterIteration()
     outer_s: float = 0.0
+    unrestorable: str = ""
 
     @staticmethod
     def read(notes: Notes) -> "VariableHistory":

@@ -45,7 +45,12 @@ def estimate_bytes(value: Any, depth: int = _MAX_DEPTH) -> float:
         is_plain = type(value) is torch.Tensor and value.layout is torch.strided and not is_freed(value)
         return value.nbytes if is_plain and not value.is_meta else math.inf
     if not isinstance(value, (*views.CONTAINERS, tuple, frozenset)):
-        is_leaf = type(value) in ATOMS or views.to_node(value).kind in (Kind.VALUE, Kind.STATE, Kind.ARRAY)
+        is_leaf = type(value) in ATOMS or views.to_node(value).kind in (
+            Kind.VALUE,
+            Kind.STATE,
+            Kind.ARRAY,
+            Kind.PICKLED,
+        )
         return getattr(value, "nbytes", 1) if is_leaf else math.inf
     items = value.values() if isinstance(value, dict) else value
     if set(map(type, items)) <= ATOMS:

@@ -220,6 +220,8 @@ def _check_progress_limits(
     is_replica = rules.view.group is not None
     if fallback.is_call_error(cause) or (is_replica and fallback.is_unsupported(cause)):
         return fallback.full_headline(cause), ExitCode.BAD_CONFIGURATION
+    if rules.donors and fallback.is_rejected(cause):  # each heal would stall the other replicas, and end alike
+        return f"the replica stays out of the training: {fallback.full_headline(cause)}", ExitCode.TRAINING_FAILED
     limit = rules.policy.no_progress_limit
     if outage is not None:
         reason = network.give_up_reason(rules.view, outage, min_failures=limit)
