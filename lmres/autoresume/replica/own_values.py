@@ -35,6 +35,7 @@ from lmres.autoresume.variables import locations
 from lmres.autoresume.variables.locations import Location, find_locations, keep_live_values
 from lmres.autoresume.variables.nodes import Graph, Kind, is_node
 from lmres.autoresume.variables.walk import MAX_SHORT_LENGTH
+from lmres.link.losses import VariableLoss
 
 log = logging.getLogger("lmres")
 
@@ -104,8 +105,10 @@ class OwnValues:
     @property
     def lost_state(self) -> str:
         """What only this rank had and could not capture, if no local snapshot shows that. Otherwise an empty string."""
-        own = self._record.history.unrestorable
-        return "" if self._local_step or own == self._donor.unrestorable else own
+        own = self._record.history
+        if self._local_step or own.unrestorable == self._donor.unrestorable:
+            return ""
+        return VariableLoss.of(own.unrestorable, own.unrestorable_names)
 
     @property
     def has_missed_prologue(self) -> bool:

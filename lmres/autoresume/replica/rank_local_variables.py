@@ -41,6 +41,7 @@ from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.replica.variable_watch import PlainValueWatch, SampleWatch
 from lmres.autoresume.variables import locations
 from lmres.autoresume.variables.nodes import NUMBERS
+from lmres.link.losses import VariableLoss
 from lmres.system.credentials import must_not_be_shown
 from lmres.system.torch_support import explain_error
 
@@ -236,7 +237,9 @@ class RankLocalVariables:
         if step != history.step:
             self._changed_last = changed if step == history.step + 1 else set()
         history.step = step
-        history.unrestorable = str(self._contents.forecast.reason)
+        reason = self._contents.forecast.reason
+        history.unrestorable = str(reason)
+        history.unrestorable_names = reason.variables if isinstance(reason, VariableLoss) else ()
         history.outer_s = max(history.outer_s, time.monotonic() - self._header_s)
         while self.store.comparisons:
             comparison = self.store.comparisons.popleft()
@@ -424,6 +427,7 @@ class RankLocalVariables:
             first_changes=history.first_changes,
             origins=history.origins,
             unrestorable=history.unrestorable,
+            unrestorable_names=history.unrestorable_names,
             outer=OuterIteration(history.outer.number, inputs),
         )
         return RankRecord(own, {variable: data for variable, (_, data) in serialized.items()})

@@ -53,6 +53,7 @@ class VariableHistory(msgspec.Struct):
         origins: The first observed value of each counter that has changed. See ``counters``.
         outer_s: How long an iteration of the outermost loop takes at least.
         unrestorable: What the rank's last snapshot could not capture, or an empty string.
+        unrestorable_names: The variables that hold it, as ``recovery.ignore`` accepts them.
     """
 
     step: int = 0
@@ -69,6 +70,7 @@ class VariableHistory(msgspec.Struct):
     outer: OuterIteration = OuterIteration()
     outer_s: float = 0.0
     unrestorable: str = ""
+    unrestorable_names: tuple[str, ...] = ()
 
     @staticmethod
     def read(notes: Notes) -> "VariableHistory":
