@@ -180,7 +180,7 @@ DATASETS = {
         $tracked = $tracked.shuffle(seed=SEED, buffer_size=8)
         """,
         epoch="$tracked.set_epoch($tracked.epoch + 1)",
-        value='sum(row["weight"] for row in $tracked.take(5)) / 5',
+        value='sum(row["weight"] for row in itertools.islice($tracked, 5)) / 5',
     ),
     "datasets.DatasetDict": Snippet(
         definitions="import datasets",
