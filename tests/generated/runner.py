@@ -24,7 +24,7 @@ from typing import Any
 
 import psutil
 
-from tests.e2e.kit.forked import AGENT, COMPILER, ForkedProcess, start_python
+from tests.e2e.kit.forked import AGENT, ForkedProcess, start_python
 from tests.e2e.kit.own_faults import OwnFaults
 from tests.e2e.kit.relay import Relay
 from tests.generated import oracle
@@ -50,14 +50,15 @@ _PORTS = range(20000, 29000, 4)
 """Below the ports that the kernel assigns, so that none is taken between its choice and its use."""
 IMPORTED = ("lmres.cli.run", "lmres.cli.status", "lmres.cli.doctor.command", "lmres.prefix.rewrite", "sqlite3")
 """Each forked command would import them again."""
+_COMPILER = "tests.generated.without_triton"
 _LAYER_IMPORTS = {
     "": (),
-    "trackers": (COMPILER,),
-    "frameworks": ("HF_HUB_OFFLINE=1", COMPILER, "torchmetrics"),
+    "trackers": (_COMPILER,),
+    "frameworks": ("HF_HUB_OFFLINE=1", _COMPILER, "torchmetrics"),
     "libraries": (
         "HF_HUB_OFFLINE=1",
         "JE_ARROW_MALLOC_CONF=background_thread:false",  # a process with PyArrow's thread could not be forked
-        COMPILER,
+        _COMPILER,
         *("pandas", "scipy.stats", "datasets"),
         *(f"sklearn.{name}" for name in ("cluster", "decomposition", "linear_model", "mixture", "preprocessing")),
     ),
