@@ -184,11 +184,13 @@ class LibraryCollector:
 
 
 def _kind_of(value: object, found: Pickle | None) -> Kind:
-    """Return the kind of an object's node, given its pickle."""
+    """Return the kind of an object's node. It is a resource if it has a handle, or cannot be stored for a resource."""
     is_closable = resources.is_closable(type(value))
     if found is None:
         return Kind.INERT if is_closable or resources.holds_handle(value) else Kind.UNKNOWN
-    return Kind.INERT if found.has_handle or (is_closable and found.has_unreadable_part) else Kind.PICKLED
+    is_client = not found.is_restorable and any(map(resources.owns_resource, found.externals))
+    is_resource = found.has_handle or is_client or (is_closable and found.has_unreadable_part)
+    return Kind.INERT if is_resource else Kind.PICKLED
 
 
 def _add_parts(node: GraphNode, found: Pickle) -> None:

@@ -8,7 +8,7 @@ A resume leaves the new process's resources as they are. An object is a resource
 3. It must be closed, and it holds a handle or a lock. An HTTP session and a tracker's run are of this kind, but an
    image or a table that merely has a ``close`` method is not.
 
-``pickling`` adds the objects whose own pickle would contain a handle.
+``library_objects`` adds the objects whose own pickle shows that they only wrap a resource.
 """
 
 import functools
@@ -26,6 +26,7 @@ _CLOSING_METHODS = ("close", "__exit__", "shutdown", "release", "flush")
 _MACHINERY = (
     *("lmres", "threading", "_thread", "concurrent", "multiprocessing", "_multiprocessing", "asyncio", "_asyncio"),
     *("logging", "contextlib", "_contextvars", "_queue", "cProfile", "unittest.mock", "_pytest", "coverage"),
+    *("fsspec", "pyarrow._fs", "ray.actor", "ray._raylet"),  # connections to file systems and to other processes
     *("tqdm", "rich.progress", "rich.live", "rich.status", "rich.console", "triton"),
     *("torch.distributed", "torch.nn.parallel", "torch.futures", "torch.multiprocessing", "torch.utils.data._utils"),
     *("torch.cuda", "torch.cpu", "torch.backends", "torch.storage", "torch.autograd", "torch.profiler"),

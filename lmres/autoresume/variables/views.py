@@ -25,8 +25,10 @@ from typing import Any, NamedTuple
 
 import torch
 import xxhash
+from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
+from lmres.adapters.capture import rng
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of
 from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
@@ -178,7 +180,7 @@ def _choose_viewer(cls: Any) -> Viewer:
         return _unknown_node
     if names.is_excluded(module) or resources.is_resource_class(cls):
         return _inert_node
-    return _pickled_node
+    return _stream_node if issubclass(cls, IterableDataset) else _pickled_node
 
 
 def _defining_module(cls: type) -> str:
@@ -231,6 +233,20 @@ def _unknown_node(value: Any) -> GraphNode:
         return GraphNode(Kind.UNKNOWN, label_of(cls))
     state = value.digest(_DIGEST_BYTES) if cls.__name__ == "HASHXOF" else value.digest()
     return GraphNode(Kind.UNKNOWN, label_of(cls), data=xxhash.xxh3_64_intdigest(state))
+
+
+def _stream_node(value: object) -> GraphNode:
+    """Build the view of a library's iterable dataset from its settings, tensors and random generators.
+
+    The rest is its position, which running iterators share. That is restored with them, and checked by their batches.
+    """
+    attributes = instance_dict(value)
+    stateful = [name for name, part in attributes.items() if type(part) not in ATOMS and _is_tensor_or_state(part)]
+    return _node_with_attributes(label_of(type(value)), _public_attributes(attributes, *stateful))
+
+
+def _is_tensor_or_state(value: object) -> bool:
+    return issubclass(type(value), torch.Tensor) or rng.is_generator(value)
 
 
 def _pickled_node(value: object) -> GraphNode:

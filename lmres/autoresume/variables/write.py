@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
@@ -713,7 +713,7 @@ class GraphWriter:
                 return self._restore_object(index, target, template, baseline)
             case Kind.TENSOR | Kind.ARRAY:
                 return self._restore_tensor(index, target, template, baseline, is_member)
-            case Kind.PICKLED if self._depth is _Depth.ALL or not isinstance(target, IterableDataset):
+            case Kind.PICKLED:
                 self._restored[index] = MISSING  # a cycle cannot lead through an object that is still being created
                 in_place = baseline.old is not None or id(target) in self._rules.in_place
                 return self._pickled.restore(index, target, in_place=in_place and target is not MISSING)

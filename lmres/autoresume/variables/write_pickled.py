@@ -105,9 +105,7 @@ class PickledWriter:
         info = PickledNodeData(*node.data)
         assert info.stream is not None
         external_count = len(node.items) - info.buffer_count
-        current = None
-        if template is not MISSING and (external_count or node.names):
-            current = _state_with_externals(template, node)
+        current = None if template is MISSING else _state_with_externals(template, node)
 
         live_strings = {} if current is None else current.strings
         pairs = ((part, live_strings.get(name, MISSING)) for name, part in zip(node.names, node.values, strict=True))
@@ -118,6 +116,8 @@ class PickledWriter:
             raise ValueError(f"a part of a {node.label} is missing")
 
         saved = Pickle(info.stream, info.is_state, dict(zip(node.names, strings, strict=True)), externals, buffers)
+        if target is not MISSING and current is not None and not buffers and saved.is_same(current):
+            return target  # keep its parts, which a running iterator may be using
         return unpickling.load(saved, node.label, target)
 
     def _externals(self, parts: Iterable[Any], live: Iterable[object]) -> list[object]:
