@@ -35,6 +35,8 @@ def reduce(iterator: Any) -> tuple[Any, ...]:
         TypeError: If the iterator's state cannot be read.
     """
     cls = type(iterator)
+    if cls.__name__ == "_tee":
+        raise TypeError("the buffer that the branches of a tee share cannot be read")
     if _HAS_REDUCE or cls.__module__ != "itertools":
         return tuple(iterator.__reduce__())
     if cls is itertools.count:

@@ -1,6 +1,6 @@
 """Serializes the state of individual objects, such as a sampler or the dataset in a data loader worker."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -9,8 +9,10 @@ from lmres.adapters.capture.tensors import DTYPE_NAMES, DTYPES, as_bytes, unexpa
 from lmres.autoresume.variables import nodes, withheld
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.compare import match_nodes
+from lmres.autoresume.variables.names import libraries_of
 from lmres.autoresume.variables.nodes import Graph, GraphNode
 from lmres.autoresume.variables.setup_strings import SetupStrings
+from lmres.autoresume.variables.views import NAMED
 from lmres.autoresume.variables.walk import walk
 from lmres.autoresume.variables.write import GraphWriter, WriteRules
 from lmres.autoresume.variables.write_tensors import TensorWriter
@@ -71,17 +73,34 @@ def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
     """
     graph, stored = nodes.decode(data, tuple[Graph, _StoredTensors])
     tensors = {name: _tensor_from_bytes(dtype, shape, raw) for name, (dtype, shape, raw) in stored.items()}
-    withheld.reveal([graph], lambda: withheld.strings_in(walk(roots, Baseline()).graph))
-    writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
+    live_graph = walk(roots, Baseline()).graph
+    withheld.reveal([graph], lambda: withheld.strings_in(live_graph))
+    libraries = libraries_of(node.label for node in live_graph if node.data != NAMED)
+    writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(libraries=libraries))
     restored = writer.write(roots)
     if writer.problems:
         raise ValueError(writer.problems[0])
     return restored
 
 
+def graph_of(data: bytes) -> Graph:
+    """Return the object graph of a serialized state."""
+    graph, _ = nodes.decode(data, tuple[Graph, _StoredTensors])
+    return graph
+
+
+def edit_graph(data: bytes, edit: Callable[[Graph], None]) -> bytes:
+    """Return a serialized state after ``edit`` has changed its graph. An empty state stays empty."""
+    if not data:
+        return data
+    graph, stored = nodes.decode(data, tuple[Graph, _StoredTensors])
+    edit(graph)
+    return nodes.encode((graph, stored))
+
+
 def root_classes(data: bytes) -> list[str]:
     """Return the class labels of the root objects in a serialized state."""
-    graph, _ = nodes.decode(data, tuple[Graph, _StoredTensors])
+    graph = graph_of(data)
     return [graph[part[0]].label for part in graph[0].values if nodes.is_node(part)]
 
 

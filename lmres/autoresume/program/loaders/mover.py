@@ -39,13 +39,15 @@ from lmres.autoresume.program.loaders.passes import (
     is_stream,
     loader_length,
 )
+from lmres.autoresume.program.loaders.position_check import find_unrestored
 from lmres.autoresume.program.loaders.state_check import CheckResult, StateCheck
 from lmres.autoresume.program.loaders.trail import Trail
 from lmres.autoresume.program.loaders.workers import WorkerNote, skippable_batches
 from lmres.autoresume.variables import write
 from lmres.autoresume.variables.names import label_of
-from lmres.autoresume.variables.nodes import Graph, GraphNode
+from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, Part
 from lmres.autoresume.variables.opaque import has_opaque_source
+from lmres.autoresume.variables.walk import WalkResult
 from lmres.errors import ResumeError
 from lmres.system.log_output import write_log_line
 
@@ -96,6 +98,8 @@ class LoaderRestorer:
         self.length_ratio = 1.0
         """The current number of batches per pass, divided by the captured number."""
         self._moved: dict[int, tuple[LoaderIterator, int]] = {}
+        self._written_streams: dict[int, LoaderIterator] = {}
+        """The passes that were restored from the object graph, by the index of their stream's captured node."""
 
     def __call__(self, node: GraphNode, live: object, restore_part: write.PartRestorer) -> tuple[object, bool]:
         """Restore one iterator. This implements ``WriteRules.move_pass``.
@@ -135,6 +139,7 @@ class LoaderRestorer:
         trail = None
         if is_from_graph:
             self._restore_from_graph(iterator, place, restore_part)
+            self._written_streams[parts["stream"][0]] = iterator
             has_used_state = True
         elif "origin" in parts:
             has_used_state = self._restore_seekable(iterator, loader, place, dict(restore_part("origin", MISSING)))
@@ -157,6 +162,26 @@ class LoaderRestorer:
         self._moved[id(node)] = iterator, _require_pass(iterator).delivered
         has_moved = moved_iterator is None or not is_from_graph
         return iterator, has_moved
+
+    def check_streams(self, walk: WalkResult, sources: Mapping[int, int]) -> None:
+        """Record a fault for each stream that was not rebuilt exactly, so that the next attempt rereads the data.
+
+        Args:
+            walk: The program's objects after the restore.
+            sources: The counted sources that were written instead of reread: their captured and live node indices.
+        """
+        pairs: dict[int, Part] = {saved: [live] for saved, live in sources.items()}
+        if self._written_streams:
+            nodes = {
+                id(obj): node for node, obj in zip(walk.graph, walk.objects, strict=True) if node.kind is Kind.PASS
+            }
+            for saved, iterator in self._written_streams.items():
+                if id(iterator) in nodes:
+                    pairs[saved] = nodes[id(iterator)].parts().get("stream")
+        for saved, live in pairs.items():
+            if problem := find_unrestored(self._graph, [saved], walk.graph, live):
+                self.faults.append(f"{ORDER_DIFFERS}: {problem}")
+                self._passes.report_load_error()
 
     @property
     def _trusts_states(self) -> bool:

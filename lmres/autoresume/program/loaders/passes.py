@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import get_ident
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch.utils.data._utils.fetch import _IterableDatasetFetcher
@@ -25,6 +25,7 @@ from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table, training_thread
 from lmres.adapters.runtime import loader_signals
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.findings import describe_loader
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.spi.hints import WALKED_ATTRIBUTES
 from lmres.adapters.verification.step_hashes import hash_batch
@@ -41,6 +42,7 @@ from lmres.autoresume.variables.names import label_of
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.opaque import has_opaque_source
 from lmres.autoresume.variables.serialization import restore_objects, root_classes, serialize_objects
+from lmres.errors import ResumeError
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error
 
@@ -471,6 +473,7 @@ class LoaderTracker:
         self._next_restore: tuple[PendingLoaderRestore, int] | None = None
         self._retained_batches = HELD_BATCHES
         self._on_error: Callable[[], None] = lambda: None
+        self._fail: Callable[[str], None] | None = None
         self._engine = engine
         self._numbers = itertools.count()
         self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
@@ -521,6 +524,17 @@ class LoaderTracker:
     def set_error_callback(self, on_error: Callable[[], None]) -> None:
         """Call ``on_error`` when a pass raises an exception soon after it was restored from a saved state."""
         self._on_error = on_error
+
+    def set_fault_callback(self, fail: Callable[[str], None]) -> None:
+        """Call ``fail`` to end the attempt if a worker loses its position after the restore, at its first fetch."""
+        self._fail = fail
+
+    def _refuse_position(self, iterator: LoaderIterator, problem: str) -> NoReturn:
+        message = f"a loader worker could not restore {describe_loader(type(iterator._dataset).__name__)}: {problem}"
+        self._on_error()
+        if self._engine.phase == "live" and self._fail is not None:
+            self._fail(message)
+        raise ResumeError(message)
 
     def restore_next_pass(self, move: PendingLoaderRestore, first_batch_hash: int) -> None:
         """Attach a pending restore, and the captured hash of the first batch, to the next pass that starts."""
@@ -646,6 +660,8 @@ class LoaderTracker:
             current_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]  # loading a state may have started a new pass
             current_pass.delivered += 1
             if type(batch) is WorkerAnswer:
+                if batch.has_lost_position:
+                    self._refuse_position(iterator, batch.problem)
                 batch = current_pass.unwrap_answer(batch)
             if current_pass.delivered == 1 and is_stream(iterator):
                 batch_hash = hash_batch(((batch,), {}))

@@ -29,12 +29,13 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import loader_signals
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.kinds import registry
+from lmres.autoresume.program.loaders.position_check import find_unrestored
 from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
 from lmres.autoresume.program.outputs.hider import hide
 from lmres.autoresume.variables import nodes, shared_values
 from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.opaque import has_opaque_source
-from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
+from lmres.autoresume.variables.serialization import graph_of, restore_objects, serialize_objects
 from lmres.autoresume.variables.walk import walk
 from lmres.system.torch_support import explain_error
 
@@ -55,6 +56,12 @@ class WorkerNote(NamedTuple):
     count: int  # type: ignore[assignment]
     data: bytes
     totals: shared_values.Totals | None = None
+
+
+def map_saved_state(data: bytes, convert: Callable[[bytes], bytes]) -> bytes:
+    """Apply ``convert`` to the serialized objects in ``WorkerNote.data``."""
+    rng_state, frozen, ended = nodes.decode(data, tuple[bytes, bytes, bool])
+    return nodes.encode((rng_state, convert(frozen), ended))
 
 
 def skippable_batches(worker_states: Mapping[int, WorkerNote], num_workers: int) -> int:
@@ -108,6 +115,7 @@ class WorkerAnswer:
         worker: The worker's id.
         note: The worker's state after this batch, if it was saved.
         problem: Why the worker could not load a saved state, or an empty string.
+        has_lost_position: Whether that state was in the middle of a stream. There is no batch then.
         has_dataset_state: Whether a resume would rely on the dataset's own ``state_dict``.
     """
 
@@ -115,6 +123,7 @@ class WorkerAnswer:
     batch: object = None
     note: WorkerNote | None = None
     problem: str = ""
+    has_lost_position: bool = False
     has_dataset_state: bool = False
 
     def pin_memory(self) -> WorkerAnswer:
@@ -211,9 +220,12 @@ class _TaskRunner:
         state = None
         if pending is not None:
             try:
-                state = _load_worker_state(fetcher, pending)
+                state = _load_worker_state(fetcher, pending, self._baseline)
             except Exception as error:
                 answer.problem = f"{explain_error(error):.200}"
+            if answer.problem and pending.count and _stream_roots(fetcher):  # a partly restored stream may never yield
+                answer.has_lost_position = True
+                return answer
 
         if pending is None and task.began_s:
             answer.batch = _fetch_hiding_newer_files(task.began_s, fetch)
@@ -317,14 +329,13 @@ def _stream_roots(fetcher: Fetcher) -> dict[str, object]:
     return {}
 
 
-def _load_worker_state(fetcher: Fetcher, state: WorkerNote) -> Any:
+def _load_worker_state(fetcher: Fetcher, state: WorkerNote, baseline: Baseline) -> Any:
     """Restore a worker's RNGs and dataset. Return the state to pass to ``streams.set_state``, or None."""
     rng_state, frozen, ended = nodes.decode(state.data, tuple[bytes, bytes, bool])
     stream = _stream_roots(fetcher) if state.count else {}  # a count of 0 marks the end of the previous pass
     restored = restore_objects(frozen, _dataset_roots(fetcher) | stream)
-    if restored.get("stream") is MISSING:
-        raise ValueError("the position of its iterable dataset could not be restored")
     if stream and "stream" in restored:
+        _require_position(graph_of(frozen), restored["stream"], baseline)
         fetcher.dataset_iter = restored["stream"]
         fetcher.ended = ended
     rng.set_rng(rng.unpack(rng_state))
@@ -334,6 +345,16 @@ def _load_worker_state(fetcher: Fetcher, state: WorkerNote) -> Any:
     if "dataset" in restored and _stream_roots(fetcher):  # the existing iterator predates the restore
         fetcher.dataset_iter = iter(fetcher.dataset)
     return None
+
+
+def _require_position(saved: nodes.Graph, stream: object, baseline: Baseline) -> None:
+    """Raise ``ValueError`` unless a restored stream is at its saved position."""
+    if stream is MISSING:
+        raise ValueError("the position of its iterable dataset could not be restored")
+    live = walk({"stream": stream}, baseline, is_brief=True).graph
+    problem = find_unrestored(saved, saved[0].parts()["stream"], live, live[0].parts()["stream"])
+    if problem:
+        raise ValueError(problem)
 
 
 def _received(*fields: Any) -> Task:
