@@ -1,9 +1,10 @@
-"""Hash the tensors and arrays that the setup has built, so that a new host with other data is noticed.
+"""Hash the tensors, arrays and files of the setup, so that a new host with other data is noticed.
 
 ``verification.host_data`` decides what a difference means. After the load of a user checkpoint, only datasets count,
 because any other variable may have come from that checkpoint. The same holds for any object with a ``state_dict``.
 """
 
+import json
 import sys
 from collections.abc import Mapping
 from types import FrameType
@@ -16,17 +17,24 @@ from torch.utils.data import DataLoader, Dataset
 from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops
 from lmres.adapters.declared import variables
 from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.verification import data_files
+from lmres.adapters.verification.data_files import FileSet
 from lmres.adapters.verification.host_data import MAX_OBJECTS, DataReport
 
 MIN_ELEMENTS = 64
 SAMPLED_ELEMENTS = 1 << 16
 MAX_DATASETS = 32
+FILES = "<files>"
 
 
 def describe_data(frame: FrameType, objects: ProgramObjects, *, has_loaded: bool) -> dict[str, str]:
-    """Return the type, the shape and a digest of the largest tensors and arrays in host memory, by path."""
+    """Return the type, the shape and a digest of the largest tensors and arrays in host memory, by path.
+
+    The files that the setup names are described too, as JSON under the key ``FILES``.
+    """
     skipped = set(map(id, (*objects.optimizers, *objects.schedulers)))
-    walked = variables.walk(variables.frame_variables(frame), skipped)
+    walked = list(variables.walk(variables.frame_variables(frame), skipped))
+    named = [] if has_loaded else [obj for _, obj, owners in walked if not owners]
     found = [(path, obj) for path, obj, owners in walked if _is_data(obj) and not (owners and _is_array(obj))]
     arrays = [] if has_loaded else [(path, obj) for path, obj in found if _is_array(obj)]
     datasets = [(path, obj) for path, obj in found if not _is_array(obj)]
@@ -36,13 +44,22 @@ def describe_data(frame: FrameType, objects: ProgramObjects, *, has_loaded: bool
             break
         path, dataset = datasets.pop(0)
         attributes = [(f"{path}.{name}", value) for name, value in getattr(dataset, "__dict__", {}).items()]
+        named.append(dataset)
         for inner_path, obj, _ in variables.walk(attributes, skipped):
+            named.append(obj)
             if _is_data(obj):
                 (arrays if _is_array(obj) else datasets).append((inner_path, obj))
 
     arrays.sort(key=lambda pair: -pair[1].nbytes)
     with plain_tensor_ops():
-        return {path: _describe(array) for path, array in arrays[:MAX_OBJECTS]}
+        described = {path: _describe(array) for path, array in arrays[:MAX_OBJECTS]}
+    if files := data_files.find_file_sets(named):
+        described[FILES] = json.dumps(files)
+    return described
+
+
+def _file_sets(described: Mapping[str, str]) -> list[FileSet]:
+    return [FileSet(*fields) for fields in json.loads(described.get(FILES, "[]"))]
 
 
 def _is_data(obj: object) -> bool:
@@ -75,10 +92,13 @@ def compare(
         is_new_job: Whether the user may have changed the data in between.
         has_same_machine: Otherwise the same files may give other floating-point numbers, which do not count.
     """
-    paths = [path for path in current if path in earlier and (has_same_machine or "float" not in current[path])]
+    paths = [path for path in current if path in earlier and path != FILES]
+    paths = [path for path in paths if (has_same_machine or "float" not in current[path])]
     changed = {
         path: f"{path} was {earlier[path]}, is {current[path]}" for path in paths if earlier[path] != current[path]
     }
+    changed |= data_files.describe_other_contents(_file_sets(earlier), _file_sets(current))
+    paths += map(data_files.key_of, _file_sets(earlier))
     return DataReport(
         changed=changed, unchanged=[path for path in paths if path not in changed] if is_new_job else None
     )

@@ -223,7 +223,12 @@ class IdentityCheck:
         """
         value = self._input_values.get(name, "")
         earlier_files = {} if self._original is None else self._original.files
-        new_files = [path for path in self._current.files if path not in earlier_files and value in path]
+        earlier_contents = {(Path(path).name, digest) for path, digest in earlier_files.items()}
+        new_files = [
+            path
+            for path, digest in self._current.files.items()
+            if path not in earlier_files and value in path and (Path(path).name, digest) not in earlier_contents
+        ]
 
         if _TIMESTAMP.search(value) and not value.isdecimal():
             return any(map(self._is_input, new_files))

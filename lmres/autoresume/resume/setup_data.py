@@ -1,13 +1,17 @@
 """Compare the data that the setup has built with that of the captured process, and restore the order of its lists.
 
+Files are compared by their contents (``verification.data_files``), and may have moved (``relocation``).
+
 A snapshot holds only digests of such data. ``verification.host_data`` decides what a difference means.
 """
 
 from collections.abc import Collection, Iterable
 from types import FrameType
 
+from lmres.adapters.verification import data_files
 from lmres.adapters.verification.host_data import DataReport
 from lmres.autoresume.resume.attempt import ResumeAttempt
+from lmres.autoresume.resume.relocation import Relocation
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables import compare, nodes
@@ -22,16 +26,37 @@ _SEQUENCES = ("list", "tuple")
 
 
 def restore_orders(attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult) -> WalkResult:
+    """Make the snapshot's paths and the order of the setup's lists agree, if the data is the same. Return the walk."""
+    captured = attempt.captured
+    orders = captured.list_orders
+    if orders is None or orders == attempt.contents.list_orders:
+        return setup_walk
+
+    relocation = Relocation(orders.files, attempt.contents.list_orders.files, setup_walk.graph)
+    graphs = (captured.graph, captured.baseline_graph) if relocation else ()
+    for graph in graphs:
+        relocation.rewrite(graph)
+    captured.moved_folders = relocation.moved_folders
+    setup_walk = _reorder(attempt, frame, setup_walk, orders, relocation)
+    for graph in graphs:
+        relocation.adopt_digests(graph, setup_walk)
+    return setup_walk
+
+
+def _reorder(
+    attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult, orders: ListOrders, relocation: Relocation
+) -> WalkResult:
     """Give the setup's lists of names their captured order, if that makes its data the same. Return the new walk."""
     captured = attempt.captured
     contents = attempt.contents
     settings = attempt.settings
-    may_be_edited = settings.is_update or (
-        settings.is_new_job and contents.has_changed_inputs(captured.metadata.set_up)
-    )
-    if captured.list_orders is None or may_be_edited or captured.list_orders == contents.list_orders:
+    # The new place of the data explains a changed argument or variable.
+    is_changed = contents.has_edited_source if relocation else contents.has_changed_inputs
+    if settings.is_update or (settings.is_new_job and is_changed(captured.metadata.set_up)):
         return setup_walk
-    reordered = captured.list_orders.reordered(setup_walk)
+    if not relocation and orders.lists == contents.list_orders.lists:
+        return setup_walk
+    reordered = orders.reordered(setup_walk, relocation.to_old if relocation else None)
     if not reordered:
         return setup_walk
 
@@ -40,6 +65,8 @@ def restore_orders(attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkRes
         items[:] = ordered
     setup_walk = contents.take_baseline(frame)
     baseline = captured.baseline_graph
+    if relocation:
+        relocation.adopt_digests(baseline, setup_walk)
     if any(map(_is_large, compare.differences(baseline, baseline, setup_walk.graph))):  # it may follow the new order
         for (items, _), original in zip(reordered, originals, strict=True):
             items[:] = original
@@ -78,10 +105,15 @@ def report(
     old_orders = captured.list_orders
     has_same_lengths = old_orders is not None and old_orders.long_items == orders.long_items
     redrawn = (diff for diff in large if (_has_same_form(diff) if diff.saved.is_array else has_same_lengths))
+    old_files = [] if old_orders is None else old_orders.files
+    other_files = data_files.describe_other_contents(old_files, orders.files)
+    unchanged = None
+    if changes.is_new_job:
+        unchanged = [*map(data_files.key_of, old_files), *_data_paths(captured.baseline_graph)]
     return DataReport(
-        changed={diff.path: str(diff) for diff in large},
+        changed=other_files | {diff.path: str(diff) for diff in large},
         redrawn=next(map(str, redrawn), ""),
-        unchanged=_data_paths(captured.baseline_graph) if changes.is_new_job else None,
+        unchanged=unchanged,
     )
 
 

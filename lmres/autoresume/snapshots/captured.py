@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator, Mapping
+from types import MappingProxyType
 from typing import cast
 
 import torch
@@ -28,6 +29,8 @@ class SnapshotReader(StateReader):
     """Provides access to the object graphs of a restored snapshot too. They are decoded on first access."""
 
     _may_withhold = True
+    moved_folders: Mapping[str, str] = MappingProxyType({})
+    """The old and new paths of the folders that have moved with the data. The graphs have the new ones."""
 
     @property
     def group_counts(self) -> list[int]:

@@ -2,18 +2,19 @@
 
 ``os.listdir`` and ``glob`` return the same files in another order on each host's disk. A sampler picks positions, so a
 rank with another order would repeat some samples and never read others. The record holds no name: only a digest of the
-sorted items, and the position of each among them.
+sorted items, and the position of each among them. It also identifies the files that the lists name.
 """
 
 import array
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from pathlib import PurePath
 from typing import Any
 
 import msgspec
 import xxhash
 
+from lmres.adapters.verification.data_files import FileSet, find_file_sets
 from lmres.autoresume.variables.nodes import ATOMS, Kind
 from lmres.autoresume.variables.walk import WalkResult
 
@@ -29,21 +30,27 @@ class ListOrders(msgspec.Struct, array_like=True):
         lists: The digest of each list's sorted items, and their positions as 32-bit integers. Those are empty if the
             list is sorted.
         long_items: The total length of the containers that the baseline only summarizes.
+        files: The files that the setup's lists and datasets name. Empty if they are unknown.
     """
 
     lists: list[tuple[int, bytes]]
     long_items: int
+    files: list[FileSet] = msgspec.field(default_factory=list)
 
     @classmethod
     def of(cls, setup_walk: WalkResult) -> "ListOrders":
         pairs = zip(setup_walk.graph, setup_walk.objects, strict=True)
         long_items = sum(len(obj) for node, obj in pairs if node.kind is Kind.LONG and isinstance(obj, Sized))
-        return cls([(digest, _pack(positions)) for _, digest, positions in _name_lists(setup_walk)], long_items)
+        lists = [(digest, _pack(positions)) for _, digest, positions in _name_lists(setup_walk)]
+        return cls(lists, long_items, find_file_sets(setup_walk.objects))
 
-    def reordered(self, setup_walk: WalkResult) -> list[tuple[list[Any], list[Any]]]:
+    def reordered(
+        self, setup_walk: WalkResult, to_old: Callable[[str], str] | None = None
+    ) -> list[tuple[list[Any], list[Any]]]:
         """Return each live list that has the recorded items in another order, with those items in the recorded order.
 
         A list is left out if another object has its length, because that may hold a label for each of its items.
+        ``to_old`` returns the recorded form of a path, if the data has moved.
         """
         recorded: dict[int, deque[bytes]] = defaultdict(deque)
         for digest, packed in self.lists:
@@ -51,7 +58,7 @@ class ListOrders(msgspec.Struct, array_like=True):
 
         found = []
         known = set()
-        for items, digest, positions in _name_lists(setup_walk):
+        for items, digest, positions in _name_lists(setup_walk, to_old):
             if not recorded[digest]:
                 continue
             known.add(id(items))
@@ -66,7 +73,9 @@ class ListOrders(msgspec.Struct, array_like=True):
         return [(items, ordered) for items, ordered in found if len(items) not in other_lengths]
 
 
-def _name_lists(setup_walk: WalkResult) -> Iterator[tuple[list[Any], int, list[int]]]:
+def _name_lists(
+    setup_walk: WalkResult, to_old: Callable[[str], str] | None = None
+) -> Iterator[tuple[list[Any], int, list[int]]]:
     """Yield each list of distinct names, the digest of its sorted items, and the position of each of those."""
     room = MAX_ITEMS
     for obj in setup_walk.objects:
@@ -75,10 +84,16 @@ def _name_lists(setup_walk: WalkResult) -> Iterator[tuple[list[Any], int, list[i
         if not all(map(_is_name, obj)):
             continue
         room -= len(obj)
-        keys = list(map(repr, obj))
+        keys = list(map(repr, obj if to_old is None else (_renamed(item, to_old) for item in obj)))
         if len(set(keys)) == len(keys):
             positions = sorted(range(len(keys)), key=keys.__getitem__)
             yield obj, xxhash.xxh3_64_intdigest("\0".join(map(keys.__getitem__, positions)).encode()), positions
+
+
+def _renamed(item: Any, rename: Callable[[str], str]) -> object:
+    if type(item) is tuple:
+        return tuple(_renamed(part, rename) for part in item)
+    return type(item)(rename(str(item))) if isinstance(item, (str, PurePath)) else item
 
 
 def _is_name(item: object) -> bool:
