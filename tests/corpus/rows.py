@@ -49,6 +49,13 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
 
 OTHER_SETUP = {"expected": "falls_back", "reason": "the next process is set up differently"}
 BY_RESTARTS = {"expected": "equivalent", "reason": "the program computes a setting from its number of restarts"}
+INTERLEAVINGS = ", ".join(
+    f"{kind} {where}"
+    for kind in ("turns", "many", "recipe", "mapped", "slices", "chain", "expressions", "closures", "tee", "popped")
+    for where in ("0", "1", "bare")
+)
+REREADS = {"KIT_KEEPS_HASHES": "1"}
+"""A stream that the first attempt cannot rebuild is reread by the second."""
 PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_environment odd_file odd_library
     odd_pending odd_rows odd_setting"""
 
@@ -200,6 +207,13 @@ BUILT = [
     *own("built", "sources.py", "reader, process, queue, future, epochs"),
     *own("built", "sources.py", "process saves", save=20),
     *own("built", "sources.py", "reader clock saves, loader clock saves", edge=12, **BY_CLOCK),
+    *each("built", "interleaved.py", INTERLEAVINGS, steps=range(1, 36), first=(28,), again=REREADS),
+    *each("built", "interleaved.py", "turns 2, slices 2, closures 2", first=(20,), kills=[(25, 30)], again=REREADS),
+    *own("built", "validation_queue.py", "thread, process, generator, thread first", edge=24, first=(19, 3)),
+    *own("built", "validation_queue.py", "thread random, process random, generator random", edge=24, first=(19, 3),
+         expected="bitwise"),
+    *own("built", "validation_queue.py", "results", edge=24, first=(19,), steps=range(9, 30), kills=(),
+         expected="falls_back"),
     *own("built", "sources.py", "sampler", edge=32, python="frameworks", imports=("torchdata.stateful_dataloader",)),
 ]
 

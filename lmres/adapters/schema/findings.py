@@ -34,6 +34,8 @@ FindingCode = Literal[
     "read_by_other_thread",
     "user_checkpoint_moved_data",
     "queue_empty",
+    "queue_not_refilled",
+    "random_evaluation",
     "source_uses_global_rng",
     "loader_uses_global_rng",
     "quoted",
@@ -128,6 +130,8 @@ MESSAGES: dict[FindingCode, Callable[..., str]] = {
     "queue_empty": lambda path, taken, needed: (
         f"{path} was empty after {taken} of the {needed} items needed to restore its position"
     ),
+    "queue_not_refilled": lambda path: f"{path} (a queue) could not be restored",
+    "random_evaluation": lambda path: f"{path}, which only an evaluation reads, yields other batches at each start",
     "source_uses_global_rng": lambda path: f"{path} {_USES_GLOBAL_RNG}",
     "loader_uses_global_rng": lambda dataset: f"{describe_loader(dataset)} {_USES_GLOBAL_RNG}",
     # a text from elsewhere, such as an adapter's reason to refuse

@@ -156,6 +156,9 @@ class SourceCount(NamedTuple):
         at_forward: The value of ``taken`` at the last recorded forward.
         first_batch: The hash of the batch at which counting started, or 0 if it is unknown.
         first_sketch: A fingerprint of that batch that tolerates rounding errors.
+        is_for_evaluation: Whether no training step has used any of the items.
+        last_item: For such a source, the hash of the last item, or 0 if it is unknown.
+        waiting: For such a queue, the number of batches that it held.
     """
 
     node: int
@@ -164,6 +167,14 @@ class SourceCount(NamedTuple):
     at_forward: int
     first_batch: int
     first_sketch: int = 0
+    is_for_evaluation: bool = False
+    last_item: int = 0
+    waiting: int = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the source is as the setup has left it, so that there is nothing to restore."""
+        return self.is_for_evaluation and not (self.taken or self.waiting)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -41,6 +41,7 @@ from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.loaders import streams
 from lmres.autoresume.program.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
+from lmres.autoresume.program.loaders.producers import detach_producer_state
 from lmres.autoresume.program.loaders.sources import are_threads_idle
 from lmres.autoresume.program.outputs import bars, places
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
@@ -118,9 +119,10 @@ class ProgramWriter(VariableWriter):
         mover = LoaderRestorer(
             contents.passes, captured.graph, force_reread=self._reread_all_data, has_user_checkpoint=has_loaded
         )
+        contents.passes.set_fault_callback(functools.partial(_fail_attempt, verifier))
         self._source_counts: Sequence[SourceCount] = ()
         if donor_rules is None:
-            self._source_counts = captured.metadata.taken or ()
+            self._source_counts = [source for source in captured.metadata.taken or () if not source.is_idle]
         else:
             mover = donor_rules.mover
         super().__init__(captured, mover)
@@ -148,9 +150,10 @@ class ProgramWriter(VariableWriter):
         names = [diff for diff in names if not withheld.is_withheld(diff.saved)]
         # A rank may hold both a directory name from its own clock and rank 0's name. All ranks must pick rank 0's.
         names.sort(key=lambda diff: diff.live in rank0_output_names)
-        self.renames = places.find_moved_paths(engine, {diff.saved: diff.live for diff in names}, rank0_output_names)
-        if self.renames and changes.is_new_job:
-            renamed = [diff for diff in names if diff.saved in self.renames]
+        changed_strings = {**captured.moved_folders, **{diff.saved: diff.live for diff in names}}
+        self.renames = places.find_moved_paths(engine, changed_strings, rank0_output_names)
+        renamed = [diff for diff in names if diff.saved in self.renames]
+        if renamed and changes.is_new_job:
             write_log_line(f"lmres: this job continues with different output names: {join_findings(renamed)}")
 
         self._package_objects = {id(obj): obj for obj in package_state.adopt(captured.graph)}
@@ -250,6 +253,10 @@ class ProgramWriter(VariableWriter):
         return {name for module in modules for name, _ in module._parameters.items()}  # a script module's is no dict
 
     @property
+    def _training_sources(self) -> list[SourceCount]:
+        return [source for source in self._source_counts if not source.is_for_evaluation]
+
+    @property
     def warmup_consumes_source(self) -> bool:
         """Whether a warm-up iteration would consume items of a data source that can only be positioned by rereading.
 
@@ -258,7 +265,7 @@ class ProgramWriter(VariableWriter):
         graph = self._captured.graph
         scope_nodes = (node for node in graph if node.kind is Kind.SCOPE)
         loop_iterators = {part[0] for node in scope_nodes for part in node.items if nodes.is_node(part)}
-        to_reread = [source for source in self._source_counts if self._must_reread(source)]
+        to_reread = [source for source in self._training_sources if self._must_reread(source)]
         return any(
             source.node not in loop_iterators or source.taken > self._captured.step - source.since
             for source in to_reread
@@ -274,7 +281,7 @@ class ProgramWriter(VariableWriter):
             return False
         data_changes = self._changes.data_changes(self.setup_differences, 0.0, self._parameter_names())
         has_other_constants = any(isinstance(diff.saved, Description) for diff in data_changes)
-        return not has_other_constants and not any(map(self._must_reread, self._source_counts))
+        return not has_other_constants and not any(map(self._must_reread, self._training_sources))
 
     def for_warmup(self, earlier: SnapshotReader) -> ProgramWriter:
         """Return a writer that sets the counters and loop positions for the start of a warm-up range.
@@ -537,7 +544,7 @@ class ProgramWriter(VariableWriter):
             source = walk.objects[matches[saved.node]]
             name = self._path_of(saved.node)
             is_filled_early = opaque.is_queue(graph[saved.node])  # its producer started before the restore
-            if user_checkpoint_step and is_filled_early:
+            if user_checkpoint_step and is_filled_early and not saved.is_for_evaluation:
                 findings.may_have_moved_data = True
             # Rereading a downstream source has already consumed this source's items.
             if saved.node in consumed_nodes and not sources.is_counted(source):
@@ -552,7 +559,10 @@ class ProgramWriter(VariableWriter):
                 other_order = findings.unverified if findings.host_change else findings.equivalences  # it is random
                 other_order.append(Finding("other_first_batch", (name,)))
 
-            problem, caveat = sources.skip_items(source, count, name, on_progress)
+            before = self._contents.walk(scopes(frame)) if is_filled_early else None
+            problem, caveat = sources.skip_items(source, saved, count, name, on_progress)
+            if before is not None:
+                self.skip_nodes([detach_producer_state(graph, before, self._contents.walk(scopes(frame)))])
             if problem:
                 findings.faults.append(problem)
             elif count < 0:
@@ -560,8 +570,11 @@ class ProgramWriter(VariableWriter):
             has_replies = saved.node in self._captured_replies() and are_threads_idle()
             if not caveat:
                 self._reread_sources.append(source)
+            elif caveat.code == "random_evaluation":
+                self._reread_sources.append(source)
+                findings.equivalences.append(caveat)
             elif not has_replies:
-                findings.unverified.append(caveat)
+                (findings.differences if caveat.code == "queue_not_refilled" else findings.unverified).append(caveat)
             self.skip_nodes([saved.node])
             self.has_reread_data = True
 
@@ -720,7 +733,7 @@ class ProgramWriter(VariableWriter):
         differences = compare.merge_reorderings(self._differences(walk.graph, self._findings.unverified))
 
         updated = captured.metadata.updated
-        if self._source_counts or updated or captured.metadata.graphs:
+        if captured.metadata.taken or updated or captured.metadata.graphs:
             matches = compare.match_nodes(captured.graph, walk.graph)
         else:
             matches = {}
@@ -770,7 +783,9 @@ class ProgramWriter(VariableWriter):
         for source in self._source_counts:
             if source.node not in positioned:
                 self._findings.faults.append(f"the read position of {self._path_of(source.node)} was not restored")
-        self._contents.sources.restore_counts(walk, matches, self._source_counts, positioned)
+        written = (node for node in positioned if node in matches and node not in self._rules.skipped_nodes)
+        self.mover.check_streams(walk, {node: matches[node] for node in written})
+        self._contents.sources.restore_counts(walk, matches, self._captured.metadata.taken or (), positioned)
 
     def _check_settings(self, differences: Sequence[VariableDifference]) -> None:
         """Report the settings that differ from those of the captured process."""
@@ -879,6 +894,11 @@ class ProgramWriter(VariableWriter):
         if type(diff.saved) is not str:
             return False
         return any(diff.saved.replace(old, new) == diff.live for old, new in self.renames.items())
+
+
+def _fail_attempt(verifier: ResumeVerifier, fault: str) -> None:
+    verifier.findings.faults.append(fault)
+    verifier.before_step()
 
 
 def _holds_placeholder(diff: VariableDifference) -> bool:

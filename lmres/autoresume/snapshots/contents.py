@@ -306,7 +306,7 @@ class ProgramContents(StateContents):
         encoded_graph = self.baseline.strings.encode(walked.graph)
         if arguments is not None:
             call_path = CallPath((), call_path.ended)
-        self.forecast.update(walked, self.baseline.graph, [count.node for count in source_counts])
+        self.forecast.update(walked, self.baseline.graph, [count.node for count in source_counts if not count.is_idle])
         self.unfinished_futures = self._unfinished_futures(walked)
         places.record_created_dirs(engine, self._expected_folders)
         self._record_transactions(walked)

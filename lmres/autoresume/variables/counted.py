@@ -34,6 +34,29 @@ class RngUse:
         return item
 
 
+class EvaluationUse:
+    """Finds out whether only evaluations read a source.
+
+    That is so if a model was called without training after the items were taken, in each step that took any, and if
+    some step took none. The second condition excludes the batches that a teacher model sees before its student.
+    """
+
+    __slots__ = ("feeds_training", "has_idle_step", "is_evaluated")
+
+    def __init__(self, *, is_known: bool = False) -> None:
+        self.feeds_training = False
+        self.has_idle_step = is_known
+        self.is_evaluated = is_known
+        """Whether an evaluation has followed the items that were taken since the last training forward."""
+
+    def end_step(self, *, has_taken: bool) -> None:
+        if not has_taken:
+            self.has_idle_step = True
+        elif not self.is_evaluated:
+            self.feeds_training = True
+        self.is_evaluated = False
+
+
 class CountedSource:
     """Wraps an iterator or a queue's ``get`` method, and counts the items that the training thread takes.
 
@@ -41,6 +64,7 @@ class CountedSource:
         source: The iterator or queue.
         since: The number of steps completed so far, or ``UNKNOWN_START``.
         on_end: Called with ``since`` when the proxy is garbage collected.
+        hash_item: Computes ``last_item``.
 
     Attributes:
         taken: The number of items taken so far.
@@ -51,22 +75,37 @@ class CountedSource:
     __slots__ = (
         "__weakref__",
         "at_forward",
+        "evaluation_use",
         "feeds",
         "first_batch",
         "first_sketch",
+        "has_puts",
+        "hash_item",
+        "last_item",
         "on_end",
         "rng_use",
+        "runs_ahead",
         "since",
         "source",
         "taken",
     )
 
-    def __init__(self, source: Any, since: int, on_end: Callable[[int], None]) -> None:
+    def __init__(
+        self, source: Any, since: int, on_end: Callable[[int], None], hash_item: Callable[[object], int]
+    ) -> None:
         self.source = source
         self.on_end = on_end
         self.since = since
         """The number of completed steps at the forward pass where counting started, or ``UNKNOWN_START``."""
         self.rng_use = RngUse()
+        self.evaluation_use = EvaluationUse()
+        self.hash_item = hash_item
+        self.last_item = 0
+        """The hash of the last item, if only evaluations read the source. Otherwise 0."""
+        self.has_puts = False
+        """Whether the training thread has put an item into this queue."""
+        self.runs_ahead = False
+        """Whether this queue was seen full, or with items before any step, so that it is filled without requests."""
         self.taken = 0
         self.at_forward = 0
         self.first_batch = 0
@@ -74,6 +113,14 @@ class CountedSource:
         """Identifies the first batch up to rounding errors, if the batch has floating-point values on a GPU."""
         self.feeds: list[CountedSource] = []
         """Counted upstream sources that this source may read directly, bypassing their proxies."""
+
+    @property
+    def is_for_evaluation(self) -> bool:
+        """Whether no training step has used an item since counting started."""
+        use = self.evaluation_use
+        if use.feeds_training or self.has_puts:
+            return False
+        return not self.taken or (use.has_idle_step and (use.is_evaluated or self.taken == self.at_forward))
 
     def __iter__(self) -> CountedSource:
         return self
@@ -92,6 +139,7 @@ class CountedSource:
         """Replace a queue's ``put`` method, to avoid counting items that the training thread sends to itself."""
         if training_thread.is_current():
             self.taken -= 1
+            self.has_puts = True
         return type(self.source).put(self.source, *args, **kwargs)
 
     def send(self, value: object) -> object:
@@ -102,6 +150,8 @@ class CountedSource:
     def _count(self, item: object, feeds: list[CountedSource]) -> object:
         if training_thread.is_current():
             self.taken += 1
+            if self.evaluation_use.has_idle_step and not self.evaluation_use.feeds_training:
+                self.last_item = self.hash_item(item)
             for feed in feeds:
                 feed.taken += 1
         return item

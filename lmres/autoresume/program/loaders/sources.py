@@ -3,6 +3,9 @@
 A *source* is a queue, or an iterator that is fed by something opaque, such as a reader, a thread or another process.
 Only the outermost sources, which the program's variables and loops hold, are counted. Counting starts at the first
 forward after a source is created, when a ``CountedSource`` proxy replaces it.
+
+A source that only evaluations read is reread too. No repeated step could show whether it has reached its position, so
+its last item is compared. If that differs, the source has no repeatable order, and the difference is an equivalent one.
 """
 
 import contextlib
@@ -16,16 +19,20 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
+import torch
+
 from lmres.adapters.capture import rng
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.verification.batch_sketch import sketches_match
 from lmres.adapters.verification.step_hashes import HashValue, resolve_hash, sketch_of
+from lmres.autoresume.program.loaders.trail import hash_data
 from lmres.autoresume.variables import frames, opaque, views
 from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.counted import UNKNOWN_START, CountedSource
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind, is_node
+from lmres.autoresume.variables.counted import UNKNOWN_START, CountedSource, EvaluationUse
+from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, GraphNode, Kind, Part, is_node
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.system.log_output import write_log_line
 
@@ -33,6 +40,7 @@ LOG_INTERVAL_S = 5.0
 QUEUE_TIMEOUT_S = 30
 """How long to wait for each item when rereading a queue."""
 MAX_REQUEUED_ITEMS = 16
+_POLL_S = 0.005
 _HOLDER_KINDS = (Kind.SCOPE, Kind.OBJECT, Kind.TUPLE)
 _PLAIN_ITERATOR_MODULES = ("builtins", "itertools", "_csv", "multiprocessing.pool")
 """Modules whose iterators are indistinguishable from a proxy. Other iterators are proxied only in ``for`` loops."""
@@ -57,7 +65,16 @@ class SourceTracker:
         if not self.counted:
             return
         for counted in self.counted.values():
+            if not counted.evaluation_use.feeds_training and self._engine.steps > counted.since:
+                counted.evaluation_use.end_step(has_taken=counted.taken != counted.at_forward)
             counted.at_forward = counted.taken
+
+    def on_evaluation_forward(self, module: torch.nn.Module) -> bool:
+        """Record a model's call between two steps that is no training forward. The result only serves quorum mode."""
+        if self.counted and next(module.parameters(), None) is not None:
+            for counted in self.counted.values():
+                counted.evaluation_use.is_evaluated |= counted.taken != counted.at_forward
+        return False
 
     def watch(self, walk: WalkResult, batch_hash: Callable[[], HashValue]) -> None:
         """Find the sources in an object graph, and start counting their items.
@@ -71,7 +88,7 @@ class SourceTracker:
         for index, holder, place in _find_sources(walk.graph):
             source = walk.objects[index]
             existing = self.counted.get(id(source))
-            counted = existing or CountedSource(source, self._engine.steps, self._on_source_freed)
+            counted = existing or CountedSource(source, self._engine.steps, self._on_source_freed, _hash_item)
             if _install_counter(walk, index, holder, place, counted) and existing is None:
                 added[index] = counted
                 self.counted[id(source)] = counted
@@ -83,13 +100,19 @@ class SourceTracker:
                 other for other, _ in opaque.iter_upstream(walk.graph, [index]) if other != index and other in added
             )
             counted.feeds = [added[other] for other in upstream if not opaque.is_queue(walk.graph[other])]
+            if opaque.is_queue(walk.graph[index]):
+                counted.runs_ahead = not self._engine.steps and _queued_items(counted.source) > 0
+                counted.evaluation_use.feeds_training = _has_bound_get(walk, counted.source)  # its reads are not seen
 
     def _on_source_freed(self, since: int) -> None:
         if self._engine.steps > since + 1:  # otherwise each iteration creates a new source
             self.needs_scan = True
 
     def counts(self, walk: WalkResult) -> list[SourceCount]:
-        """Return the counts to store in a snapshot. A queue is included only if it averages an item per step."""
+        """Return the counts to store in a snapshot.
+
+        A queue is included only if it averages an item per step, or if it prefetches the batches of an evaluation.
+        """
         if not self.counted:
             return []
 
@@ -99,19 +122,32 @@ class SourceTracker:
             index = index_by_id.get(source_id)
             if index is None or counted.since == UNKNOWN_START:
                 continue
-            min_items = 0
-            if opaque.is_queue(walk.graph[index]):
-                min_items = max(1, self._engine.steps - counted.since - 1)
-            if counted.taken >= min_items:
-                count = SourceCount(
-                    index, counted.since, counted.taken, counted.at_forward, counted.first_batch, counted.first_sketch
-                )
+            count = SourceCount(
+                index, counted.since, counted.taken, counted.at_forward, counted.first_batch, counted.first_sketch
+            )
+            node = walk.graph[index]
+            is_queue = opaque.is_queue(node)
+            if counted.is_for_evaluation and (self._is_prefetched(counted, node) if is_queue else counted.taken):
+                waiting = _queued_items(counted.source) if node.kind is Kind.HIDDEN else 0
+                counts.append(count._replace(is_for_evaluation=True, last_item=counted.last_item, waiting=waiting))
+            elif not is_queue or counted.taken >= max(1, self._engine.steps - counted.since - 1):
                 counts.append(count)
 
         def upstream_nodes(count: SourceCount) -> int:
             return len(list(opaque.iter_upstream(walk.graph, [count.node])))
 
         return sorted(counts, key=upstream_nodes, reverse=True)  # downstream first, as sources may be chained
+
+    def _is_prefetched(self, counted: CountedSource, node: GraphNode) -> bool:
+        """Return whether a new setup would fill a queue again, unlike a queue with the results of the loop's jobs."""
+        capacity = vars(counted.source).get("maxsize", 0)
+        counted.runs_ahead |= 0 < capacity <= _queued_items(counted.source)
+        if node.first is None:
+            return False
+        if counted.runs_ahead or (not counted.taken and node.kind is not Kind.HIDDEN):
+            return True
+        has_jobs = any(other.has_puts for other in self.counted.values())
+        return not has_jobs and bool(counted.taken or capacity > 0)
 
     def items_to_skip(
         self, source: object, saved: SourceCount, step: int, user_checkpoint_step: int
@@ -131,6 +167,8 @@ class SourceTracker:
             The number of items, and whether that number is an estimate.
         """
         counted = self.counted.get(id(source))
+        if saved.is_for_evaluation:
+            return saved.taken - (0 if counted is None else counted.taken), False
         items_per_step = saved.at_forward / max(1, step - 1 - saved.since)
         has_same_start = counted is not None and _has_same_first_batch(saved, counted)
         is_moved = user_checkpoint_step > saved.since and not has_same_start
@@ -162,15 +200,18 @@ class SourceTracker:
         counted = self.counted.get(id(source))
         if counted is None or counted.since != saved.since or not (counted.first_batch and saved.first_batch):
             return False
+        if saved.is_for_evaluation:  # the first batch is that of the training
+            return False
         return not _has_same_first_batch(saved, counted)
 
     def skip_items(
-        self, source: Any, count: int, name: str, report_progress: Callable[[], None]
+        self, source: Any, saved: SourceCount, count: int, name: str, report_progress: Callable[[], None]
     ) -> tuple[str, Finding | None]:
         """Consume and discard items from a source.
 
         Args:
             source: An iterator or a queue.
+            saved: The source's captured counters.
             count: The number of items to discard.
             name: The source's name in messages.
             report_progress: Called after each item, and while waiting for a queue.
@@ -180,7 +221,7 @@ class SourceTracker:
         """
         if hasattr(source, "__next__"):
             next_item: Callable[[], object] = functools.partial(next, self.counted.get(id(source)) or source)
-            max_kept = 0
+            max_kept = 1
         else:
             next_item = functools.partial(_get_from_queue, source, report_progress)
             max_kept = MAX_REQUEUED_ITEMS
@@ -204,6 +245,10 @@ class SourceTracker:
                     f"lmres: {name} is not seekable; rereading it to restore its position: item {number} of {count}"
                 )
 
+        if saved.waiting and not _await_items(source, saved.waiting, report_progress) and not saved.taken:
+            return "", Finding("queue_not_refilled", (name,))
+        if saved.last_item and recent_items and _hash_item(recent_items[-1]) != saved.last_item:
+            return "", Finding("random_evaluation", (name,))
         if rng_before != rng.pack(rng.get_rng()):
             return "", Finding("source_uses_global_rng", (name,))
         return "", None
@@ -229,7 +274,7 @@ class SourceTracker:
 
         saved_counts = {}
         for count in counts:
-            if count.node in restored_nodes and count.node in matches:
+            if (count.node in restored_nodes or count.is_idle) and count.node in matches:
                 source = walk.objects[matches[count.node]]
                 saved_counts[id(source)] = count
 
@@ -250,6 +295,43 @@ class SourceTracker:
             counted.at_forward = saved.at_forward
             counted.first_batch = saved.first_batch
             counted.first_sketch = saved.first_sketch
+            counted.evaluation_use = EvaluationUse(is_known=saved.is_for_evaluation)
+            counted.evaluation_use.feeds_training = not saved.is_for_evaluation and saved.taken != 0
+            counted.last_item = saved.last_item
+
+
+def _hash_item(item: object) -> int:
+    try:
+        return hash_data(item)
+    except Exception as error:  # an item can be any object, and 0 stands for an unknown hash
+        reraise_if_from_signal(error)
+        return 0
+
+
+def _queued_items(source: object) -> int:
+    """Return the length of a queue between threads. That of a queue between processes is not needed."""
+    return source.qsize() if isinstance(source, queue.Queue) else 0
+
+
+def _has_bound_get(walk: WalkResult, source: object) -> bool:
+    methods = (obj for obj in walk.objects if type(obj) is types.MethodType)
+    return any(method.__self__ is source and method.__name__ == "get" for method in methods)
+
+
+def _await_items(source: object, count: int, report_progress: Callable[[], None]) -> bool:
+    """Wait until a queue holds ``count`` items. Return False if it stops growing before."""
+    size = 0
+    deadline_s = time.monotonic() + QUEUE_TIMEOUT_S
+    while size < count:
+        if _queued_items(source) > size:
+            size = _queued_items(source)
+            deadline_s = time.monotonic() + QUEUE_TIMEOUT_S
+        elif are_threads_idle() or time.monotonic() > deadline_s:
+            return False
+        else:
+            report_progress()
+            threading.Event().wait(_POLL_S)
+    return True
 
 
 def are_threads_idle() -> bool:
@@ -283,8 +365,16 @@ def _find_sources(graph: Graph) -> Iterator[tuple[int, int, Any]]:
             if node.kind in _HOLDER_KINDS:
                 seen.add(index)
                 pending.append(index)
-            elif opaque.is_queue(node) or (node.kind is not Kind.PASS and opaque.may_have_opaque_source(graph, part)):
+            elif opaque.is_queue(node) or (node.kind is not Kind.PASS and _may_need_rereading(graph, part)):
                 yield index, holder, key
+
+
+def _may_need_rereading(graph: Graph, part: Part) -> bool:
+    """Return whether an iterator has an opaque source, or nests generators, which a restore cannot always create."""
+    if opaque.may_have_opaque_source(graph, part):
+        return True
+    kinds = [graph[index].kind for index, _ in opaque.iter_upstream(graph, part)]
+    return kinds.count(Kind.GENERATOR) > 1 and Kind.PASS not in kinds
 
 
 def _install_counter(walk: WalkResult, index: int, holder: int, part_key: Any, counted: CountedSource) -> bool:
