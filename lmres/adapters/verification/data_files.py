@@ -100,13 +100,15 @@ def match_file_sets(earlier: Iterable[FileSet], current: Iterable[FileSet]) -> l
     return [(by_names[files.names].popleft(), files) for files in current if by_names[files.names]]
 
 
+def with_other_contents(earlier: Iterable[FileSet], current: Iterable[FileSet]) -> list[FileSet]:
+    """Return the current sets of data that have the names of an earlier one, but not its contents."""
+    return [new for old, new in match_file_sets(earlier, current) if new.is_data and not new.has_same_contents(old)]
+
+
 def describe_other_contents(earlier: Iterable[FileSet], current: Iterable[FileSet]) -> dict[str, str]:
     """Describe each set of data that has other contents, by a key that is the same on all ranks."""
-    return {
-        key_of(new): f"the files in {new.root or '.'} have other contents"
-        for old, new in match_file_sets(earlier, current)
-        if new.is_data and not new.has_same_contents(old)
-    }
+    changed = with_other_contents(earlier, current)
+    return {key_of(files): f"the files in {files.root or '.'} have other contents" for files in changed}
 
 
 def key_of(files: FileSet) -> str:

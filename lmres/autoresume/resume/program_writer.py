@@ -130,6 +130,11 @@ class ProgramWriter(VariableWriter):
         self.written: dict[str, Any] = {}
         """The live object for each root of the snapshot, from the latest write. Empty before the first write."""
         self.setup_differences = compare.merge_reorderings(_compare_setups(captured, setup_walk, changes))
+        self._other_files: list[VariableDifference] = []
+        """What a new job's data files say about the user's changes. Within a job, ``setup_data.report`` has them."""
+        if changes.is_new_job and donor_rules is None:
+            self._other_files = setup_data.file_differences(captured, contents.list_orders)
+            self.setup_differences = [*self.setup_differences, *self._other_files]
         changes.find_measured(self.setup_differences, setup_walk)
         self._notes = engine.notes
         self._captured = captured
@@ -802,7 +807,7 @@ class ProgramWriter(VariableWriter):
             findings.possible_differences.extend(_as_finding(diff) for diff in settings if not is_data(diff))
             return
 
-        edited = changes.edited_values(differences)
+        edited = [*changes.edited_values(differences), *self._other_files]
         other_data = [diff for diff in self._data_changes if type(diff.live) is str and _has_contents(diff.live)]
         self._findings.equivalences.extend(map(str, [*edited, *other_data] or changes.changed_arguments))
         if self._findings.host_change and changes.new_inputs is None and edited:  # the user has changed nothing

@@ -84,6 +84,16 @@ def _paths_of(walk: WalkResult, object_ids: Collection[int]) -> list[str]:
     return [path for path, node in nodes.reachable_nodes(walk.graph, [0]) if id(node) in node_ids] or ["a list"]
 
 
+def file_differences(captured: SnapshotReader, orders: ListOrders) -> list[VariableDifference]:
+    """Return a difference for each list of data files that has the captured names, but other contents."""
+    old_files = [] if captured.list_orders is None else captured.list_orders.files
+    description = Description.of_object("set of files")
+    return [
+        VariableDifference(files.root or ".", description, description)
+        for files in data_files.with_other_contents(old_files, orders.files)
+    ]
+
+
 def report(
     captured: SnapshotReader, orders: ListOrders, data_changes: Iterable[VariableDifference], changes: SetupChanges
 ) -> DataReport:

@@ -52,7 +52,7 @@ def test_the_same_files_in_another_folder_are_the_same_data(
 ) -> None:
     first, resumed = resume_elsewhere(program, tmp_path, arguments, count, is_new_job=is_new_job)
     assert resumed.level == ("exact", "") and resumed.last_words == first.last_words
-    assert "lmres" not in resumed.err[0]
+    assert not any(word in resumed.err[0] for word in ("data", "path", "names"))
 
 
 @pytest.mark.parametrize(("arguments", "count"), [("str", SHORT), ("path", LONG), ("pairs", LONG)])
@@ -75,7 +75,9 @@ def test_one_other_file_is_other_data(program: Start, tmp_path: Path, arguments:
 
 def test_a_new_job_says_that_other_files_in_another_folder_are_other_data(program: Start, tmp_path: Path) -> None:
     _, resumed = resume_elsewhere(program, tmp_path, "path", LONG, stale=LONG - 2, is_new_job=True)
-    assert resumed.level[0] == "state"
+    level, reason = resumed.level
+    assert level == "state" and mentions(reason, "second/train", "other contents")
+    assert "uses different data" in resumed.err[0]
 
 
 def test_a_bounded_number_of_a_million_files_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

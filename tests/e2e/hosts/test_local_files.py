@@ -28,7 +28,7 @@ def write_data(host, difference=""):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("difference", "named"),
-    [("order", "dataset.paths"), ("samples", "first batch"), ("later samples", "batch")],
+    [("order", "dataset.paths"), ("samples", "other contents"), ("later samples", "other contents")],
     ids=["order", "samples", "later samples"],
 )
 def test_a_standby_has_other_data_and_none_of_the_checkpoints(tmp_path, difference, named):

@@ -10,7 +10,7 @@ from lmres.autoresume.variables.nodes import IMMUTABLE, Graph, GraphNode, Kind, 
 from lmres.autoresume.variables.walk import WalkResult
 
 _MAX_DEPTH = 4
-_COMPARED_BY_DATA = (Kind.VALUE, Kind.STATE, Kind.GENERATOR)
+_COMPARED_BY_DATA = (Kind.VALUE, Kind.STATE, Kind.PICKLED, Kind.GENERATOR)
 
 
 def detach_producer_state(captured: Graph, before: WalkResult, after: WalkResult) -> int:

@@ -2,8 +2,8 @@
 
 FORM is how the dataset names the files: ``str``, ``path``, ``pairs`` with labels, ``records``, or ``names`` below a
 folder. These words may follow. ``stream``: an iterable dataset shuffles the paths. ``workers``: the loader has one.
-``reversed``: hosts with ``REVERSED`` list the files in another order. ``stage``: each start copies them to a new folder.
-``declared``: the program makes the two calls.
+``stage``: each start copies the files to a new folder.
+``declared``: the program makes the two calls. A host with ``REVERSED`` lists the files in another order.
 """
 
 import json
