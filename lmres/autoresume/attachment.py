@@ -55,6 +55,7 @@ class ProgramAttachment(Attachment):
         self.user_checkpoints.on_saved_contents = self._on_saved_contents
         if not settings.is_of_replica:
             engine.callbacks.on_other_forward = self._on_other_forward
+            engine.callbacks.on_evaluation_forward = contents.sources.on_evaluation_forward
         if self.signals is not None:
             self.signals.register_program(handlers)
         self.training_end = TrainingEndHandler(

@@ -165,9 +165,13 @@ class WarmupController:
         parameters = self._engine.objects.parameters(())
         is_frozen = notes.has_inferred_forwards and not any(parameter.requires_grad for parameter in parameters)
 
-        flags = [has_failed, would_overshoot, is_finished, needs_objects, is_frozen or notes.passive_rhythm is not None]
-        any_failed, any_would_overshoot, any_finished, any_needs_objects, any_frozen = self._vote(flags)
-        self.runner.shortens_evaluations = not any_frozen
+        # An evaluation before the first step must take as many items from its source as it originally did.
+        counts_evaluations = any(source.is_for_evaluation for source in self._captured.metadata.taken or ())
+        needs_evaluations = is_frozen or notes.passive_rhythm is not None or counts_evaluations
+
+        flags = [has_failed, would_overshoot, is_finished, needs_objects, needs_evaluations]
+        any_failed, any_would_overshoot, any_finished, any_needs_objects, any_needs_evaluations = self._vote(flags)
+        self.runner.shortens_evaluations = not any_needs_evaluations
         if any_failed:
             notes.skips_warmup = True
         is_needed = any_needs_objects or not any_finished
