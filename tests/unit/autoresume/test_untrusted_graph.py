@@ -3,7 +3,8 @@
 import contextlib
 import gc
 import os
-import subprocess  # noqa: F401 (a graph can name only what is imported)
+import pickle
+import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -193,3 +194,82 @@ def test_an_object_keeps_its_class() -> None:
 def test_other_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         nodes.decode(data, Graph)
+
+
+# -- pickles -----------------------------------------------------------------------------------------------------------
+
+
+def forged(*steps: Any, label: str = "builtins:list", is_state: bool = False) -> list[str]:
+    """Restore a pickle of these steps, and return the problems. A string is a label, and a list has plain values."""
+    stream = pickle.PROTO + b"\x05"
+    for step in steps:
+        if isinstance(step, bytes):
+            stream += step
+            continue
+        for value in step if isinstance(step, list) else [step]:
+            stream += pickle.dumps(value, 2)[2:-1] + (b"" if isinstance(step, list) else pickle.BINPERSID)
+    node = GraphNode(Kind.PICKLED, label, data=[None, stream + pickle.STOP, is_state, 0, []])
+    graph = [GraphNode(Kind.SCOPE, "", ["__main__"], [[1]]), GraphNode(Kind.SCOPE, "", ["held"], [[2]]), node]
+    program = Program(None)
+    writer = program.writer(Capture(graph, [], {}))
+    writer.write(program.roots)
+    return writer.problems
+
+
+class Delegating:
+    """A data class of a library whose state can make it do harm."""
+
+    def __setstate__(self, state: Any) -> None:
+        action, text = state
+        ACTIONS[action](text)
+
+
+ACTIONS = {
+    "exec": lambda text: exec(CODE, {}),
+    "unpickle": lambda text: pickle.loads(b"cos\nmkdir\n(Vran\ntR."),
+    "process": lambda text: subprocess.run(["touch", text], check=True),
+    "write": lambda text: Path(text).touch(),
+}
+
+
+def test_a_forged_pickle_can_build_plain_data() -> None:
+    assert forged("builtins:list", [("a",)], pickle.REDUCE) == []
+
+
+@pytest.mark.parametrize("label", [*DANGERS, "numpy:memmap", "numpy:load", "operator:attrgetter", "_io:FileIO"])
+@pytest.mark.parametrize("call", [pickle.REDUCE, pickle.NEWOBJ])
+def test_a_pickle_calls_no_foreign_function(label: str, call: bytes) -> None:
+    import numpy as np  # noqa: F401
+
+    assert forged(label, [(DANGERS.get(label, "ran"),)], call)
+    assert not os.listdir()  # noqa: PTH208
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        (b"cos\nmkdir\n", [("ran",)], pickle.REDUCE),
+        (["os", "mkdir"], pickle.STACK_GLOBAL, [("ran",)], pickle.REDUCE),
+        (b"(Vran\nios\nmkdir\n",),
+        (pickle.MARK, "builtins:list", pickle.OBJ),
+        (f"{__name__}:upload", [()], pickle.REDUCE),
+        (f"{__name__}:Pickled", [(None, {"__init__": 1})], pickle.BUILD),
+        ("member", f"{__name__}:Delegating", ["__init__"], pickle.TUPLE2, pickle.REDUCE),
+        (
+            *("member", "pathlib:PosixPath", [("ran",)], pickle.REDUCE, ["touch"], pickle.TUPLE2, pickle.REDUCE),
+            *([()], pickle.REDUCE),
+        ),
+        ("not_imported:Thing",),
+    ],
+)
+def test_other_ways_to_run_code_are_refused(steps: Any) -> None:
+    (problem,) = forged(*steps)
+    assert "UnpicklingError" in problem and not os.listdir() and RAN == []  # noqa: PTH208
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_a_data_class_does_no_harm_for_a_forged_state(action: str) -> None:
+    (problem,) = forged([((action, "ran"), [], [])], label=f"{__name__}:Delegating", is_state=True)
+    assert "may not cause" in problem and not os.listdir()  # noqa: PTH208
+    ACTIONS[action]("ran")
+    assert Path("ran").exists()
