@@ -7,8 +7,10 @@ from collections.abc import Iterable, Sequence
 
 MAX_IGNORED_NAMES = 16
 """Advice lists at most this many variables. For more, it names ``recovery.accept`` instead."""
-IGNORE_SETTING = "recovery.ignore"
-ACCEPT_ADVICE = "To continue from such a snapshot, set recovery.accept: any"
+ACCEPT_ADVICE = (
+    "To keep such state from the start of a run, register an object whose state_dict has it with session.add_state. To"
+    " continue without it, set recovery.accept: any"
+)
 
 
 class VariableLoss(str):
@@ -43,7 +45,7 @@ def ignore_advice(losses: Sequence[object], ignored: Sequence[str]) -> str:
     names = list(dict.fromkeys(container_of(path) for variables in named for path in variables))
     if len(names) > MAX_IGNORED_NAMES:
         return ""
-    line = f"{IGNORE_SETTING}: {json.dumps([*ignored, *names], ensure_ascii=False)}"
+    line = f"recovery.ignore: {json.dumps([*ignored, *names], ensure_ascii=False)}"
     return f"If the training does not depend on that, put this line into the policy: {line}"
 
 

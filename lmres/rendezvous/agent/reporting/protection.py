@@ -11,7 +11,6 @@ from typing import Literal
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.interval import IntervalConfig
-from lmres.link.losses import ACCEPT_ADVICE, IGNORE_SETTING
 from lmres.link.messages import CannotSeek, FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
@@ -55,13 +54,13 @@ _AFTER_FAILURE = {
     "exact": "after a failure the run stops, because recovery.accept is exact and an exact resume is not possible: {}",
     "equivalent": (
         "snapshots are incomplete, so after a failure the program continues from its own checkpoint, or else the run"
-        " ends with its state in files: {}"
+        " ends with its state in files. To continue from such a snapshot, set recovery.accept: any. The cause: {}"
     ),
 }
 """What a failure would lead to if a snapshot lacks state, by ``recovery.accept``."""
 _AFTER_REPLICA_FAILURE = (
     "snapshots are incomplete, so a replica that fails stays out of the training, and if all fail the run ends with its"
-    " state in files: {}"
+    " state in files. To continue from such a snapshot, set recovery.accept: any. The cause: {}"
 )
 _NO_RESTARTS_REASON = (
     "a crash of a worker would end the run, because this node has no restarts left and there is no standby. Snapshots"
@@ -439,8 +438,6 @@ class ResumeWarningReporter:
         accept = policy.recovery.accept
         template = _AFTER_REPLICA_FAILURE if policy.mode == "quorum" and accept != "any" else _AFTER_FAILURE[accept]
         warning = template.format(reason) if reason else ""
-        if warning and accept != "any" and IGNORE_SETTING not in reason:
-            warning += f". {ACCEPT_ADVICE}"
 
         published_warning = self.record.warning if self.record is not None else ""
         if warning != published_warning:
