@@ -21,6 +21,7 @@ LOADER_LENGTHS_ID = 0
 """The id under which the ranks compare the lengths of their ``Counters.free_passes``."""
 MAX_RECORDED = 32
 _MAX_DEPTH = 2
+_LIMITING = ("builtins:zip", "itertools:islice")
 
 
 def progress_id(counter: int) -> int:
@@ -41,25 +42,27 @@ class Counters:
 
     Attributes:
         values: The value of each counter, or the start of the range that an iterator has left.
-        free_passes: The loader passes that no running loop iterates directly. Each rank may wrap these by itself.
+        free_passes: The loader passes that each rank may wrap by itself.
     """
 
     def __init__(self, scan: VariableScan) -> None:
         self._scan = scan
-        self._graph = graph = scan.walk.graph
+        graph = scan.walk.graph
+        self._graph = graph
         positions = ((variable, scan.position(variable)) for variable in scan.locations)
         self.values = {key: value for key, value in positions if value is not None and scan.is_program_data(key)}
         self._scopes = [part[0] for name, part in graph[0].parts().items() if name[0] != SYNTHETIC_PREFIX]
-        self._loop_iterators = set(self._find_loop_iterators(self._scopes))
+        self._wrapping_loop = wraps.find_wrapping_loop(scan.frame)
+        self._wrapping_iterators = self._find_wrapping_iterators()
+        self._loop_iterators = set(self._find_loop_iterators(self._scopes)) - self._wrapping_iterators
 
         free = (index for index, node in enumerate(graph) if node.kind is Kind.PASS)
         passes = (get_loader_pass(scan.walk.objects[index]) for index in free if index not in self._loop_iterators)
         self.free_passes = [each for each in passes if each is not None and each.length]
 
         places = [scan.locations[counter] for counter in self.values]
-        names = {graph[owner].label for place in places for owner in place.owners} | {
-            place.route[0] for place in places
-        }
+        names: set[PartKey] = {graph[owner].label for place in places for owner in place.owners}
+        names.update(place.route[0] for place in places)
         self._wraps = wraps.bounds_in_modules(filter(is_user_module, {str(name).partition(":")[0] for name in names}))
 
     def _find_loop_iterators(self, holders: Iterable[int]) -> Iterator[int]:
@@ -70,13 +73,31 @@ class Counters:
                     yield index
                     yield from self._find_loop_iterators([index])
 
+    def _find_wrapping_iterators(self) -> set[int]:
+        """Return the iterators of the loop that each rank begins again by itself, unless something limits them."""
+        if self._wrapping_loop is None:
+            return set()
+        frames = {index: getattr(self._scan.walk.objects[index], "frame", None) for index in self._scopes}
+        items = [
+            item for index in self._scopes if frames[index] is self._scan.frame for item in self._graph[index].items
+        ]
+        if not items or not is_node(items[-1]):
+            return set()
+        (outermost,) = items[-1]
+        iterators = {outermost, *self._find_loop_iterators([outermost])}
+        return set() if any(self._graph[index].label in _LIMITING for index in iterators) else iterators
+
+    def is_in_wrapping_loop(self, counter: int) -> bool:
+        """Return whether a counter belongs to the iterator of a loop that each rank begins again by itself."""
+        return counter in self.values and self._scan.locations[counter].owner in self._wrapping_iterators
+
     def is_loop_position(self, counter: int) -> bool:
         """Return whether a counter belongs to the iterator of a running loop, which ends with those of its peers."""
         return self._scan.locations[counter].owner in self._loop_iterators
 
-    def steering(self, frame: FrameType) -> set[int]:
+    def steering(self) -> set[int]:
         """Return the counters that may decide when a loop ends, or when another variable changes."""
-        names = wraps.names_in_loop_conditions(frame)
+        names = wraps.names_in_loop_conditions(self._scan.frame)
         names.update(*(bounds - {name} for name, bounds in self._wraps.items()))
         return {key for key in self.values if self._scan.is_iterator_state(key) or self._name(key) in names}
 
@@ -97,6 +118,11 @@ class Counters:
                 bounds[counter] = list(map(measure, iterables))
             elif not scan.is_iterator_state(counter) and (names := self._wraps.get(self._name(counter))):
                 bounds[counter] = sorted(self._sizes({*self._scopes, *location.owners}, names, excluded, _MAX_DEPTH))
+        if self._wrapping_loop is not None:  # its count and its item wrap with its sequence
+            positions = sorted(filter(self.is_in_wrapping_loop, self.values))
+            passes = (get_loader_pass(scan.walk.objects[index]) for index in sorted(self._wrapping_iterators))
+            lengths = [*map(bounds.get, positions), *(each.length for each in passes if each is not None)]
+            bounds |= dict.fromkeys({*positions, *scan.within_targets(self._wrapping_loop)}, lengths)
         return {counter: locations.digest(ascii(bound)) for counter, bound in bounds.items()}
 
     def _sizes(

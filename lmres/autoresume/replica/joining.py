@@ -486,7 +486,7 @@ class JoiningReplica(ResumeListener):
             batches,
             steps_ahead=captured.step - step,
             own_nodes=own_nodes,
-            own_counts=None if own_values is None else own_values.batch_counts,
+            own_counts=None if own_values is None or self._uneven_batches_message else own_values.batch_counts,
             omitted=self._omitted_tensors,
         )
         self._restore_state(

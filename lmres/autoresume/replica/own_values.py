@@ -199,9 +199,8 @@ class OwnValues:
         scan = VariableScan(self._contents, frame)
         counters = Counters(scan)
         # A counter that the prologue resets belongs to the epoch. Any other value of the prologue is already right.
-        steering = (counters.steering(frame) - self._recomputed.keys()) | (
-            self._donor.volatile & self._recomputed.keys()
-        )
+        of_prologue = self._recomputed.keys() - set(filter(counters.is_in_wrapping_loop, counters.values))
+        steering = (counters.steering() - of_prologue) | (self._donor.volatile & of_prologue)
         if LOADER_LENGTHS_ID in self._donor.differing:
             self.batch_counts = {each.length: each.delivered for each in counters.free_passes}
             self.batch_counts |= self._counters.batch_counts if self._are_counters_newest else {}
@@ -211,7 +210,9 @@ class OwnValues:
             if theirs is not None and self._donor.is_rank_local(variable):
                 live = encode_position(scan.value(variable)) if variable in scan.locations else None
                 in_step = self._in_step(variable, theirs, live) if variable in steering else None
-                own = self._recorded(variable, live) if in_step is None else in_step
+                own = (
+                    self._recorded(variable, live, is_of_epoch=variable in of_prologue) if in_step is None else in_step
+                )
                 if own is not None and type(own) is type(theirs):
                     _write_position(graph, location, own)
                     self._positions[variable] = own
@@ -267,10 +268,10 @@ class OwnValues:
         """Whether the recorded counters are closer to the donor's step than the live ones."""
         return not self._has_taken_item and self._local_step < min(self._counters.step, self._donor.step)
 
-    def _recorded(self, counter: int, live: Position | None) -> Position | None:
+    def _recorded(self, counter: int, live: Position | None, *, is_of_epoch: bool) -> Position | None:
         """Return a counter's last recorded position, or None if the rules for other values apply."""
         record = self._counters
-        is_replaced = counter in self._recomputed and record.outer_number != self._donor.outer.number
+        is_replaced = is_of_epoch and record.outer_number != self._donor.outer.number
         if is_replaced or not self._are_counters_newest:
             return live if counter in self._assigned or isinstance(live, tuple) else None
         return record.positions.get(counter, live if isinstance(live, tuple) else None)

@@ -75,11 +75,13 @@ class VariableScan:
     """The program's variables at one moment. It keeps their values alive, so drop it before the program continues.
 
     Attributes:
+        frame: The program's innermost frame.
         locations: The variables, by id. Those of iterable datasets are left out, because a heal rereads these.
             So are the items that an ``itertools.cycle`` has copied from a sequence.
     """
 
     def __init__(self, contents: ProgramContents, frame: FrameType) -> None:
+        self.frame = frame
         self._scopes = scopes(frame)
         self._baseline = contents.baseline.graph
         self.walk = contents.walk(self._scopes | global_generators(), [])

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import FrameType
 
 from lmres.adapters.runtime.call_stack import program_stack
-from lmres.autoresume.program.source import function_for_frame, parse_file
+from lmres.autoresume.program.source import SourceLoop, function_for_frame, parse_file
 
 Bounds = Mapping[str, frozenset[str]]
 """For each name that a wrap assigns, the names that decide when it does."""
@@ -101,14 +101,39 @@ def _assigned(statement: ast.stmt) -> set[str]:
     return {_name_of(node) for node in ast.walk(statement) if isinstance(getattr(node, "ctx", None), ast.Store)} - {""}
 
 
+def _running_loops(frame: FrameType) -> list[SourceLoop]:
+    return [loop for caller in program_stack(frame) for loop in function_for_frame(caller).active_loops(caller)]
+
+
+def _exits(loop: SourceLoop) -> list[ast.While | ast.If]:
+    """Return the statements whose tests can end a loop: its ``while``, and each ``if`` with a jump out of a loop."""
+    jumps = (ast.Break, ast.Return)
+    header = loop.statement.node
+    branches = [node for node in ast.walk(header) if isinstance(node, ast.If) and isinstance(node.body[-1], jumps)]
+    return [header, *branches] if isinstance(header, ast.While) else [*branches]
+
+
 def names_in_loop_conditions(frame: FrameType) -> set[str]:
-    """Return the names that decide when a running loop ends: in a ``while``, or in an ``if`` that leaves the loop."""
-    names = set()
-    for caller in program_stack(frame):
-        for loop in function_for_frame(caller).active_loops(caller):
-            for node in ast.walk(loop.statement.node):
-                if isinstance(node, ast.While) and node is loop.statement.node:
-                    names |= _names(node.test)
-                if isinstance(node, ast.If) and isinstance(node.body[-1], (ast.Break, ast.Return)):
-                    names |= _names(node.test)
-    return names
+    """Return the names that decide when a running loop ends."""
+    return {name for loop in _running_loops(frame) for node in _exits(loop) for name in _names(node.test)}
+
+
+def find_wrapping_loop(frame: FrameType) -> SourceLoop | None:
+    """Return the innermost ``for`` loop if it is left early only when the training ends, as after a number of steps.
+
+    Each rank then begins that loop again after its own number of items. Any other loop ends on all ranks together.
+    """
+    own_loops = function_for_frame(frame).active_loops(frame)
+    if not own_loops or own_loops[-1].target is None:
+        return None
+    *outer_loops, inner = _running_loops(frame)
+    exits = _exits(inner)
+    outer_names = {
+        name for loop in outer_loops for node in _exits(loop) if node not in exits for name in _names(node.test)
+    }
+    for node in exits:
+        leaves_all = isinstance(node.body[-1], ast.Return) and len(own_loops) > 1
+        is_periodic = any(isinstance(part, ast.Mod) for part in ast.walk(node.test))
+        if not leaves_all and (is_periodic or outer_names.isdisjoint(_names(node.test))):
+            return None
+    return inner if exits else None

@@ -103,3 +103,21 @@ def test_a_replica_continues_from_its_own_position_after_a_wrap(
         assert note["passes"] == (count + 1) // 37
     assert sorted(note["shuffled"] for note in run.notes(1)[37:74]) == list(range(1000, 1037))
     assert len({note["pid"] for note in run.notes(0)}) == (2 if reshuffles else 1)
+
+
+@pytest.mark.parametrize("items", ["range", "loader"])
+def test_a_loop_over_the_own_shard_continues_after_the_other_rank_has_wrapped(tmp_path: Path, items: str) -> None:
+    """The item that the lost process had already taken may be left out."""
+    notes = tmp_path / "notes"
+    with training(tmp_path, *"ab", nnodes="2:2", program="quorum_passes.py", env={"ITEMS": items}) as run:
+        wait_until("the stall", (notes / "stalls").exists)
+        (notes / "hold").touch()
+        os.kill(run.notes(1)[-1]["pid"], signal.SIGKILL)
+        run.wait_steps(0, 30)
+        (notes / "hold").unlink()
+        wait_until("a wrap of the new worker", lambda: run.notes(1)[45:])
+        run.finish()
+
+    later = [note["item"] for note in run.notes(1)[14:]]
+    assert later[0] in (14, 15) and later == [(later[0] + count) % 37 for count in range(len(later))]
+    assert len({note["pid"] for note in run.notes(0)}) == 1
