@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.kit.cluster import wait_until
-from tests.e2e.kit.own_faults import OWN_FAULTS, STALL_POLICY, Kind, OwnFaults
 from tests.e2e.kit.replicas import MORE_STEPS, training
 
 PROGRAM = "quorum_unreadable.py"
@@ -69,18 +68,45 @@ def test_the_replica_returns_if_the_state_is_waived_or_not_its_own(tmp_path: Pat
         run.end()
 
 
-@pytest.mark.parametrize(("phase", "kind"), [("variables", "raises"), ("models", "raises"), ("models", "stalls")])
-def test_a_replica_does_not_train_after_an_error_in_its_join(tmp_path: Path, phase: str, kind: Kind) -> None:
-    """Its weights would then differ from the survivor's. The next process joins."""
-    faults = OwnFaults(tmp_path / "faults")
-    policy = f"checkpoint: {{interval_steps: 4}}\n{STALL_POLICY}"
-    with training(tmp_path, *"ab", nnodes="2:2", policy=policy, env=faults.env, imported=OWN_FAULTS) as run:
+BREAKS_THE_JOIN = """
+import os, pkgutil, runpy, sys, torch
+from lmres.adapters.steps.limits import TookTooLong
+
+def strike(*args, **kwargs):
+    raise {error}
+
+sys.argv.pop(0)
+if os.path.exists(marker := sys.argv[1] + "/break"):
+    os.remove(marker)
+    setattr(pkgutil.resolve_name("{owner}"), "{method}", strike)
+while True:
+    try:
+        runpy.run_path(sys.argv[0], run_name="__main__")
+        break
+    except Exception:
+        torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "error"),
+    [
+        ("lmres.adapters.capture.restore:_RestorePlan", "copy", "RuntimeError('planted')"),
+        ("lmres.autoresume.resume.program_writer:ProgramWriter", "check_objects", "TookTooLong(30)"),
+    ],
+    ids=["error", "time limit"],
+)
+def test_a_replica_does_not_train_after_an_error_in_its_join(
+    tmp_path: Path, owner: str, method: str, error: str
+) -> None:
+    """The program would catch the error and begin again. The next process joins instead."""
+    (tmp_path / "breaks.py").write_text(BREAKS_THE_JOIN.format(owner=owner, method=method, error=error))
+    with training(tmp_path, *"ab", nnodes="2:2", launcher=(str(tmp_path / "breaks.py"),)) as run:
         survivor, victim = run.pid(0), run.pid(1)
-        faults.plant(phase, kind)
+        (tmp_path / "notes" / "break").touch()
         os.kill(victim, signal.SIGKILL)
         run.wait_back(1, victim)
         run.end()
-        assert len(faults.strikes()) == 1
-        assert len(run.holder(victim).events("generation_started")) == 3
-    assert {note["pid"] for note in run.notes(0)} == {survivor}
-    assert len({note["pid"] for note in run.notes(1)}) == 2
+        assert "the joining replica failed to load" in run.holder(victim).log
+    _, _, healed = (event["pids"][0] for event in run.holder(victim).events("generation_started"))
+    assert [{note["pid"] for note in run.notes(rank)} for rank in range(2)] == [{survivor}, {victim, healed}]
