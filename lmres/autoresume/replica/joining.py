@@ -585,8 +585,10 @@ class JoiningReplica(ResumeListener):
         if is_last:
             engine.loops.restore_ended_loops(captured.call_path.ended, written[ENDED_LOOPS_ROOT])
             for failure in problems:  # writing the variables may have restored what an object has failed to load
-                is_partial = isinstance(failure, Finding) and failure.code == "partial_restore"
-                (findings.unverified if is_partial else findings.misfits).append(failure)
+                if isinstance(failure, Finding) and failure.code == "partial_restore":
+                    findings.unverified.append(failure)
+                else:
+                    findings.misfits.append(failure)
             findings.misfits.extend(rules.mover.lost_data)
             with rng.preserve_rng():
                 self._restore_internals(captured, live_objects)

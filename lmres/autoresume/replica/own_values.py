@@ -387,10 +387,10 @@ def _read_position(graph: Graph, location: Location) -> Position | None:
 
 
 def _write_position(graph: Graph, location: Location, position: Position) -> None:
-    if is_node(location.part) and isinstance(position, tuple):
-        graph[location.part[0]].data = list(position)
-    else:
+    if isinstance(position, int):
         graph[location.owner].set_parts([location.route[-1]], position)
+    elif is_node(location.part):
+        graph[location.part[0]].data = list(position)
 
 
 def _assign(scan: VariableScan, values: Mapping[int, bytes]) -> set[int]:

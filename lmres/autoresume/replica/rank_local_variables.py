@@ -299,7 +299,7 @@ class RankLocalVariables:
 
         items = set().union(*(scan.within_targets(each.loop) for each in self._engine.loops.training_loops))
         own = (history.differing & history.changes.keys() & counters.values.keys()) - items
-        own -= set(filter(counters.is_loop_position, own))
+        own = {counter for counter in own if not counters.is_loop_position(counter)}
         often_first = sorted(own, key=lambda counter: (counter not in history.volatile, counter))
         passes = counters.free_passes if LOADER_LENGTHS_ID in history.differing else []
         self._counter_reader = CounterReader(scan, often_first, passes) if own or passes else None

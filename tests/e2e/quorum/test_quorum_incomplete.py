@@ -76,8 +76,7 @@ def strike(*args, **kwargs):
     raise {error}
 
 sys.argv.pop(0)
-if os.path.exists(marker := sys.argv[1] + "/break"):
-    os.remove(marker)
+if os.environ["LMRES_GENERATION"] == "2":
     setattr(pkgutil.resolve_name("{owner}"), "{method}", strike)
 while True:
     try:
@@ -103,7 +102,6 @@ def test_a_replica_does_not_train_after_an_error_in_its_join(
     (tmp_path / "breaks.py").write_text(BREAKS_THE_JOIN.format(owner=owner, method=method, error=error))
     with training(tmp_path, *"ab", nnodes="2:2", launcher=(str(tmp_path / "breaks.py"),)) as run:
         survivor, victim = run.pid(0), run.pid(1)
-        (tmp_path / "notes" / "break").touch()
         os.kill(victim, signal.SIGKILL)
         run.wait_back(1, victim)
         run.end()
