@@ -22,6 +22,7 @@ from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables import locations
 from lmres.autoresume.variables.locations import Location, find_locations, keep_live_values, value_at
 from lmres.autoresume.variables.nodes import ATOMS, Atom, Kind, is_node
+from lmres.autoresume.variables.pickling import PickledNodeData
 from lmres.autoresume.variables.tensors import TensorNodeData
 from lmres.autoresume.variables.walk import WalkResult
 
@@ -150,7 +151,7 @@ class NewRankValues:
         node = self._graph[location.part[0]]
         if node.kind in (Kind.TENSOR, Kind.ARRAY):
             return next(iter(TensorNodeData(*node.data).shape), 0)
-        return len(node.items)
+        return PickledNodeData(*node.data).rows if node.kind is Kind.PICKLED else len(node.items)
 
     def _move_iterators(self, samples: Location, length: int) -> None:
         """Move the iterators over recomputed samples to the same fraction of them."""

@@ -47,6 +47,14 @@ def dump_small(
         raise
 
 
+def rows_of(value: Any) -> int:
+    """Return the length of a library's table or dataset, and 0 for any other object."""
+    if resources.defines(type(value), "__len__", "__getitem__") and not isinstance(value, Mapping):
+        with contextlib.suppress(TypeError):  # a sparse matrix, or an array without dimensions
+            return len(value)
+    return 0
+
+
 def is_plain_data(value: object) -> bool:
     """Return whether a library's object can be restored by itself."""
     with contextlib.suppress(TooLarge):
@@ -158,7 +166,8 @@ class LibraryCollector:
             return
         self._baseline.mark_changed(value)
         can_allocate = initial is not None or not found.is_state or data_classes.is_data_class(type(value))
-        if not (found.is_restorable and can_allocate and all(map(self._can_be_found, found.externals))):
+        is_large = initial is not None and id(value) in self._baseline.outlines  # the baseline lacks its functions
+        if not (found.is_restorable and can_allocate and (is_large or all(map(self._can_be_found, found.externals)))):
             node.kind = Kind.UNKNOWN
             node.data = found.digest()
             return
@@ -166,7 +175,8 @@ class LibraryCollector:
         _add_parts(node, found)
         node.items = [*found.externals, *(sys.modules["numpy"].frombuffer(raw, "u1") for raw in found.buffers)]
         modules = tuple(sorted(found.modules))
-        node.data = list(PickledNodeData(found.numbers, found.stream, found.is_state, len(found.buffers), modules))
+        info = PickledNodeData(found.numbers, found.stream, found.is_state, len(found.buffers), modules, rows_of(value))
+        node.data = list(info)
 
     def _is_unchanged(self, value: object, found: Pickle, initial: GraphNode) -> bool:
         baseline = self._baseline

@@ -18,7 +18,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.autoresume.variables import views
 from lmres.autoresume.variables.baseline import digest_of_array, digest_of_tensor, sample_of
 from lmres.autoresume.variables.compare import is_model_tensor
-from lmres.autoresume.variables.library_objects import dump_small
+from lmres.autoresume.variables.library_objects import dump_small, rows_of
 from lmres.autoresume.variables.nodes import (
     ATOMS,
     IMMUTABLE,
@@ -177,7 +177,8 @@ def _pickled_content(value: object, depth: int) -> object:
     try:
         found = dump_small(value)
     except TooLarge:
-        return sorted(outline_of(value).samples)
+        attributes = [part for part in views.instance_dict(value).values() if type(part) in ATOMS]
+        return rows_of(value), attributes, sorted(outline_of(value).samples)
     return found and (found.digest(), [depth and digest(part, depth - 1) for part in found.externals])
 
 
@@ -217,6 +218,9 @@ def may_be_samples(value: Any, depth: int = _MAX_DEPTH) -> bool:
         return False  # a serialized object, such as the state of a random generator
     if isinstance(value, torch.Tensor) or _is_array(value):
         return element_count(value) > (MAX_SHORT_LENGTH if is_floating(value) else 1)
+    if type(value) not in ATOMS and views.kind_of(value) is Kind.PICKLED:
+        is_dataset = hasattr(type(value), "__getitems__")  # the protocol by which a DataLoader fetches a batch
+        return rows_of(value) > (1 if is_dataset else MAX_SHORT_LENGTH)
     if not isinstance(value, _SEQUENCES) or len(value) < 2 or getattr(value, "maxlen", None):
         return False
     if len(value) > MAX_SHORT_LENGTH and type(value[0]) is not float:

@@ -61,6 +61,7 @@ class PickledNodeData(NamedTuple):
         is_state: Whether the pickle has the state to set in an allocated object, as opposed to the whole object.
         buffer_count: The number of items that are buffers.
         modules: The modules that the pickle needs.
+        rows: The length of a table or a dataset, or 0.
     """
 
     numbers: int | None = None
@@ -68,6 +69,7 @@ class PickledNodeData(NamedTuple):
     is_state: bool = False
     buffer_count: int = 0
     modules: tuple[str, ...] = ()
+    rows: int = 0
 
 
 STREAM_FIELD = PickledNodeData._fields.index("stream")

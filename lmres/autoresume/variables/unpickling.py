@@ -12,6 +12,7 @@ import enum
 import functools
 import inspect
 import io
+import operator
 import os
 import pickle
 import sys
@@ -35,7 +36,6 @@ _REFUSED_EVENTS = frozenset(
 )
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _METHOD_TYPES = (types.FunctionType, types.MethodDescriptorType, types.ClassMethodDescriptorType, classmethod)
-_guarded_threads: set[int] = set()
 
 
 def load(saved: Pickle, label: str, target: Any = MISSING) -> object:
@@ -201,23 +201,25 @@ def _as_tuple(arguments: object) -> tuple[object, ...]:
 
 @contextlib.contextmanager
 def _guard() -> Iterator[None]:
-    _install_audit_hook()
-    _guarded_threads.add(threading.get_ident())
+    hook = _audit_hook()
+    hook.__setstate__((_on_audit_event, (threading.get_ident(),), None, None))
     try:
         yield
     finally:
-        _guarded_threads.discard(threading.get_ident())
+        # An audit hook cannot be removed, and even ``id()`` calls it. Make it a C function without any effect.
+        hook.__setstate__((operator.is_, (), None, None))
 
 
 @functools.cache
-def _install_audit_hook() -> None:
-    sys.addaudithook(_on_audit_event)
+def _audit_hook() -> Any:
+    hook = functools.partial(operator.is_)
+    sys.addaudithook(hook)
+    return hook
 
 
-def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if not _guarded_threads or not (event in _REFUSED_EVENTS or (event == "open" and arguments[2] & _WRITE_FLAGS)):
-        return
-    if threading.get_ident() in _guarded_threads and not _is_importing():
+def _on_audit_event(guarded_thread: int, event: str, arguments: tuple[Any, ...]) -> None:
+    is_refused = event in _REFUSED_EVENTS or (event == "open" and arguments[2] & _WRITE_FLAGS)
+    if is_refused and threading.get_ident() == guarded_thread and not _is_importing():
         raise pickle.UnpicklingError(f"restoring an object from a snapshot may not cause {event}")
 
 

@@ -16,6 +16,7 @@ import os
 import queue
 import stat
 import sys
+import threading
 import types
 import weakref
 from collections import OrderedDict, defaultdict, deque
@@ -313,6 +314,8 @@ def attributes_of(value: object) -> tuple[object, ...]:
 
 
 def instance_dict(value: Any) -> dict[str, Any]:
+    if type(value) is threading.local:  # the attributes of the training thread
+        return vars(value)
     if not type(value).__dictoffset__:
         return {}
     attributes: dict[str, Any] = object.__getattribute__(value, "__dict__")
@@ -513,6 +516,8 @@ def create_empty(node: GraphNode, template: object) -> object:
     Returns:
         The instance, or ``MISSING`` if the class is unknown or cannot be instantiated safely.
     """
+    if node.label == label_of(threading.local):
+        return threading.local()
     cls = _class_of(node, template)
     if not isinstance(cls, type) or not is_walked(cls.__module__) or hasattr(cls, "__del__"):
         return MISSING
@@ -849,6 +854,7 @@ _BY_TYPE: dict[type, Viewer] = {
     **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file_node),
     **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType), _inert_node),
     io.BytesIO: _pickled_node,
+    threading.local: lambda value: _node_with_attributes(label_of(threading.local), vars(value).copy()),
 }
 _BY_BASE: dict[type, Viewer] = {
     torch.Tensor: lambda _: GraphNode(Kind.TENSOR, "tensor"),

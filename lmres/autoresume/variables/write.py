@@ -469,10 +469,13 @@ class GraphWriter:
         return self._restore_fully(part, MISSING)
 
     def restore_parts(self, parts: Iterable[tuple[Part, object]]) -> list[Any]:
-        """Restore parts, each given with its live value, and run the deferred work so that they are complete."""
-        restored = [self._restore_part(part, live) for part, live in parts]
-        if any(type(value) not in ATOMS for value in restored):
+        """Restore parts, each given with its live value, and fill them in ahead of the other deferred work."""
+        waiting, self._deferred = self._deferred, deque()
+        try:
+            restored = [self._restore_part(part, live) for part, live in parts]
             self._run_deferred()
+        finally:
+            self._deferred = waiting
         return restored
 
     def defer(self, index: int, work: Callable[[], object]) -> None:

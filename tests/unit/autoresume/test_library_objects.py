@@ -51,10 +51,6 @@ def dataset():
     return library("datasets").Dataset.from_dict({"x": [[1.0, 2.0], [3.0, 4.0], [5.0, 6.0]], "text": ["a", "b", "c"]})
 
 
-def figure():
-    return library("matplotlib.figure").Figure().add_subplot()
-
-
 def frozen():
     distribution = library("scipy.stats").beta(2, 2)
     distribution.random_state = np.random.default_rng(0)
@@ -74,6 +70,7 @@ CHANGED = {
     "bytes": (io.BytesIO, lambda b: b.write(b"abc"), lambda b: (b.getvalue(), b.tell())),
     "priority queue": (queue.PriorityQueue, lambda q: [q.put((x, "epoch")) for x in (2, 1)], lambda q: q.get(False)),
     "queue of numbers": (lambda: queue.Queue(3), lambda q: q.put(0.5), lambda q: (q.get(False), q.maxsize)),
+    "thread-local": (threading.local, lambda local: setattr(local, "step", 3), lambda local: dict(vars(local))),
     "series": (series, lambda s: s.update({"web": 2.0}), lambda s: s.to_dict()),
     "categories": (labels, lambda t: t.insert(2, "loss", 0.5), lambda t: (t.label.cat.codes.tolist(), list(t))),
     "times": (
@@ -151,6 +148,11 @@ def test_an_unusual_tensor_of_the_setup_is_stored_once_it_changes(make):
     assert not differences and repr(now) == repr(then) != repr([make()])
 
 
+def test_many_objects_with_tensors_need_no_recursion():
+    then, now, differences = carry_new(lambda: [torch.quasirandom.SobolEngine(1, True, seed) for seed in range(400)])
+    assert not differences and now[-1].draw() == then[-1].draw()
+
+
 def test_a_new_setting_takes_effect_in_an_unchanged_object_and_is_named():
     _, now, differences = carry(lambda: np.poly1d([1, 2]), len, lambda: np.poly1d([1, 5]))
     assert now(0) == 5
@@ -177,16 +179,25 @@ def test_the_programs_objects_inside_a_library_object_keep_their_identity():
         held.table[held.key] = 4
 
     _, now, differences = carry(set_up, loop)
-    assert differences or (now.key.count, now.table[now.key]) == (3, 4)
+    assert not differences and (now.key.count, now.table[now.key]) == (3, 4)
 
 
 class Owner:
     count = 0
 
 
-def test_a_plot_keeps_its_lines_or_is_named():
-    _, now, differences = carry(figure, lambda axes: axes.plot([1, 2]))
-    assert differences or now.lines[0].get_ydata().tolist() == [1, 2]
+def test_a_plot_keeps_its_lines_and_its_figure():
+    def set_up():
+        axes = library("matplotlib.figure").Figure().add_subplot()
+        return axes.figure, axes
+
+    def render(figure, axes):
+        axes.plot([5, 3])
+        figure.savefig(image := io.BytesIO(), format="raw")
+        return image.getvalue()
+
+    then, now, differences = carry(set_up, lambda held: held[1].plot([1, 2]))
+    assert not differences and render(*now) == render(*then) != render(*set_up())
 
 
 def test_an_object_is_put_back_as_it_was_at_the_first_forward_pass():
