@@ -9,12 +9,14 @@ with the records. The restore later replaces all these values.
 3. A library's object that the loop had created is rebuilt only if each of its parts can be rebuilt or has a stand-in.
 """
 
+from collections.abc import Collection
+
 import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.autoresume.program.loaders.passes import LoaderPosition
-from lmres.autoresume.variables import views
+from lmres.autoresume.variables import names, views
 from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node
 from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
 
@@ -32,6 +34,7 @@ class WarmupObjects:
 
     def __init__(self, graph: Graph) -> None:
         self.preserved = {index for index, node in enumerate(graph) if _is_preserved(node)}
+        self.preserved |= _stream_nodes(graph, self.preserved)
         self._graph = graph
         self._stand_ins: dict[int, object] = {}
         """By node, so that two variables with the same tensor get the same stand-in."""
@@ -74,6 +77,27 @@ def _is_preserved(node: GraphNode) -> bool:
     is_module_or_optimizer = "training" in node.names or "param_groups" in node.names
     is_stream = node.kind is Kind.PASS and not LoaderPosition(*node.data).length
     return is_module_or_optimizer or is_stream
+
+
+def _stream_nodes(graph: Graph, preserved: Collection[int]) -> set[int]:
+    """Return the iterable datasets that read a preserved loader pass, and their generators.
+
+    Such a dataset may hold samples back, for example to group them by size. A stand-in is no valid sample.
+    """
+    found = set()
+    for index, node in enumerate(graph):
+        if node.kind is not Kind.GENERATOR:
+            continue
+        parts = [part[0] for part in (*node.values, *node.items) if is_node(part)]
+        datasets = [part for part in parts if _is_iterable_dataset(graph[part])]
+        if datasets and any(part in preserved and graph[part].kind is Kind.PASS for part in parts):
+            found.update((index, *datasets))
+    return found
+
+
+def _is_iterable_dataset(node: GraphNode) -> bool:
+    cls = names.find(node.label) if node.kind is Kind.OBJECT else None
+    return isinstance(cls, type) and issubclass(cls, torch.utils.data.IterableDataset)
 
 
 def _has_stand_in(node: GraphNode) -> bool:
