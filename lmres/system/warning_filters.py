@@ -9,6 +9,7 @@ import re
 import sys
 import warnings
 from collections.abc import Iterator
+from types import ModuleType
 from typing import Any
 
 
@@ -26,7 +27,8 @@ def repeat_warnings(keyword: str, *, may_have_been_shown: bool) -> Iterator[None
         may_have_been_shown: Whether the program may have had such a warning. All modules are then searched for it.
     """
     modules = list(sys.modules.values()) if may_have_been_shown else []
-    namespaces = (object.__getattribute__(module, "__dict__") for module in modules if isinstance(module, type(sys)))
+    # Any other access to the namespace would load a lazy module.
+    namespaces = (object.__getattribute__(each, "__dict__") for each in modules if issubclass(type(each), ModuleType))
     registries = [namespace.get("__warningregistry__", {}) for namespace in namespaces]
     shown = [(registry, key) for registry in registries for key in list(registry) if keyword in str(key[0])]
     for registry, key in shown:

@@ -126,7 +126,9 @@ def _expected_refusal(rules: PlannerContext, newest: Plan, plan: Plan, state: Re
             if record.is_blocking:
                 return f"with the same policy, the next job will refuse this state: {record.warning}"
 
-    has_failed = newest.fallback.failures or (cause is not None and fallback.is_resume_error(cause))
+    has_failed = newest.fallback.failures or (
+        cause is not None and (cause.on_way_back or fallback.is_resume_error(cause))
+    )
     if is_restored_state and (has_failed or newest.is_new_job):
         return "this job has not resumed from this state, and the next job tries that again"
     return None
