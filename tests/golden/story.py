@@ -479,6 +479,7 @@ def told(decision: Decision) -> list[str]:
     match decision:
         case Wait():
             lines = [f"=> wait{' for a standby' if decision.for_standby else ''}: {decision.reason}"]
+            lines += [f"   stops the workers of: {' '.join(decision.evicted)}"] if decision.evicted else []
             lines += [f"   pauses at step: {decision.pause_at}"] if decision.pause_at else []
             if isinstance(decision.record, Growth):
                 return [

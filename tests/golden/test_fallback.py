@@ -2,7 +2,14 @@
 
 from typing import Any
 
-from lmres.rendezvous.protocol.planner.fallback import NOT_EXACT, RESUME_ERROR, STATE_DAMAGED, STATE_MISMATCH
+from lmres.rendezvous.protocol.planner.fallback import (
+    NOT_EXACT,
+    OTHER_DATA,
+    RESUME_ERROR,
+    STATE_DAMAGED,
+    STATE_MISMATCH,
+)
+from lmres.rendezvous.protocol.records import ResumeWarning
 from tests.golden.story import Golden, Story, started
 
 WAY_BACK = (RESUME_ERROR, "step 7 was reached, but the program does not stand where it stood")
@@ -251,3 +258,26 @@ def test_rehearsal_is_declined(golden: Golden) -> None:
     story.waits(step=7)
     _held(story.operator_rehearses(2).stands("b", 7), "6/1").waits(step=7)
     story.operator_rehearses(3).stands("b", reach=8, problem="rank 1: its state is not protected").waits(step=7)
+
+
+def test_a_host_with_other_data_stops_its_workers_while_the_run_waits(golden: Golden) -> None:
+    story = golden(_restored(directory="/files"))
+    _held(story.raises("a", OTHER_DATA, "rank 1 has moved from x to b, where its labels differ", step=7))
+    assert story.waits().evicted == ("b",)
+    story.commits(wait_over=True)
+    story.has_saved("a").has_saved("b").last_words()
+
+
+def test_the_last_words_after_a_refusal_promise_no_resume(golden: Golden) -> None:
+    story = golden(_fails(_restored(directory="/files"), 1, NOT_EXACT, "the run would not continue exactly"))
+    story.has_saved("a").has_saved("b").last_words()
+    assert "continues from them" not in story.lines[-1]
+
+
+def test_the_last_words_name_what_the_snapshots_lack(golden: Golden) -> None:
+    story = golden(started(checkpointing=True, directory="/files"))
+    warning = ResumeWarning(generation=1, node_id="b", warning="checksum cannot be read", is_blocking=True)
+    story.put(story.keys.record_key(warning), warning)
+    _held(story.operator_stops()).commits()
+    story.has_saved("a").has_saved("b").last_words()
+    assert "continues from them" not in story.lines[-1] and warning.warning in story.lines[-1]

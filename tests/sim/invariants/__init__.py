@@ -5,6 +5,7 @@ from tests.sim.invariants.all_have_reported import AllHaveReported
 from tests.sim.invariants.anchor_stays import AnchorStays
 from tests.sim.invariants.budgets import Budgets
 from tests.sim.invariants.committed_first import CommittedFirst
+from tests.sim.invariants.evicted_after_failure import EvictedAfterFailure
 from tests.sim.invariants.evidence_before_blame import EvidenceBeforeBlame
 from tests.sim.invariants.exit_codes import ExitCodes
 from tests.sim.invariants.failed_resume_ends_nothing import FailedResumeEndsNothing
@@ -48,6 +49,7 @@ ALL: tuple[type[Invariant], ...] = (
     SlotsInOrder,
     OneOwner,
     OldWorkersGone,
+    EvictedAfterFailure,
     NamesAreOwned,
     NoFalseLoss,
     WitnessesAndLease,
