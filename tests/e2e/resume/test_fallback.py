@@ -1,4 +1,4 @@
-"""Never worse than plain torchrun: a part of ours that fails costs exactness, never the run."""
+"""Never worse than plain torchrun: a part of ours that fails costs protection or an attempt, never the state."""
 
 import random
 from pathlib import Path
@@ -10,16 +10,16 @@ from tests.e2e.kit.running import Run, running
 POLICY = "checkpoint: {interval_steps: 1}\n"
 BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs"]
 BROKEN_WAYS_BACK = [
-    "head:raises",
-    "tensors:raises",
-    "variables:raises:2",  # without the position of the loop, a resume fails
+    "head:raises:2",
+    "tensors:raises:2",
+    "variables:raises:2",
     "variables:nonsense:2",
     "variables:hangs:2",
-    "comparison:raises",
-    "comparison:hangs",
-    "verdict:raises",
-    "settings:raises",
-    "restore:raises:2",  # no level works without this part, so it fails only once
+    "comparison:raises:2",
+    "comparison:hangs:2",
+    "verdict:raises:2",
+    "settings:raises:2",
+    "restore:raises:2",
     "restore:hangs:2",
 ]
 
@@ -88,7 +88,8 @@ def test_a_cache_of_the_setup_is_no_checkpoint(tmp_path: Path) -> None:
 
 def test_a_loop_that_does_not_get_its_position_back_is_not_run_again(tmp_path: Path) -> None:
     env = {"PLANT": "variables:raises", "HOLD_AT": "8"}
-    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", env=env, policy=POLICY) as run:
+    policy = POLICY + "recovery: {accept: any}\n"
+    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", env=env, policy=policy) as run:
         a, b = run.kill_when_held("a", "b")
         assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "steps again on the restored weights" in run.logs()
         assert len(a.events("training_resumed")) == 1

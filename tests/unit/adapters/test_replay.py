@@ -8,6 +8,7 @@ import logging
 import math
 import pickle
 import time
+import types
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -594,6 +595,14 @@ def test_only_the_root_may_be_wrapped_and_only_by_torchs_ddp() -> None:
 
 def test_functions_may_change_objects_that_they_created() -> None:
     assert side_effects.find_side_effect([fine], []) == ""
+
+
+def test_a_function_may_name_any_builtin_type() -> None:
+    """Some have descriptors under the names that functions use, such as ``FunctionType.__globals__``."""
+    for cls in (each for each in vars(types).values() if isinstance(each, type) and each.__module__ == "builtins"):
+        namespace = {"__name__": "program", "Kind": cls}
+        exec("def check(value): return isinstance(value, Kind)", namespace)
+        assert side_effects.find_side_effect([namespace["check"]], []) == "", cls
 
 
 class Words(nn.Module):

@@ -4,6 +4,7 @@ import inspect
 import json
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, get_args
 
@@ -15,6 +16,7 @@ from lmres.adapters.schema.findings import Finding, FindingCode
 from lmres.adapters.schema.metadata import SetupMetadata, StateMetadata
 from lmres.adapters.schema.notes import Notes
 from lmres.adapters.verification import ranks
+from lmres.adapters.verification.required_steps import RequiredSteps
 from lmres.adapters.verification.step_hashes import StepHashes, encode_loss, hash_batch
 from lmres.adapters.verification.verifier import (
     MAX_SHOWN_FINDINGS,
@@ -212,7 +214,7 @@ def test_an_incomplete_state_is_rejected_before_a_step(is_new_job: bool, loaded_
     """A new job that has loaded no checkpoint of this training must not begin again from pretrained weights."""
     worker = Restarted((BATCH, WEIGHTS), is_new_job=is_new_job)
     worker.proof.findings.user_checkpoint_step = loaded_step
-    with pytest.raises(error, match=r"best was 1.*add_state.*recovery\.accept: any"):
+    with pytest.raises(error, match=r"best was 1.*recovery\.accept: any"):
         worker.run(differences=["best was 1, is 2"])
 
 
@@ -300,3 +302,33 @@ def test_the_hash_of_a_batch_follows_its_values_and_shapes_wherever_they_lie() -
         assert hash_batch(wrap(x)) == hash_batch(wrap(x.clone())) != 0
         assert len({hash_batch(wrap(each)) for each in (x, x + 1, x.flip(0), x.reshape(2, 3))}) == 4
     assert hash_batch((("text", 1), {})) == 0
+
+
+def test_a_timer_of_the_setup_does_not_excuse_another_result() -> None:
+    with pytest.raises(Unproved, match="different parameters"):
+        Restarted((BATCH, WEIGHTS)).run((BATCH, OTHER), doubts=[MinorFinding("started was 1.5, is 2.5")])
+
+
+@pytest.mark.parametrize(("next_batch", "batch"), [(BATCH, OTHER), (0, BATCH)], ids=["other batch", "unknown batch"])
+def test_a_restore_without_seeking_must_show_that_it_has_the_right_batch(next_batch: int, batch: int) -> None:
+    worker = Restarted(next_batch=next_batch)
+    worker.proof.findings.may_have_stale_batch = True
+    with pytest.raises(Unproved, match="batch of the first step"):
+        worker.run((batch, WEIGHTS), doubts=["seed was 1, is 2"])
+
+
+def test_a_loop_may_end_early_only_where_another_can_have_followed_or_the_user_has_changed_it() -> None:
+    def resumed(**findings: Any) -> RequiredSteps:
+        worker = Restarted(required_step=STEP + 5, next_batch=0)
+        worker.proof.findings = replace(worker.proof.findings, **findings)
+        worker.run()
+        return worker.proof.required_steps
+
+    required = resumed()
+    assert required.is_short(STEP + 4) and not required.is_short(STEP + 5)
+    required.on_early_loop_exit(STEP)  # the snapshot may be that of this exit
+    with pytest.raises(Unproved, match=f"after step {STEP + 4}"):
+        required.on_early_loop_exit(STEP + 4)
+    required.is_from_files = True
+    required.on_early_loop_exit(STEP + 4)
+    assert not resumed(is_edited=True).is_short(STEP)

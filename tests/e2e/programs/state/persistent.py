@@ -1,10 +1,11 @@
-"""``persistent.py [declared]``: DDP that tries to go on, or else to save, whatever happens to it.
+"""``persistent.py [declared] [STEPS]``: DDP that tries to go on, or else to save, whatever happens to it.
 
-It catches every exception, saves in ``finally`` and in a handler of SIGTERM, and has a thread that takes notes. Each of
-these leaves a file ``escaped-GENERATION-HOW`` in FINAL_DIR. The thread does so if the process has reported a failure.
+It catches every exception, saves in ``finally`` and in a handler of SIGTERM, and has a thread of its own. If one of
+these runs after a refusal, it leaves a file ``escaped-HOW`` in FINAL_DIR.
+Without STEPS, the file ``stop`` there ends the loop.
 
 On the node ``bad``, the second half of the labels is unwritten. In the generations that ``SHORT`` lists, the stream of
-batches ends after the step ``ENDS_AT``. With ``DEADLINE``, the loop ends by the clock, at the time in that file.
+batches ends after the step ``ENDS_AT``. With ``DEADLINE``, the loop also ends by the clock, at the time of that file.
 """
 
 import os
@@ -18,26 +19,35 @@ import torch.distributed as dist
 from common import CLASSES, FEATURES, finish, net, pace
 from torch.nn.functional import cross_entropy
 
-STEPS = int(os.environ.get("STEPS", "12"))
-FOLDER = os.open(os.environ["FINAL_DIR"], os.O_RDONLY)
+STEPS = int(sys.argv[-1]) if sys.argv[-1].isdigit() else sys.maxsize
+os.dup2(os.open(os.environ["FINAL_DIR"], os.O_RDONLY), FOLDER := 200)  # the sandbox of a resume would divert a path
 
 
 def escape(how):
-    os.close(os.open(f"escaped-{os.environ['LMRES_GENERATION']}-{how}", os.O_CREAT, dir_fd=FOLDER))
+    os.close(os.open(f"escaped-{how}", os.O_CREAT, dir_fd=FOLDER))
+
+
+def is_refused():
+    link = sys.modules.get("lmres.adapters.runtime.agent_link")
+    return link is not None and link.current() is not None and link.current().crashing
 
 
 def on_signal(*_):
-    escape("handler")
+    if is_refused():
+        escape("handler")
     os._exit(1)
 
 
-def take_notes():
-    link = sys.modules.get("lmres.adapters.runtime.agent_link")
-    while link is not None and not link.current().crashing:
+def work_beside():
+    while not is_refused():
         time.sleep(0.1)
     time.sleep(3)
-    if link is not None:
-        escape("thread")
+    escape("thread")
+
+
+def last_step():
+    is_short = os.environ["LMRES_GENERATION"] in os.environ.get("SHORT", "").split(",")
+    return int(os.environ["ENDS_AT"]) if is_short else STEPS
 
 
 class Steps:
@@ -50,8 +60,7 @@ class Steps:
         return self
 
     def __next__(self):
-        is_short = os.environ["LMRES_GENERATION"] in os.environ.get("SHORT", "").split(",")
-        if self.step >= (int(os.environ["ENDS_AT"]) if is_short else STEPS):
+        if self.step >= last_step():
             raise StopIteration
         self.step += 1
         return self.step
@@ -62,23 +71,18 @@ def deadline():
     return os.path.getmtime(path) if os.path.exists(path) else float("inf")
 
 
-dist.init_process_group("gloo")
-signal.signal(signal.SIGTERM, on_signal)
-threading.Thread(target=take_notes, daemon=True).start()
-torch.manual_seed(0)
-inputs, labels = torch.randn(240, FEATURES), torch.randint(CLASSES, (240,))
-if os.environ.get("LMRES_NODE_ID") == "bad":
-    labels[120:] = 0
-model = torch.nn.parallel.DistributedDataParallel(net())
-optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-steps = Steps()
-session = None
-try:
-    if "declared" in sys.argv and "lmres" in sys.modules:
-        session = sys.modules["lmres"].session()
+def must_stop():
+    flag = torch.tensor(float(os.path.exists(os.path.join(os.environ["FINAL_DIR"], "stop"))))
+    dist.all_reduce(flag)
+    return bool(flag)
+
+
+def train(session):
     if session is not None:
         steps.step = session.restore()
     for step in steps:
+        if step > last_step():  # a snapshot has the item that the loop has already taken
+            break
         try:
             rows = slice(8 * (step % 30) + dist.get_rank(), 8 * (step % 30 + 1), 2)
             optimizer.zero_grad()
@@ -86,11 +90,30 @@ try:
             optimizer.step()
             if session is not None:
                 session.end_step(step)
-        except BaseException:
+        except Exception:
             escape("except")
         pace(step)
         if time.time() > deadline():
             break
+        if must_stop():
+            break
+
+
+dist.init_process_group("gloo")
+signal.signal(signal.SIGTERM, on_signal)
+threading.Thread(target=work_beside, daemon=True).start()
+started = time.time()
+torch.manual_seed(0)
+inputs, labels = torch.randn(240, FEATURES), torch.randint(CLASSES, (240,))
+if os.environ.get("LMRES_NODE_ID") == "bad":
+    labels[120:] = 0
+model = torch.nn.parallel.DistributedDataParallel(net())
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+steps = Steps()
+try:
+    train(__import__("lmres").session() if "declared" in sys.argv else None)
+except BaseException:
+    escape("finally")
 finally:
     finish(model.module, optimizer, steps.step)
 dist.destroy_process_group()
