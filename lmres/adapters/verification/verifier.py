@@ -698,7 +698,8 @@ class ResumeVerifier:
         may_fall_back = self.findings.user_checkpoint_step or not self._settings.is_new_job
         error_class = Incomplete if may_fall_back else NotExact
         missing = join_findings(self.findings.differences)
-        advice = ignore_advice(self.findings.differences, self._settings.ignore) or ACCEPT_ADVICE
+        narrower = ignore_advice(self.findings.differences, self._settings.ignore)
+        advice = f"{ACCEPT_ADVICE}. {narrower}" if narrower else ACCEPT_ADVICE
         self._fail(error_class(f"the snapshot is incomplete: {missing}. {advice}"))
 
     def _downgrade(self, reasons: Sequence[str], verified: str = "none") -> None:
