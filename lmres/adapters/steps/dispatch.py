@@ -24,8 +24,8 @@ class StepCallbacks:
     Attributes:
         on_training_forward: Called at each training forward.
         on_other_forward: Called for each outermost module call that is not a training forward, until this rank trains.
-        on_evaluation_forward: Called for each such call between two steps in quorum mode. Returns whether it belongs to
-            an evaluation.
+        on_evaluation_forward: Called for each such call between two steps. In quorum mode, it returns whether the call
+            belongs to an evaluation.
         before_update: Called before each update of the live program.
         after_update: Called at the very end of each update, unless the program declares its steps.
     """
