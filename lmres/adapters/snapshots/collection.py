@@ -123,9 +123,9 @@ class StateCollection(StepListener):
                 raise
 
         extra_state_errors = (error for *_, error in snapshot.meta["extra_states"] if error)
-        inexact_reason = next(extra_state_errors, "") or self._source.inexact_reason()
-        if advice := ignore_advice([inexact_reason], self._contents.ignored_variables):
-            inexact_reason = f"{inexact_reason}. {advice}"
+        loss = next(extra_state_errors, "") or self._source.inexact_reason()
+        advice = ignore_advice([loss], self._contents.ignored_variables)
+        inexact_reason = f"{loss}. {advice}" if advice else str(loss)
         if inexact_reason != self._inexact_reason:
             self._inexact_reason = inexact_reason
             self._reporter.report_cannot_seek(inexact_reason)

@@ -218,8 +218,9 @@ class ProtectionReporter:
             self._obstacle = obstacle
             self._emit("protection_off", obstacle, step)
             if self._summary_logger.withdraw():
-                log.warning("the run is no longer protected: %s", obstacle)
-            elif not own_warning:  # That one has been logged already.
+                cause = "its snapshots lack state" if own_warning else obstacle  # The warning has its own line.
+                log.warning("the run is no longer protected: %s", cause)
+            elif not own_warning:
                 log.warning("%s", obstacle)
         return True
 
