@@ -1,5 +1,6 @@
 """``Session.restore`` and ``Session.end_step``, under both values of ``workers.resume`` and after ``lmres.enable``."""
 
+import json
 import re
 import shutil
 import tarfile
@@ -219,12 +220,22 @@ def test_large_weights_that_change_after_the_last_call_are_not_stored_as_its_sta
 def test_forgotten_state_is_named_and_no_resume_goes_without_it(trainer, habit, name, resume):
     trial = trainer("stream", "saves", habit)
     warning = trial.recorded(7, resume=resume).noted("unsought")[-1][1]
-    assert set(warning.partition("session.add_state: ")[2].split(", ")) - {"mean"} == {name}, warning
+    names = json.loads(warning.partition("recovery.ignore: ")[2])
+    assert set(names) - {"mean"} == {name}, warning
     error, message = failure(trial.resumed(7, resume=resume))
     assert error == "Incomplete" and name in message
 
     accepted = trial.live("resume", "any", step=7, images=trial.images, settings={"accept": "any"}, resume=resume)
     assert succeeded(accepted).level[0] == "state" and name in accepted.level[1]
+
+
+def test_forgotten_state_that_the_policy_ignores_stops_no_resume(trainer):
+    trial = trainer("stream", "saves", "no_progress")
+    settings = {"ignore": ["progress", "mean"]}
+    assert not any(reason for _, reason in trial.recorded(7, settings=settings).noted("unsought"))
+    assert (
+        succeeded(trial.live("resume", "ignored", step=7, images=trial.images, settings=settings)).level[0] == "exact"
+    )
 
 
 def test_the_first_snapshot_lists_what_is_protected(trainer):
