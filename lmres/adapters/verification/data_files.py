@@ -33,6 +33,7 @@ MIN_DATA_FILES = 9
 """A shorter list that no dataset holds may name logs or other outputs."""
 _SAMPLED_NAMES = 4096
 _MAX_FIELDS = 16
+_PATH_TYPES = (str, bytes, PurePath)
 _MAX_PATH_CHARS = 1024
 
 
@@ -63,7 +64,7 @@ def find_file_sets(objects: Sequence[Any]) -> list[FileSet]:
     datasets = (obj for obj in objects if issubclass(type(obj), Dataset) and type(obj).__dictoffset__)
     held = [value for dataset in datasets for value in object.__getattribute__(dataset, "__dict__").values()]
     held_ids = set(map(id, held))
-    lists = (obj for obj in objects if type(obj) in (list, tuple) and len(obj) > 1)
+    lists = (obj for obj in objects if (type(obj) in (list, tuple) or is_text_array(obj)) and len(obj) > 1)
 
     found: dict[tuple[str, int], FileSet] = {}
 
@@ -92,6 +93,11 @@ def find_file_sets(objects: Sequence[Any]) -> list[FileSet]:
     return list(found.values())
 
 
+def is_text_array(obj: Any) -> bool:
+    """Return whether an object is a NumPy vector of strings, as a dataset keeps to spare its workers a copy."""
+    return type(obj).__name__ == "ndarray" and obj.ndim == 1 and obj.dtype.kind in "US"
+
+
 def match_file_sets(earlier: Iterable[FileSet], current: Iterable[FileSet]) -> list[tuple[FileSet, FileSet]]:
     """Pair the sets of two processes that have the same relative names, in the order in which they were found."""
     by_names: dict[int, deque[FileSet]] = defaultdict(deque)
@@ -115,10 +121,12 @@ def key_of(files: FileSet) -> str:
     return f"files {files.names:x}"
 
 
-def _as_path(value: object) -> str:
+def _as_path(value: Any) -> str:
     """Return a value as a path without a final slash, or an empty string if it cannot be one."""
-    text = str(value) if issubclass(type(value), PurePath) else value
-    return text.rstrip("/") if type(text) is str and len(text) <= _MAX_PATH_CHARS else ""
+    if not issubclass(type(value), _PATH_TYPES):
+        return ""
+    text = str(os.fsdecode(value if isinstance(value, PurePath) else value[: _MAX_PATH_CHARS + 1]))
+    return text.rstrip("/") if len(text) <= _MAX_PATH_CHARS else ""
 
 
 def _is_file(path: str) -> bool:
@@ -127,18 +135,19 @@ def _is_file(path: str) -> bool:
 
 def _fields(item: Any) -> dict[object, object]:
     """Return the places of a list's item at which a path may be: the item itself, or the parts of a record."""
-    if isinstance(item, (str, PurePath)):
+    if issubclass(type(item), _PATH_TYPES):
         return {None: item}
-    if isinstance(item, (tuple, list)):
+    if issubclass(type(item), (tuple, list)):
         return dict(enumerate(item[:_MAX_FIELDS]))
-    return dict(itertools.islice(dict.items(item), _MAX_FIELDS)) if isinstance(item, dict) else {}
+    return dict(itertools.islice(dict.items(item), _MAX_FIELDS)) if issubclass(type(item), dict) else {}
 
 
 def _path_columns(items: Sequence[Any]) -> Iterator[list[str]]:
     """Yield the paths of a list of files or, for records such as ``(path, label)``, those of each field with files."""
     last = _fields(items[-1])
     for key, value in _fields(items[0]).items():
-        if not (_is_file(_as_path(value)) and _is_file(_as_path(last.get(key)))):
+        ends = _as_path(value), _as_path(last.get(key))
+        if not (all(ends) and all(map(_is_file, ends))):
             continue
         sample = items if len(items) <= MAX_NAMES else items[:: len(items) // _SAMPLED_NAMES]
         paths = [_as_path(item if key is None else _fields(item).get(key)) for item in sample]

@@ -6,16 +6,18 @@ that was taken with the data at its new place, and the loop's variables and the 
 
 import functools
 import os
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from lmres.adapters.verification.data_files import FileSet, match_file_sets
+from lmres.adapters.verification.data_files import FileSet, is_text_array, match_file_sets
 from lmres.autoresume.program.loaders.passes import LoaderPosition
 from lmres.autoresume.program.loaders.trail import Trail
 from lmres.autoresume.program.loaders.workers import map_saved_state
 from lmres.autoresume.variables import compare, serialization, withheld
-from lmres.autoresume.variables.baseline import digest_of_container
+from lmres.autoresume.variables.baseline import digest_of_array, digest_of_container
 from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind
+from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
 from lmres.autoresume.variables.values import PATH_LABELS
 from lmres.autoresume.variables.walk import WalkResult
 
@@ -58,13 +60,25 @@ class Relocation:
                 self._rewrite_pass(node)
 
     def adopt_digests(self, graph: Graph, setup_walk: WalkResult) -> None:
-        """Give each long container of a captured graph its live digest, if only the moved paths make a difference."""
+        """Give each long list or array of a captured graph its live digest, if only the moved paths differ."""
         for index, live_index in compare.match_nodes(graph, setup_walk.graph).items():
             node = graph[index]
             live_node = setup_walk.graph[live_index]
-            is_different = node.kind is live_node.kind is Kind.LONG and node.data != live_node.data
-            if is_different and digest_of_container(setup_walk.objects[live_index], self.to_old) == node.data:
+            live = setup_walk.objects[live_index]
+            if node.kind is not live_node.kind or node.kind not in (Kind.LONG, Kind.ARRAY):
+                continue
+            if node.data != live_node.data and self._has_only_moved(node, live):
                 node.data = live_node.data
+
+    def _has_only_moved(self, node: GraphNode, live: Any) -> bool:
+        if node.kind is Kind.LONG:
+            return bool(digest_of_container(live, self.to_old) == node.data)
+        info = TensorNodeData(*node.data)
+        if info.source != ValueSource.CONSTANT or not is_text_array(live) or live.dtype.kind not in info.dtype:
+            return False
+        old_paths = [self.to_old(os.fsdecode(path)) for path in live.tolist()]
+        items = old_paths if live.dtype.kind == "U" else list(map(os.fsencode, old_paths))
+        return bool(digest_of_array(sys.modules["numpy"].array(items, info.dtype)) == info.where)
 
     def to_old(self, text: str) -> str:
         """Return the path that a file of this process had in the captured one."""

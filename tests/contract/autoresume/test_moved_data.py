@@ -40,6 +40,7 @@ SAME_DATA = [
     *((f"{form} stream{more}", count) for form, count in (("str", LONG), ("path", SHORT)) for more in ("", " workers")),
     ("pairs workers", SHORT),
     ("names", LONG),
+    ("array", LONG),
     ("str stage", LONG),
     ("str declared", LONG),
 ]
@@ -64,7 +65,7 @@ def test_moved_files_get_their_order_back(program: Start, tmp_path: Path, argume
 
 @pytest.mark.parametrize("name", ["first", "second"], ids=["same path", "other path"])
 @pytest.mark.parametrize(
-    ("arguments", "count"), [("str", LONG), ("path", SHORT), ("path", LONG), ("pairs", SHORT), ("str declared", LONG)]
+    ("arguments", "count"), [("str", LONG), ("array", LONG), ("path", LONG), ("pairs", SHORT), ("str declared", LONG)]
 )
 def test_one_other_file_is_other_data(program: Start, tmp_path: Path, arguments: str, count: int, name: str) -> None:
     """No batch that the resume compares has that file."""

@@ -1,7 +1,7 @@
 """``scratch_files.py FORM``: each sample is a file below ``LOCAL_DATA/train``, which each host may keep elsewhere.
 
-FORM is how the dataset names the files: ``str``, ``path``, ``pairs`` with labels, ``records``, or ``names`` below a
-folder. These words may follow. ``stream``: an iterable dataset shuffles the paths. ``workers``: the loader has one.
+FORM is how the dataset names the files: ``str``, ``path``, ``pairs`` with labels, ``records``, an ``array``, or
+``names`` below a folder. With ``stream`` an iterable dataset shuffles the paths. With ``workers`` the loader has one.
 ``stage``: each start copies the files to a new folder.
 ``declared``: the program makes the two calls. A host with ``REVERSED`` lists the files in another order.
 """
@@ -14,6 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import numpy as np
 import torch
 from common import finish, pace
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -24,6 +25,7 @@ if "stage" in sys.argv:
     root = Path(shutil.copytree(root, tempfile.mkdtemp(dir=root.parent), dirs_exist_ok=True))
 FORMS = {
     "str": str,
+    "array": str,
     "path": Path,
     "pairs": lambda path: (str(path), int(path.stem) % 2),
     "records": lambda path: {"label": 1, "file": str(path)},
@@ -36,6 +38,8 @@ class Files(Dataset):
         self.folder = str(root / "train")
         paths = sorted(Path(self.folder).iterdir(), reverse="REVERSED" in os.environ)
         self.samples = list(map(FORMS[form], paths))
+        if form == "array":
+            self.samples = np.array(self.samples)
 
     def __len__(self):
         return len(self.samples)
