@@ -212,6 +212,7 @@ BUILT = [
     *own("built", "validation_queue.py", "thread, process, generator, thread first", edge=24, first=(19, 3)),
     *own("built", "validation_queue.py", "thread random, process random, generator random", edge=24, first=(19, 3),
          expected="bitwise"),
+    *own("built", "grouped_samples.py", first=(28,), kills=()),
     *own("built", "validation_queue.py", "results", edge=24, first=(19,), steps=range(9, 30), kills=()),
     *own("built", "sources.py", "sampler", edge=32, python="frameworks", imports=("torchdata.stateful_dataloader",)),
 ]
