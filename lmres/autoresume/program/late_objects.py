@@ -11,8 +11,7 @@ from collections.abc import Collection
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.autoresume.variables import names, views
-from lmres.autoresume.variables.nodes import GraphNode, Kind
-from lmres.autoresume.variables.pickling import PickledNodeData
+from lmres.autoresume.variables.nodes import GraphNode, Kind, PickledNodeData
 from lmres.autoresume.variables.walk import WalkResult
 
 _LOG_WRITER_LABELS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")

@@ -21,8 +21,7 @@ from lmres.autoresume.resume.progress import is_scaled_length
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.variables import locations
 from lmres.autoresume.variables.locations import Location, find_locations, keep_live_values, value_at
-from lmres.autoresume.variables.nodes import ATOMS, Atom, Kind, is_node
-from lmres.autoresume.variables.pickling import PickledNodeData
+from lmres.autoresume.variables.nodes import ATOMS, Atom, Kind, PickledNodeData, is_node
 from lmres.autoresume.variables.tensors import TensorNodeData
 from lmres.autoresume.variables.walk import WalkResult
 

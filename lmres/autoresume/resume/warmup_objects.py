@@ -84,7 +84,7 @@ def _stream_nodes(graph: Graph, preserved: Collection[int]) -> set[int]:
 
     Such a dataset may hold samples back, for example to group them by size. A stand-in is no valid sample.
     """
-    found = set()
+    found: set[int] = set()
     for index, node in enumerate(graph):
         if node.kind is not Kind.GENERATOR:
             continue

@@ -19,10 +19,10 @@ from lmres.autoresume.variables.nodes import (
     Kind,
     Part,
     PartKey,
+    PickledNodeData,
     is_node,
     same_value,
 )
-from lmres.autoresume.variables.pickling import PickledNodeData
 from lmres.autoresume.variables.scopes import GENERIC_MODULES
 from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
@@ -219,7 +219,7 @@ def differences(
             continue
 
         baseline_node = find_baseline_node(saved, saved_part, baseline, setup_part)
-        if live_node is None or not _shallow_equal(node, live_node):
+        if live_node is None or not (_shallow_equal(node, live_node) or (node.kind is Kind.OBJECT and index in lost)):
             matches_baseline = baseline_node is None or node.kind is Kind.OBJECT or _shallow_equal(node, baseline_node)
             is_from_setup = matches_baseline and is_unchanged(saved, saved_part, baseline, setup_part)
             descriptions = _describe(saved, saved_part), _describe(live, live_part), _describe(baseline, initial_part)

@@ -16,6 +16,7 @@ import re
 import sys
 import types
 from collections.abc import Iterable
+from typing import TypeGuard
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.autoresume.variables import resources
@@ -46,7 +47,7 @@ def find_imported(label: str) -> object:
     return target
 
 
-def is_class(value: object) -> bool:
+def is_class(value: object) -> TypeGuard[type]:
     return issubclass(type(value), type)
 
 
@@ -55,7 +56,7 @@ def is_data_class(cls: object) -> bool:
     return is_class(cls) and _holds_only_data(cls) and find_imported(label_of(cls)) is cls
 
 
-@functools.lru_cache(maxsize=4096)
+@resources.cached_per_class
 def _holds_only_data(cls: type) -> bool:
     if cls.__module__ == "builtins":
         return cls in _BUILTIN_DATA or cls is object or issubclass(cls, BaseException)
@@ -99,7 +100,7 @@ def may_call(factory: object, arguments: Iterable[object]) -> bool:
     return has_pickle_method or is_known
 
 
-@functools.lru_cache(maxsize=4096)
+@resources.cached_per_class
 def runs_code_when_loaded(cls: type) -> bool:
     """Return whether ``__setstate__`` executes code from the state, which a resume refuses (see ``unpickling``)."""
     methods = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}

@@ -191,9 +191,7 @@ class _ContentHasher(pickle.Pickler):
         if node.kind is Kind.ARRAY:
             return self._array_contents(value)
         if node.kind is Kind.PICKLED and isinstance(reduction := pickling.reduce(value), tuple):
-            factory, *parts = reduction
-            state, iterators = parts[:2], parts[2:4]
-            return label_of(factory), state, [list(items or ()) for items in iterators]
+            return label_of(reduction[0]), reduction[1], pickling.contents_of(reduction)
         if node.kind is Kind.UNKNOWN and node.data is not None:
             return node.data
         if node.kind in _KINDS_WITH_CONTENTS:

@@ -21,9 +21,9 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import is_user_module
 from lmres.autoresume.variables import data_classes, names, pickling, resources, views
 from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.nodes import IMMUTABLE, GraphNode, Kind
+from lmres.autoresume.variables.nodes import IMMUTABLE, GraphNode, Kind, PickledNodeData
 from lmres.autoresume.variables.outline import outline_of
-from lmres.autoresume.variables.pickling import MAX_SMALL_BYTES, Pickle, PickledNodeData, TooLarge
+from lmres.autoresume.variables.pickling import MAX_SMALL_BYTES, Pickle, TooLarge
 
 MAX_SMALL_TOTAL_BYTES = 4 << 20
 """The size of the setup's objects that each walk pickles. Further objects count as large."""

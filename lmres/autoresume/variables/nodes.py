@@ -132,6 +132,31 @@ class FileNodeData(NamedTuple):
     size: int | None = None
 
 
+class PickledNodeData(NamedTuple):
+    """The ``data`` field of a ``Kind.PICKLED`` node.
+
+    The node's attributes are the pickle's strings, and its items are the externals, followed by the large buffers.
+
+    Attributes:
+        numbers: A hash of the numeric arrays in a small object, for comparing two setups. None for a large object.
+        stream: The pickle, or None if the object is unchanged since the setup.
+        is_state: Whether the pickle has the state to set in an allocated object, as opposed to the whole object.
+        buffer_count: The number of items that are buffers.
+        modules: The modules that the pickle needs.
+        rows: The length of a table or a dataset, or 0.
+    """
+
+    numbers: int | None = None
+    stream: bytes | None = None
+    is_state: bool = False
+    buffer_count: int = 0
+    modules: tuple[str, ...] = ()
+    rows: int = 0
+
+
+STREAM_FIELD = PickledNodeData._fields.index("stream")
+
+
 def is_node(part: object) -> TypeIs[list[int]]:
     """Return whether a part is a reference to a node, as opposed to an atom."""
     return type(part) is list

@@ -18,7 +18,7 @@ import pickle
 import types
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 import xxhash
 
@@ -48,31 +48,6 @@ _ALLOCATORS = (copyreg.__newobj__, copyreg.__newobj_ex__)  # type: ignore[attr-d
 _INTERNAL_KINDS = (Kind.PICKLED, Kind.OBJECT, Kind.TUPLE, Kind.VALUE, Kind.ARRAY)
 _METHOD_TYPES = (types.MethodType, types.BuiltinMethodType)
 Reduction = tuple[Any, ...]
-
-
-class PickledNodeData(NamedTuple):
-    """The ``data`` field of a ``Kind.PICKLED`` node.
-
-    The node's attributes are the pickle's strings, and its items are the externals, followed by the large buffers.
-
-    Attributes:
-        numbers: A hash of the numeric arrays in a small object, for comparing two setups. None for a large object.
-        stream: The pickle, or None if the object is unchanged since the setup.
-        is_state: Whether the pickle has the state to set in an allocated object, as opposed to the whole object.
-        buffer_count: The number of items that are buffers.
-        modules: The modules that the pickle needs.
-        rows: The length of a table or a dataset, or 0.
-    """
-
-    numbers: int | None = None
-    stream: bytes | None = None
-    is_state: bool = False
-    buffer_count: int = 0
-    modules: tuple[str, ...] = ()
-    rows: int = 0
-
-
-STREAM_FIELD = PickledNodeData._fields.index("stream")
 
 
 @dataclass(slots=True)
@@ -126,6 +101,12 @@ def reduce(value: Any) -> Reduction | str | None:
     return reduction
 
 
+def contents_of(reduction: Reduction) -> tuple[object, list[object], list[tuple[object, object]]]:
+    """Return what a reduction sets in the object after its creation: the state, the items and the entries."""
+    padded = (*reduction, None, None, None)
+    return padded[2], list(padded[3] or ()), list(padded[4] or ())
+
+
 def dump(
     value: object, is_shared: Callable[[object], bool] = lambda _: False, max_bytes: float = math.inf
 ) -> Pickle | None:
@@ -171,14 +152,14 @@ class _Pickler(pickle.Pickler):
             self._ids[id(root)] = self._constant_id(root, reduction)
             self.dump(root)
         elif reduction[0] in _ALLOCATORS and len(reduction[1]) == 1 and not any(reduction[5:]):
-            state, items, entries = (*reduction[2:], None, None, None)[:3]
             result.is_state = True
             result.modules.add(type(root).__module__)
             result.is_restorable &= not data_classes.runs_code_when_loaded(type(root))
             self._ids[id(root)] = ROOT
-            self.dump((state, list(items or ()), list(entries or ())))
+            self.dump(contents_of(reduction))
         else:
-            self._ids[id(root)] = self._accept(root, reduction)
+            self._accept(root, reduction)
+            self._ids[id(root)] = None
             self.dump(root)
         result.stream = self._output.getvalue()
         return result
@@ -265,7 +246,8 @@ class _Pickler(pickle.Pickler):
             return self._constant_id(value, reduction)
         if kind is Kind.ARRAY and label_of(cls) == views.ARRAY and value.dtype.kind in "biufc":
             self._add_numbers(value)
-        return self._accept(value, reduction)
+        self._accept(value, reduction)
+        return None
 
     def _add_numbers(self, array: Any) -> None:
         if array.nbytes <= MAX_SMALL_BYTES:

@@ -58,7 +58,7 @@ def _is_held_by_thread(value: object) -> bool:
     for _ in range(MAX_DEPTH):
         if any(held is value for held in level):
             return True
-        holders = []
+        holders: list[object] = []
         for held in level[:MAX_SEARCHED_OBJECTS]:
             if type(held) not in ATOMS and not issubclass(type(held), _NOT_SEARCHED) and id(held) not in seen:
                 seen.add(id(held))

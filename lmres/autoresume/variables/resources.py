@@ -16,6 +16,7 @@ import gc
 import io
 import threading
 import types
+from collections.abc import Callable
 
 from lmres.autoresume.variables.nodes import ATOMS
 
@@ -37,29 +38,33 @@ _INTERPRETER_TYPES = (types.ModuleType, types.FrameType, types.TracebackType, ty
 _NOT_SEARCHED = (type, types.FunctionType, *_INTERPRETER_TYPES)
 
 
+def cached_per_class(predicate: Callable[[type], bool]) -> Callable[[type], bool]:
+    return functools.lru_cache(maxsize=4096)(predicate)
+
+
 def defines(cls: type, *names: str) -> bool:
     """Return whether a class has all these attributes. Unlike ``hasattr``, this runs no code of its metaclass."""
     return all(any(name in vars(base) for base in cls.__mro__) for name in names)
 
 
-@functools.lru_cache(maxsize=4096)
+@cached_per_class
 def is_handle(cls: type) -> bool:
     if issubclass(cls, (io.BytesIO, io.StringIO)):
         return False
     return issubclass(cls, threading.Thread) or any(defines(cls, *methods) for methods in _HANDLE_METHODS)
 
 
-@functools.lru_cache(maxsize=4096)
+@cached_per_class
 def is_lock(cls: type) -> bool:
     return defines(cls, *_LOCK_METHODS)
 
 
-@functools.lru_cache(maxsize=4096)
+@cached_per_class
 def is_closable(cls: type) -> bool:
     return any(defines(cls, name) for name in _CLOSING_METHODS)
 
 
-@functools.lru_cache(maxsize=4096)
+@cached_per_class
 def is_resource_class(cls: type) -> bool:
     """Return whether every instance of a class is a resource, by rule 1 or 2."""
     if is_handle(cls) or is_lock(cls) or defines(cls, "synchronize") or issubclass(cls, _INTERPRETER_TYPES):

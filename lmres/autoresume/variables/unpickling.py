@@ -95,7 +95,7 @@ def _set_state(target: Any, state: Any, items: list[object], entries: list[tuple
 
 def _transfer(source: Any, target: Any) -> bool:
     """Give a new object's state to the live one, which others may refer to. Return whether they are then alike."""
-    cls = type(target)
+    cls: Any = type(target)
     if source is target:
         return True
     if cls.__hash__ not in (None, object.__hash__):  # an object that is hashed by its value must not change
@@ -104,9 +104,9 @@ def _transfer(source: Any, target: Any) -> bool:
     views.instance_dict(target).update(views.instance_dict(source))
     reduction = pickling.reduce(source)
     if isinstance(reduction, tuple):
-        state, items, entries = (*reduction[2:], None, None, None)[:3]
-        _set_state(target, state, list(items or ()), list(entries or ()))
-    wanted, found = pickling.dump(source), pickling.dump(target)
+        _set_state(target, *pickling.contents_of(reduction))
+    wanted = pickling.dump(source)
+    found = pickling.dump(target)
     return wanted is not None and found is not None and wanted.is_same(found)
 
 
@@ -180,7 +180,7 @@ class _Unpickler(pickle._Unpickler):
         owner = self.stack[-2]
         if id(owner) not in self._created or views.is_code(owner):
             raise pickle.UnpicklingError("a snapshot may only set the state of the objects that it creates")
-        pickle._Unpickler.dispatch[pickle.BUILD[0]](self)
+        super().load_build()  # type: ignore[misc]
 
     def _refuse(self) -> None:
         raise pickle.UnpicklingError("a snapshot has an instruction that lmres does not write")

@@ -303,12 +303,14 @@ def _layout(kind: type) -> _Layout:
 
 def has_plain_layout(value: object) -> bool:
     """Return whether all of an object's state is in its attributes and items."""
-    return _layout(type(value)).is_plain
+    cls: Any = type(value)
+    return _layout(cls).is_plain
 
 
 def attributes_of(value: object) -> tuple[object, ...]:
     """Return the attributes and items of an object with a plain layout."""
-    _, base, slots = _layout(type(value))
+    cls: Any = type(value)
+    _, base, slots = _layout(cls)
     node = _object_node("", base, slots, value)
     return node.names, node.values, node.keys, node.items
 

@@ -307,7 +307,9 @@ def _describe_library_object(library: LibraryCollector, node: GraphNode, value: 
     except Exception as error:  # the pickle protocol can raise any exception
         reraise_if_from_signal(error)
         node.kind = Kind.UNKNOWN if node.first is None else Kind.HIDDEN
-        node.names = node.values = node.items = ()
+        node.names = ()
+        node.values = ()
+        node.items = ()
 
 
 def _store_long_keys(graph: Graph, objects: list[Any]) -> None:

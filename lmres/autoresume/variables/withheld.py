@@ -17,8 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from lmres.autoresume.variables import loop_credentials, nodes
-from lmres.autoresume.variables.nodes import MEMBER_PREFIXES, Graph, GraphNode, Kind, RecordList
-from lmres.autoresume.variables.pickling import STREAM_FIELD
+from lmres.autoresume.variables.nodes import MEMBER_PREFIXES, STREAM_FIELD, Graph, GraphNode, Kind, RecordList
 
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "

@@ -43,6 +43,7 @@ from lmres.autoresume.variables.nodes import (
     ATOMS,
     IMMUTABLE,
     MEMBER_PREFIXES,
+    STREAM_FIELD,
     SYNTHETIC_PREFIX,
     Graph,
     GraphNode,
@@ -54,7 +55,6 @@ from lmres.autoresume.variables.nodes import (
     same_value,
 )
 from lmres.autoresume.variables.opaque import has_opaque_source
-from lmres.autoresume.variables.pickling import STREAM_FIELD
 from lmres.autoresume.variables.scopes import Scope
 from lmres.autoresume.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.variables.walk import WalkResult
@@ -793,12 +793,25 @@ class GraphWriter:
             if not self._may_build and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
 
+        if isinstance(live, queue.Queue) and not self._take_over_queue(index, live):
+            return live
         cls = type(live)
         is_iterable = hasattr(cls, "__iter__") or hasattr(cls, "__next__")
         is_data_source = is_iterable and not issubclass(cls, (*views.CONTAINERS, torch.nn.Module, type))
         if live is not MISSING and (self._depth is _Depth.ALL or not is_data_source):
             self._deferred.append(lambda: self._fill(node, live, template, baseline))
         return live
+
+    def _take_over_queue(self, index: int, live: queue.Queue[object]) -> bool:
+        """Return whether a queue may be filled. If a thread of this process uses it, its captured items are lost."""
+        if not queues.is_channel(live):
+            return True
+        contents = self._graph[index].parts().get("queue")
+        if self._depth is not _Depth.ALL or not (is_node(contents) and self._graph[contents[0]].items):
+            return False
+        if not queues.take_over(live):
+            self.lost.add(index)
+        return index not in self.lost
 
     def _restore_object_array(self, node: GraphNode, live: Any, *, is_from_setup: bool) -> object:
         """Find or create a NumPy array of Python objects, and defer filling it."""
@@ -837,11 +850,9 @@ class GraphWriter:
                 newly created.
             baseline: The object's nodes in both baselines.
         """
-        if isinstance(target, queue.Queue) and not queues.take_over(target):
-            raise ValueError("another thread uses a queue whose items should be restored")
         view = _matching_node(template, node)
         # The live object decides: its attributes are not its state, even if the snapshot has them.
-        if view is not None and view.kind in (Kind.STATE, Kind.INERT) and not isinstance(target, queue.Queue):
+        if view is not None and view.kind in (Kind.STATE, Kind.INERT):
             return
         self._fill_attributes(node, target, view, baseline, is_new=target is not template)
         if not isinstance(target, views.CONTAINERS):

@@ -12,8 +12,8 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.autoresume.variables import pickling, unpickling, views
 from lmres.autoresume.variables.library_objects import dump_small
 from lmres.autoresume.variables.names import label_of
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, Part
-from lmres.autoresume.variables.pickling import Pickle, PickledNodeData, TooLarge
+from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, Part, PickledNodeData
+from lmres.autoresume.variables.pickling import Pickle, TooLarge
 
 _NEW_LOCKS: dict[str, Callable[[], object]] = {
     label_of(type(factory())): factory for factory in (threading.Lock, threading.RLock, threading.Condition)

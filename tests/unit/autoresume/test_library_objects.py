@@ -22,7 +22,7 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.autoresume.variables import full_checks, nodes, pickling
+from lmres.autoresume.variables import full_checks, nodes, pickling, queues
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
 from lmres.autoresume.variables.walk import walk
@@ -111,7 +111,7 @@ def read_or_none(read, value):
 def test_an_unchanged_object_is_not_stored(name):
     graph, _, tensors = Program(CHANGED[name][0]()).capture()
     assert not tensors
-    assert all(node.data[pickling.STREAM_FIELD] is None for node in graph if node.kind is Kind.PICKLED)
+    assert all(node.data[nodes.STREAM_FIELD] is None for node in graph if node.kind is Kind.PICKLED)
 
 
 CREATED = {
@@ -277,6 +277,18 @@ def test_a_queue_that_another_thread_holds_is_no_container():
     batches.get(timeout=60)
     thread.join(60)
     assert program.capture().graph[2].kind is Kind.HIDDEN
+
+
+def test_items_are_not_lost_in_silence_if_a_thread_of_the_new_process_holds_their_queue(monkeypatch):
+    monkeypatch.setattr(queues, "RELEASE_TIMEOUT_S", 0)
+    earlier, later = Program(queue.Queue()), Program(queue.Queue())
+    earlier.held.put(0.5)
+    thread = threading.Thread(target=later.held.get, kwargs={"timeout": 60})
+    thread.start()
+    (difference,) = later.restore(earlier.capture())
+    later.held.put(None)
+    thread.join(60)
+    assert difference.is_unreadable
 
 
 def test_a_credential_of_the_setup_is_not_stored_with_a_changed_object():
