@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
@@ -34,6 +35,7 @@ from lmres.errors import ResumeError, StateError
 from lmres.link.environment import ALONE_VARIABLE, is_declared_mode
 from lmres.link.files import LOCAL_BUNDLES_DIR
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
+from lmres.link.page import EVENT, EVENT_OFFSET
 from lmres.link.settings import ResumeSettings, WatchSettings
 from lmres.system import python_support
 from lmres.system.log_output import set_agent_log_sink, write_log_line
@@ -45,6 +47,9 @@ if TYPE_CHECKING:  # at runtime, the import is deferred to where a failure can b
 
 RESTORE_TIMEOUT_S = 600.0
 """How long a restore may go without progress in the vault before it fails."""
+START_TIMEOUT_S = RESTORE_TIMEOUT_S + 60
+"""The same for all that lmres does for a resume before the program runs. The vault's timeout comes first."""
+_WATCH_TICK_S = 0.5
 
 
 def install(
@@ -90,7 +95,8 @@ def install(
         resolve_name(entry_point)(settings, checkpoint_config, session, counter)
     elif checkpoint_config is not None:
         session.requested_modules.append("torch._dynamo")  # the first replay imports it, if no optimizer has
-        _start_protection(checkpoint_config, session, counter)
+        with _limiting_resume_start(session):
+            _start_protection(checkpoint_config, session, counter)
     if session.attachment is None:
         counter.wrap_optimizers()
 
@@ -166,6 +172,35 @@ def _report_first_model(session: WorkerSession) -> None:
             session.send(unsent.pop())
 
     register_module_parameter_registration_hook(on_parameter_registered)
+
+
+@contextlib.contextmanager
+def _limiting_resume_start(session: WorkerSession) -> Iterator[None]:
+    """Fail a resume whose start makes no progress. The agent detects hangs only once ``install`` has returned."""
+    resume_step = session.environment.get("LMRES_RESUME_STEP", "0")
+    if resume_step == "0":
+        yield
+        return
+    has_ended = threading.Event()
+
+    def watch() -> None:
+        last_event = None
+        quiet_s = 0.0  # counted in ticks, so that a suspension does not count
+        while not has_ended.wait(_WATCH_TICK_S):
+            event = EVENT.unpack_from(session.page, EVENT_OFFSET)
+            quiet_s = quiet_s + _WATCH_TICK_S if event == last_event else 0.0
+            last_event = event
+            if quiet_s > START_TIMEOUT_S:
+                message = f"lmres made no progress for {START_TIMEOUT_S:g} s while it opened step {resume_step}"
+                crash.fail_worker(session, "lmres.errors.ResumeError", message)
+
+    thread = threading.Thread(target=watch, name="lmres-start", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
 def _start_protection(encoded_settings: str, session: WorkerSession, counter: StepCounter) -> None:

@@ -763,7 +763,14 @@ class _PlanCommands:
 def worker_settings(
     context: AgentContext, plan: Plan, slowdown: SlowdownEstimate | None = None, *, required_step: int = 0
 ) -> ResumeSettings:
-    """Build the snapshot and resume settings that the plan's workers receive through their environment."""
+    """Build the snapshot and resume settings that the plan's workers receive through their environment.
+
+    Args:
+        context: The agent's shared state.
+        plan: The plan that starts the workers.
+        slowdown: The cost of a capture, if earlier workers have measured it.
+        required_step: The step that the resumed program must reach, or 0.
+    """
     checkpoint = context.policy.checkpoint
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps

@@ -10,7 +10,7 @@ Agents that are not forked, such as those of a shell command, get ``faults.env_w
 
 A worker that has a step to restore reads the planted fault at its start, and replaces the functions of that phase. The
 replacement never calls the original, so it adds no frame to a stack that lmres inspects. A stall sleeps, and shortens
-the worker's time limit for internal code. Where that limit does not apply, the agent must end the hang.
+the worker's time limits for internal code. Where none applies, the agent must end the hang.
 ``STALL_POLICY`` and the module ``short_limits`` let it do so in about half a minute.
 """
 
@@ -149,6 +149,7 @@ def _replacer(path: str, strike: Callable[..., None]) -> Callable[[ModuleType], 
 
 
 def _shorten_limits() -> None:
+    vars(sys.modules["lmres.adapters.bootstrap.install"])["START_TIMEOUT_S"] = LIMIT_S
     session = sys.modules["lmres.adapters.runtime.agent_link"].current()
     if session is not None and session.attachment is not None:
         limit = session.attachment.engine.ours.limit

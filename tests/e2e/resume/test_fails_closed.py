@@ -26,7 +26,7 @@ from tests.support.messages import mentions
 
 IMPORTED = (*OWN_FAULTS, PROMPT_STATUS, "tests.e2e.kit.short_limits")
 FORMS = {"automatic": (), "declared": ("declared",)}
-LIMITED_PHASES = ("loops", "graph", "batch", "comparison", "vote", "report")
+LIMITED_PHASES = ("attach", "fetch", "metadata", "loops", "graph", "batch", "comparison", "vote", "report")
 """The worker ends a stall in these phases itself. In the others, the agent detects a hang."""
 
 
