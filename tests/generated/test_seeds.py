@@ -48,6 +48,12 @@ def test_a_second_fault_in_the_recovery_changes_nothing(tmp_path, fault):
     ends_like_a_clean_run(draw(1, KILLED | {"second_fault": fault}), tmp_path)
 
 
+@pytest.mark.parametrize("how", ["pickle", "numpy"])
+def test_a_setup_that_skips_to_its_pickled_checkpoint_gets_the_right_batches(tmp_path, how):
+    choices = {"format": how, "checkpoint": "complete", "data": "prefetch_thread", "interval": "10"}
+    ends_like_a_clean_run(draw(1, KILLED | choices), tmp_path)
+
+
 def test_a_fault_of_lmres_costs_one_attempt(tmp_path):
     result = ends_like_a_clean_run(draw(1, KILLED | {"own_fault": "raises", "phase": "variables"}), tmp_path)
     assert result.resumes[0] == f"{STRUCK} [2]"

@@ -1,8 +1,12 @@
-"""Detect when the program loads or saves a user checkpoint."""
+"""Detect when the program loads or saves a user checkpoint.
+
+A checkpoint by ``pickle`` or ``numpy.save`` shows through its tensors, which are pickled by torch's serialization.
+"""
 
 import io
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
 from types import FrameType
@@ -46,6 +50,8 @@ class UserCheckpointHooks:
         """Called with the arguments of every save, after the hooks."""
         self._save_hooks: list[Callable[[bool], None]] = []
         self._training_save_hooks: list[Callable[[], None]] = []
+        self._pickle_files: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
+        """The files whose first tensor has been seen."""
         self._engine = engine
         self._reporter = reporter
         self._job_start_s = job_start_s
@@ -83,18 +89,31 @@ class UserCheckpointHooks:
                 candidates = args[:1] if modes else (*args, *kwargs.values())
                 path = next(filter(None, map(_extract_path, candidates)), "")
                 if not saves or "rb" in modes:
-                    self._before_load(path)
-                    if self._engine.phase == "setup":
-                        self.loaded_paths.update(filter(None, [path, *map(_fsspec_path, candidates)]))
+                    self._before_load(path, *map(_fsspec_path, candidates))
                 else:
                     self._before_save(path, is_async=getattr(original, "__name__", "") == "async_save")
                     self.on_saved_contents((*args, *kwargs.values(), *_torch_save_contents(sys._getframe(1))))
+            elif len(args) > 1 and type(args[1]) is str:
+                self._on_pickled_tensor(sys._getframe(1), is_load=args[1] == "rb")
             return original(*args, **kwargs)
 
         return wrapper
 
-    def _before_load(self, path: str) -> None:
+    def _on_pickled_tensor(self, frame: FrameType, *, is_load: bool) -> None:
+        """Treat the first tensor of a pickle in a file as the start of a load or a save."""
+        file = _pickle_file(frame, is_load=is_load)
+        if file is None or file in self._pickle_files:
+            return
+        self._pickle_files.add(file)
+        if is_load:
+            self._before_load(_extract_path(file))
+        else:
+            self._before_save(_extract_path(file), is_async=False)
+
+    def _before_load(self, path: str, *other_paths: str) -> None:
         self.on_load(path)
+        if self._engine.phase == "setup":
+            self.loaded_paths.update(filter(None, [path, *other_paths]))
         if self._engine.phase == "setup" and self.variables_before_load is None:
             self.variables_before_load = self.read_scalars() if self._engine.resume_step else set()
 
@@ -126,14 +145,32 @@ def _torch_save_contents(caller: FrameType) -> Iterable[object]:
     return [caller.f_locals.get(name) for name in caller.f_code.co_varnames[:1]]
 
 
-def _is_pickling(frame: FrameType | None) -> bool:
+def _serialization_caller(frame: FrameType | None) -> FrameType | None:
+    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.", "contextlib")):
+        frame = frame.f_back
+    return frame
+
+
+def _pickle_file(frame: FrameType, *, is_load: bool) -> io.IOBase | None:
+    """Return the file from or into which a tensor is being pickled, if the caller of ``pickle`` has only one open."""
+    storage = _serialization_caller(frame)
+    caller = storage.f_back if storage is not None and module_of(storage) == "torch.storage" else None
+    if caller is None or module_of(caller).startswith(("torch.", "lmres.")):
+        return None
+    function, file_class = ("load", io.BufferedReader) if is_load else ("dump", io.BufferedWriter)
+    if function not in caller.f_code.co_names:  # ``dumps`` and ``loads`` have no file
+        return None
+    files = {value for value in list(caller.f_locals.values()) if type(value) is file_class and not value.closed}
+    return files.pop() if len(files) == 1 else None
+
+
+def _is_pickling(frame: FrameType) -> bool:
     """Return whether a serialization call comes from torch, which pickles tensors through in-memory buffers.
 
     A buffer that the program passes does count as a checkpoint, because it ends up in a file or a bucket.
     """
-    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.", "contextlib")):
-        frame = frame.f_back
-    return frame is None or module_of(frame).startswith("torch.")
+    caller = _serialization_caller(frame)
+    return caller is None or module_of(caller).startswith("torch.")
 
 
 def _extract_path(argument: Any) -> str:

@@ -5,6 +5,7 @@ import io
 import pickle
 from types import SimpleNamespace
 
+import numpy as np
 import torch
 
 from lmres.adapters.detectors.watch.install import _wrap_file_opener
@@ -34,3 +35,13 @@ def test_buffers_have_no_path_and_a_pickled_tensor_is_no_checkpoint(tmp_path, mo
     torch.load(io.BytesIO(file.read_bytes()))
     torch.load(file)
     assert (reported, loads, len(saves)) == ([str(file)] * 2, ["", str(file)], 1)
+
+    reported.clear()
+    state = {"weight": torch.ones(2), "bias": torch.zeros(2)}
+    with open(tmp_path / "state.pkl", "wb") as written:
+        pickle.dump(state, written)
+    with open(tmp_path / "state.pkl", "rb") as read:
+        pickle.load(read)
+    np.save(tmp_path / "state.npy", state)
+    np.load(tmp_path / "state.npy", allow_pickle=True)
+    assert (reported, len(saves)) == ([str(tmp_path / "state.pkl")] * 2 + [str(tmp_path / "state.npy")] * 2, 3)

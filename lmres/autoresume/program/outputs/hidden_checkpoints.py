@@ -10,7 +10,7 @@ from pathlib import Path
 from lmres.autoresume.program.outputs.hider import HiddenPaths
 from lmres.autoresume.program.outputs.path_calls import PROCEED, Access, PathCall
 
-_CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
+_CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pkl", ".pickle", ".npy")
 _AFFECTED_FUNCTIONS = ("stat", "lstat", "listdir", "scandir", "mkdir", "link", "symlink")
 
 
