@@ -12,7 +12,7 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.e2e.kit.own_faults import FOLDER_VARIABLE, STALL_POLICY, OwnFaults
+from tests.e2e.kit.own_faults import FOLDER_VARIABLE, OwnFaults
 from tests.generated import snippets
 from tests.generated.choices import ENDINGS, STEPS, Program
 from tests.generated.libraries import LIBRARIES
@@ -88,7 +88,7 @@ def write_case(program: Program, case: Path, source: str = "") -> None:
         rank = random.Random(f"{program.seed} own fault").choice([None, int(program["ranks"]) - 1])
         OwnFaults(case / OWN_FAULT).plant(program["phase"], kind, always=bool(always), rank=rank)
         if kind == "stalls":
-            policy.append(STALL_POLICY.strip())
+            policy.append("detection.hang_timeout_s: 6")  # a large checkpoint may take half of that on a busy host
     (case / "policy.yaml").write_text("".join(f"{line}\n" for line in policy if line))
     for name in ("clean", "work"):
         (case / name).mkdir()
