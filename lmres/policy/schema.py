@@ -390,8 +390,9 @@ class Quorum(Section):
     sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
     on_missing: Literal["estimate", "wait"] = setting(
         "wait",
-        "An evaluation, or a gather of samples, while a replica is missing. wait: wait for the replica, for at most"
-        " join_timeout if its node is lost; estimate: use the live replicas, and log the source line.",
+        "An evaluation, a barrier that is not in every step, or a gather of samples, while a replica is missing. wait:"
+        " wait for the replica, for at most join_timeout if its node is lost; estimate: use the live replicas, and log"
+        " the source line.",
     )
     backend: Literal["gloo", "nccl"] = setting(
         "nccl", "Backend that reduces GPU tensors between replicas. With gloo they go through host memory."

@@ -37,7 +37,7 @@ FEATURES = {
     "recovery": Feature(
         "crashed workers, lost hosts and standbys: the agent, the planner and the simulator",
         """stories/failures golden/* properties/decide_* sim/seeds sim/mutants sim/determinism sim/racks sim/reach
-        sim/replay sim/size sim/survivable unit/rendezvous/* unit/link/*
+        sim/replay sim/eviction sim/size sim/survivable unit/rendezvous/* unit/link/*
         contract/rendezvous/worker* contract/rendezvous/peer_monitor
         */scout/evidence */scout/outages */scout/oom */scout/leaks */system/internal_errors */system/linux
         */system/oom_score */system/program_frame */system/silence */system/suspension""",
@@ -83,7 +83,8 @@ FEATURES = {
         */autoresume/variables */adapters/verification */adapters/compatibility */autoresume/untraced_setup
         */autoresume/unfinished_saves */autoresume/transactions */autoresume/saved_state */autoresume/large_state
         */adapters/scheduler_settings */autoresume/leftovers */autoresume/new_host */adapters/declared */fallback
-        */autoresume/attempts */autoresume/passive_ranks generated/*""",
+        */autoresume/attempts */autoresume/passive_ranks */autoresume/library_objects */autoresume/moved_data
+        generated/*""",
     ),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),
     "resizing": Feature(
@@ -123,7 +124,7 @@ FEATURES = {
     ),
     "transparency": Feature(
         "a healthy program behaves as under plain torchrun: patches, debuggers, the compiler, the cost of a step",
-        "*/adapters/patches */autoresume/shared_tracing",
+        "*/adapters/patches */autoresume/shared_tracing */system/warning_filters",
     ),
     "code": Feature(
         "pinned code and lmres update",
