@@ -181,7 +181,7 @@ def _hash_files(root: str, names: Sequence[str], start_s: float) -> list[int]:
     count = min(len(names), STAGES[-1])
     bits = count.bit_length()
     order = sorted(range(count), key=lambda position: f"{position:0{bits}b}"[::-1])
-    digests = []
+    digests: list[int] = []
     for start, stop in itertools.pairwise((0, *STAGES)):
         limit_s = MAX_S if stop <= USUAL_FILES else USUAL_S
         hasher = xxhash.xxh3_64()
