@@ -95,7 +95,7 @@ def test_a_replica_continues_from_its_own_position_after_a_wrap(
             os.kill(first, signal.SIGKILL)
         run.wait_steps(0, 40)
         (notes / "hold").unlink()
-        wait_until("a wrap of the new worker", lambda: run.notes(1)[stalls_in + 40 :])
+        wait_until("a wrap of the new worker", lambda: run.notes(1)[80:])
         run.finish(*lost)
 
     for count, note in enumerate(run.notes(1)):
