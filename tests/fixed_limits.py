@@ -28,7 +28,7 @@ LIMITS = {
         "rendezvous.workers.slow_exit:MAX_EXIT_S": "longest wait for killed workers to release their memory",
         "adapters.verification.step_hashes:HASHED_STEPS": "most repeated steps that a resume compares",
         "adapters.verification.comparison:LOSS_TOLERANCE": "allowed difference in the loss of such a step on a GPU",
-        "adapters.verification.data_files:USUAL_FILES": "data files of a list that are compared at least, if time allows",
+        "adapters.verification.data_files:USUAL_FILES": "data files of a list that a new host compares at least",
         "adapters.verification.data_files:MAX_S": "longest time that a worker spends on reading them",
         "link.outputs.stash:MAX_COPY_BYTES": "largest output file that is copied if a hard link cannot protect it",
         "link.outputs.stash:MAX_TOTAL_COPY_BYTES": "total size of those copies",

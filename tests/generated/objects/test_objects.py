@@ -1,6 +1,7 @@
 """The objects of libraries that a loop changes survive a killed worker, or are named before it."""
 
 import re
+import textwrap
 from dataclasses import replace
 
 import pytest
@@ -115,6 +116,27 @@ def test_a_use_of_such_objects_resumes_exactly(tmp_path, use):
     snippet, more = USES[use]
     trial = run(snippet, tmp_path, **more)
     assert trial.verdict == "exact", str(trial)
+
+
+@pytest.mark.parametrize(("workers", "fault_step"), [(0, 9), (1, 9), (0, 36), (1, 36)])
+def test_a_loader_over_a_reshuffled_dataset_resumes_in_any_epoch(tmp_path, workers, fault_step):
+    """In the first epoch, the shuffled dataset is a part of the baseline, and a resume shuffles twice."""
+    snippet = Snippet(
+        definitions="import datasets",
+        setup="""
+        rows = datasets.Dataset.from_dict({"row": table[: STEPS * BATCH].tolist()}).with_format("torch")
+        holder = type("Holder", (), {})()
+        holder.rows = rows
+        """,
+        value="0.0",
+    )
+    begin = f"""
+    holder.rows = holder.rows.shuffle(seed=epoch)
+    batches = iter(torch.utils.data.DataLoader(holder.rows, BATCH, num_workers={workers}))
+    """
+    batch = 'x, y = next(batches)["row"].split(6, dim=1)'
+    trial = run(snippet, tmp_path, begin=textwrap.dedent(begin).strip(), batch=batch, fault_step=fault_step)
+    assert trial.result.outcome == "equal" and trial.result.resumes[-1] == "exact", str(trial)
 
 
 TRACKER_TABLE = Snippet(

@@ -59,6 +59,7 @@ class _Program(Program):
     """A program whose fault has a fixed step."""
 
     layer: str
+    fault_step: int
 
     @property
     def origin(self) -> Origin:
@@ -66,7 +67,7 @@ class _Program(Program):
 
     @property
     def faults(self) -> str:
-        return f"0 {self.actions[0]}:step:{FAULT_STEP}"
+        return f"0 {self.actions[0]}:step:{self.fault_step}"
 
 
 @dataclass(frozen=True)
@@ -106,6 +107,7 @@ def run_trial(
     begin: str = "",
     batch: str = "",
     policy: str = "",
+    fault_step: int = FAULT_STEP,
 ) -> Trial:
     """Run the program with and without lmres.
 
@@ -117,9 +119,10 @@ def run_trial(
         begin: Code for the start of each epoch.
         batch: Code that changes the batch of each step.
         policy: More lines for the policy.
+        fault_step: The step after which the fault comes.
     """
     choices = draw(0, PLAIN | _CHOICES | {"fault": fault}).choices
-    program = _Program(0, choices, snippet.layer)
+    program = _Program(0, choices, snippet.layer, fault_step)
     slots = {name: getattr(snippet, name) for name in ("setup", "step", "epoch", "end", "value")}
     body = fill(_PROGRAM, slots | {"begin": begin, "batch": batch})
     write_case(program, case, module_of(program, [snippet.definitions, body]))
