@@ -284,8 +284,14 @@ def _opaque_externals(saved: Graph, node: GraphNode, live: Graph, live_node: Gra
 def _may_hide_state(saved: GraphNode, live: GraphNode | None) -> bool:
     """Return whether the loop has created an object of which nothing is known, not even whether it is the same."""
     is_unread = saved.kind is Kind.INERT and live is not None and live.kind is Kind.PICKLED
-    is_unreadable = saved.kind is Kind.UNKNOWN and saved.data is None and saved.label != HOOK_HANDLE
-    return saved.first is None and (is_unread or is_unreadable)
+    is_unreadable = saved.kind is Kind.UNKNOWN and not _has_comparable_hash(saved, live)
+    return saved.first is None and (is_unread or is_unreadable) and saved.label != HOOK_HANDLE
+
+
+def _has_comparable_hash(saved: GraphNode, live: GraphNode | None) -> bool:
+    """Return whether an opaque object has a hash that this process can compute too. Only a checksum's is a number."""
+    is_of_other_method = type(saved.data) is int and live is not None and type(live.data) is not int
+    return saved.data is not None and not is_of_other_method
 
 
 def merge_reorderings(found: Iterable[VariableDifference]) -> list[VariableDifference]:
@@ -318,8 +324,10 @@ def _is_lost(saved: GraphNode, baseline: GraphNode | None, live: GraphNode) -> b
     """Return whether an object had changed but was not walked, so that its state could not be restored."""
     if saved.kind is Kind.LONG:
         return live.kind is not Kind.LONG and (baseline is None or saved.data != baseline.data)
-    initial_data = None if baseline is None else baseline.data
-    has_changed = initial_data != saved.data != live.data
+    if baseline is None:
+        has_changed = _has_comparable_hash(saved, live) and saved.data != live.data
+    else:
+        has_changed = baseline.data != saved.data != live.data
     return saved.kind is Kind.HIDDEN or (saved.kind is Kind.UNKNOWN and has_changed)
 
 

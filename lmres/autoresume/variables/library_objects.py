@@ -169,7 +169,7 @@ class LibraryCollector:
         is_large = initial is not None and id(value) in self._baseline.outlines  # the baseline lacks its functions
         if not (found.is_restorable and can_allocate and (is_large or all(map(self._can_be_found, found.externals)))):
             node.kind = Kind.UNKNOWN
-            node.data = found.digest()
+            node.data = f"{found.digest():x}"
             return
 
         _add_parts(node, found)

@@ -8,7 +8,7 @@ import gc
 import sys
 import types
 import weakref
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
@@ -25,7 +25,8 @@ MAX_ITEMS = 64
 """The number of items of a container that are part of an outline."""
 SAMPLED_ELEMENTS = 128
 _BYTES_PER_ITEM = 32
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque, bytes, bytearray)
+_MAPPINGS = (dict, defaultdict, OrderedDict, Counter)
+_CONTAINERS = (*_MAPPINGS, list, tuple, set, frozenset, deque, bytes, bytearray)
 Location = tuple[int, object]
 """The id of an object, and the key of one of its parts."""
 
@@ -112,7 +113,7 @@ def _container_parts(value: Any, outline: Outline) -> _Parts:
     if type(value) is list and value and type(value[0]) is weakref.ref:  # the observers of an object come and go
         return ()
     outline.size_bytes += len(value) * _BYTES_PER_ITEM
-    return [length, *enumerate(islice(value.values() if type(value) is dict else value, MAX_ITEMS))]
+    return [length, *enumerate(islice(value.values() if type(value) in _MAPPINGS else value, MAX_ITEMS))]
 
 
 def _array_parts(value: Any, outline: Outline) -> _Parts:

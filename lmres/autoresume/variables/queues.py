@@ -4,7 +4,6 @@ The items of a container, such as a ``PriorityQueue`` of the best epochs, are tr
 belong to the thread that fills or drains it. A queue is a channel once another thread has been seen to hold it.
 """
 
-import gc
 import queue
 import sys
 import threading
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from lmres.autoresume.variables.nodes import ATOMS
+from lmres.autoresume.variables.resources import referents
 
 MAX_DEPTH = 5
 MAX_SEARCHED_OBJECTS = 4096
@@ -63,7 +63,7 @@ def _is_held_by_thread(value: object) -> bool:
             if type(held) not in ATOMS and not issubclass(type(held), _NOT_SEARCHED) and id(held) not in seen:
                 seen.add(id(held))
                 holders += held.__closure__ or () if type(held) is types.FunctionType else [held]
-        level = gc.get_referents(*holders)
+        level = [part for holder in holders for part in referents(holder)]
     return False
 
 

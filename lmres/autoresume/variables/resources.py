@@ -16,7 +16,9 @@ import gc
 import io
 import threading
 import types
+from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 from lmres.autoresume.variables.nodes import ATOMS
 
@@ -35,6 +37,7 @@ _MACHINERY = (
 )
 _PRIVATE_TORCH_MODULES = ("torch._", "torch.utils._")
 _INTERPRETER_TYPES = (types.ModuleType, types.FrameType, types.TracebackType, types.CodeType)
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _NOT_SEARCHED = (type, types.FunctionType, *_INTERPRETER_TYPES)
 
 
@@ -78,12 +81,20 @@ def _machinery_prefixes() -> tuple[str, ...]:
     return (*(f"{module}." for module in _MACHINERY), *_PRIVATE_TORCH_MODULES)
 
 
+def referents(holder: Any) -> list[object]:
+    """Return the objects that an object refers to. A long container is data, and counts as empty."""
+    base: Any = next((base for base in _CONTAINERS if issubclass(type(holder), base)), None)
+    if base is not None and base.__len__(holder) > MAX_SEARCHED_OBJECTS:
+        return []
+    return gc.get_referents(holder)
+
+
 def holds_handle(value: object, *, or_lock: bool = False) -> bool:
     """Return whether a handle is among the objects that an object refers to, directly or through a few others."""
     found = [value]
     seen = {id(value)}
     for holder in found:  # the list grows during the iteration
-        for child in gc.get_referents(holder)[:MAX_SEARCHED_OBJECTS]:
+        for child in referents(holder):
             cls = type(child)
             if cls in ATOMS or id(child) in seen or issubclass(cls, _NOT_SEARCHED):
                 continue

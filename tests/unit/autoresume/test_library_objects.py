@@ -22,7 +22,7 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.autoresume.variables import full_checks, nodes, pickling, queues
+from lmres.autoresume.variables import compare, full_checks, nodes, pickling, queues
 from lmres.autoresume.variables.nodes import GraphNode, Kind
 from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
 from lmres.autoresume.variables.walk import walk
@@ -343,3 +343,11 @@ def test_the_pandas_objects_of_format_16_are_restored():
     assert program.restore(Capture(nodes.decode(nodes.encode(graph), nodes.Graph), [], {})) == []
     assert (program.held.seen.tolist(), program.held.label.cat.codes.tolist()) == ([3, 4], [0, 2])
     assert program.names["time"] == pandas.Timestamp(5, unit="s")
+
+
+def test_an_object_that_format_16_has_only_hashed_is_a_doubt_and_no_loss():
+    scopes = [GraphNode(Kind.SCOPE, "", ["__main__"], [[1]]), GraphNode(Kind.SCOPE, "", ["held"], [[2]])]
+    saved = [*scopes, GraphNode(Kind.UNKNOWN, "statistics:NormalDist", data=12345)]
+    doubts = []
+    assert list(compare.differences(saved, [], Program(statistics.NormalDist()).capture().graph, (), (), doubts)) == []
+    assert [doubt.code for doubt in doubts] == ["opaque_object"]
