@@ -47,7 +47,7 @@ class UserCheckpointHooks:
         self.read_scalars: Callable[[], set[tuple[str, object]]] = set
         """Returns the value for ``variables_before_load`` in a restarted program."""
         self.on_saved_contents: Callable[[Sequence[object]], None] = lambda _: None
-        """Called with the arguments of every save, after the hooks."""
+        """Called after the hooks of every save, with its arguments. Those of a pickle are not known."""
         self._save_hooks: list[Callable[[bool], None]] = []
         self._training_save_hooks: list[Callable[[], None]] = []
         self._pickle_files: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
@@ -91,8 +91,8 @@ class UserCheckpointHooks:
                 if not saves or "rb" in modes:
                     self._before_load(path, *map(_fsspec_path, candidates))
                 else:
-                    self._before_save(path, is_async=getattr(original, "__name__", "") == "async_save")
-                    self.on_saved_contents((*args, *kwargs.values(), *_torch_save_contents(sys._getframe(1))))
+                    contents = (*args, *kwargs.values(), *_torch_save_contents(sys._getframe(1)))
+                    self._before_save(path, contents, is_async=getattr(original, "__name__", "") == "async_save")
             elif len(args) > 1 and type(args[1]) is str:
                 self._on_pickled_tensor(sys._getframe(1), is_load=args[1] == "rb")
             return original(*args, **kwargs)
@@ -108,7 +108,7 @@ class UserCheckpointHooks:
         if is_load:
             self._before_load(_extract_path(file))
         else:
-            self._before_save(_extract_path(file), is_async=False)
+            self._before_save(_extract_path(file), (), is_async=False)
 
     def _before_load(self, path: str, *other_paths: str) -> None:
         self.on_load(path)
@@ -126,7 +126,7 @@ class UserCheckpointHooks:
                 modified_s = 0.0
             self._reporter.report_user_load(path, modified_s)
 
-    def _before_save(self, path: str, *, is_async: bool) -> None:
+    def _before_save(self, path: str, contents: Sequence[object], *, is_async: bool) -> None:
         for hook in self._save_hooks:
             hook(is_async or not training_thread.is_current())
         if self._engine.phase == "live" and self._engine.outside():
@@ -134,6 +134,7 @@ class UserCheckpointHooks:
                 training_hook()
         if path and self._engine.phase != "seek":
             self._reporter.report_user_save(path)
+        self.on_saved_contents(contents)
 
 
 def _torch_save_contents(caller: FrameType) -> Iterable[object]:

@@ -30,7 +30,7 @@ MAX_UNRECORDED_STEPS = 4
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """The run has trained from ``adopted_step`` on, and its program has last saved at ``saved_step``."""
+    """The run has trained from ``adopted_step`` on, and its program has saved up to ``saved_step``."""
 
     adopted_step: int = 0
     saved_step: int = 0
@@ -42,6 +42,9 @@ def record_save(settings: ResumeSettings, engine: Memory, step: int) -> None:
         return
     path = Path(settings.run_folder, RECORD_NAME)
     draft = path.with_name(f"{RECORD_NAME}.draft")
+    earlier = _read_record(settings)
+    if earlier.adopted_step == engine.notes.adopted_step:
+        step = max(step, earlier.saved_step)  # a repeated save leaves the checkpoints of later steps on the disk
     try:
         draft.unlink(missing_ok=True)
         mount.create_file(draft, msgspec.json.encode(_Record(engine.notes.adopted_step, step)))
@@ -61,16 +64,20 @@ def is_saved_by_run(settings: ResumeSettings, snapshot_step: int, step: int, loa
         step: The step of the user checkpoint.
         loaded_paths: The local paths from which the setup has loaded.
     """
-    record = _Record()
-    if settings.run_folder:
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            record = msgspec.json.decode(Path(settings.run_folder, RECORD_NAME).read_bytes(), type=_Record)
+    record = _read_record(settings)
     if record.adopted_step > snapshot_step:
         return False
     if settings.is_new_job:
         return step <= max(record.saved_step, snapshot_step) + MAX_UNRECORDED_STEPS
     is_from_this_job = not loaded_paths or any(_modified_s(path) >= settings.job_began_s for path in loaded_paths)
     return step <= record.saved_step or (settings.reached_step > 0 and is_from_this_job)
+
+
+def _read_record(settings: ResumeSettings) -> _Record:
+    if settings.run_folder:
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            return msgspec.json.decode(Path(settings.run_folder, RECORD_NAME).read_bytes(), type=_Record)
+    return _Record()
 
 
 def _modified_s(path: str) -> float:

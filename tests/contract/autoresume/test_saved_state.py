@@ -1,11 +1,12 @@
 """What the program saves is in the snapshots too. Its newer checkpoint replaces a snapshot only if it is foreign."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from lmres.autoresume.resume.newer_checkpoint import RECORD_NAME
+from lmres.autoresume.resume.newer_checkpoint import RECORD_NAME, is_saved_by_run, record_save
 from tests.contract.resume_kit import Life, Start, Trial
 
 STATE = ("package", "table", "buffer")
@@ -73,3 +74,19 @@ def test_the_next_job_repeats_many_steps_only_if_the_run_has_made_them(program: 
     (tmp_path / "run" / RECORD_NAME).unlink()  # as if the program had trained on without lmres
     for name in ("adopts", "does not go back later"):
         assert next_job(trial, name).noted("returned")[0][1:3] == ["own_checkpoint", 8]
+
+
+def test_the_next_job_knows_a_pickled_checkpoint_of_the_run(program: Start, tmp_path: Path) -> None:
+    (tmp_path / "run").mkdir()
+    settings = {"run_folder": str(tmp_path / "run")}
+    trial = program("saved_state.py", "forgets", "package", "pickled")
+    clean = trial.recorded(2, 9, settings=settings)
+    assert_exact(trial.resumed(2, files=9, settings=NEW_JOB | settings), clean)
+
+
+def test_a_repeated_save_does_not_disown_a_later_checkpoint(tmp_path: Path) -> None:
+    settings = SimpleNamespace(run_folder=str(tmp_path), is_new_job=True)
+    engine = SimpleNamespace(notes=SimpleNamespace(adopted_step=0))
+    for step in (30, 40, 30):
+        record_save(settings, engine, step)
+    assert [is_saved_by_run(settings, 33, step, ()) for step in (40, 50)] == [True, False]

@@ -1,11 +1,13 @@
 """Keeps state that is hard to see, and saves it after each of three epochs of four steps.
 
 The arguments select the state: package, framework, table, buffer, and what changes only at the end of an epoch: level,
-weights. With "forgets", the checkpoint lacks the optimizer and the random generator. "unsaved" makes none.
+weights. With "forgets", the checkpoint lacks the optimizer and the random generator. "unsaved" makes none,
+and "pickled" writes it with ``pickle.dump``.
 """
 
 import collections
 import os
+import pickle
 import sys
 
 sys.path.append(os.path.join(os.path.dirname(__file__), "site-packages"))
@@ -25,7 +27,11 @@ buffer = collections.deque(((number, 0.0) for number in range(70_000 * ("buffer"
 weights, factor = np.ones(100), 2.5
 first_epoch = step = 0
 if os.path.exists("own.pt"):
-    saved = torch.load("own.pt", weights_only=False)
+    if "pickled" in kinds:
+        with open("own.pt", "rb") as file:
+            saved = pickle.load(file)
+    else:
+        saved = torch.load("own.pt", weights_only=False)
     model.load_state_dict(saved["model"])
     if "forgets" not in kinds:
         optimizer.load_state_dict(saved["optimizer"])
@@ -70,5 +76,9 @@ for epoch in range(first_epoch, 3):
             "framework": big_framework.state_dict(),
             "rest": (table, buffer, weights, factor, epoch + 1, step),
         }
-        torch.save(checkpoint, "own.pt")
+        if "pickled" in kinds:
+            with open("own.pt", "wb") as file:
+                pickle.dump(checkpoint, file)
+        else:
+            torch.save(checkpoint, "own.pt")
 finish(model, optimizer, scale())
