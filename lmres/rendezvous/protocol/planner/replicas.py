@@ -239,7 +239,8 @@ def _decide_finish(run: RunRules, newest: Plan) -> Decisions | None:
     ended = [n for n, view in enumerate(views) if all_nodes_reported(view, Done)]
     absent = [n for n, view in enumerate(views) if n not in ended and not all_slots_live(view)]
     finished = epoch.finished if epoch is not None else ()  # after restoring the final step, none is left to run
-    late = [n for n in ended if not all_nodes_reported(views[n], Stepped) and n not in finished]
+    stepless = [n for n in ended if not all_nodes_reported(views[n], Stepped)]
+    late = [n for n in stepless if n not in finished]
     has_result = len(late) < len(ended)
     is_last = has_result or not absent or epoch is None or epoch.is_training_finished
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
@@ -254,8 +255,9 @@ def _decide_finish(run: RunRules, newest: Plan) -> Decisions | None:
     is_fixed = run.quorum.world == "fixed"
     causes = {n: newest_plan(views[n]).cause for n in late}
     final_step = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
-    for n, cause in causes.items():
-        if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= final_step:
+    for n in stepless:  # a restart of all groups gives it the others' position, which is behind the loop
+        cause = newest_plan(views[n]).cause
+        if cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= final_step:
             problem = f"the other replicas finished the program while replica {n} was still training: {cause.detail}"
             return fail_run(run, problem, ExitCode.NO_PROGRESS)
 
