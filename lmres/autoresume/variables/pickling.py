@@ -12,6 +12,7 @@ The pickle names no global. Classes and functions are referenced by label, under
 from __future__ import annotations
 
 import copyreg
+import inspect
 import io
 import math
 import pickle
@@ -91,6 +92,8 @@ class TooLarge(LmresError):
 def reduce(value: Any) -> Reduction | str | None:
     """Return what an object's pickle protocol yields, or None if the object refuses to be pickled."""
     try:
+        if type(value) is inspect.Signature:
+            value = _with_quoted_annotations(value)
         reducer = copyreg.dispatch_table.get(type(value))
         reduction: Reduction | str = reducer(value) if reducer else value.__reduce_ex__(PROTOCOL)
     except LmresError:
@@ -99,6 +102,17 @@ def reduce(value: Any) -> Reduction | str | None:
         reraise_if_from_signal(error)
         return None
     return reduction
+
+
+def _with_quoted_annotations(signature: inspect.Signature) -> inspect.Signature:
+    """Turn annotations into text, as postponed evaluation does. They may name any class, which a pickle must not."""
+
+    def quote(annotation: object) -> object:
+        is_plain = annotation is signature.empty or type(annotation) is str
+        return annotation if is_plain else inspect.formatannotation(annotation)
+
+    parameters = [each.replace(annotation=quote(each.annotation)) for each in signature.parameters.values()]
+    return signature.replace(parameters=parameters, return_annotation=quote(signature.return_annotation))
 
 
 def contents_of(reduction: Reduction) -> tuple[object, list[object], list[tuple[object, object]]]:

@@ -3,6 +3,7 @@
 import csv
 import datetime
 import hashlib
+import inspect
 import io
 import logging
 import queue
@@ -351,3 +352,14 @@ def test_an_object_that_format_16_has_only_hashed_is_a_doubt_and_no_loss():
     doubts = []
     assert list(compare.differences(saved, [], Program(statistics.NormalDist()).capture().graph, (), (), doubts)) == []
     assert [doubt.code for doubt in doubts] == ["opaque_object"]
+
+
+def test_a_signature_that_the_loop_has_created_is_restored_whatever_its_annotations_name():
+    def update(value: torch.Tensor | None, weight: float = 0.5) -> torch.Tensor: ...
+
+    earlier, later = Program([]), Program([])
+    earlier.held.append(inspect.signature(update))
+    assert later.restore(earlier.capture()) == []
+    bound = later.held[0].bind(3)
+    bound.apply_defaults()
+    assert bound.arguments == {"value": 3, "weight": 0.5}
