@@ -170,11 +170,13 @@ class StateError(VaultError):
     """This host cannot restore the complete state of the requested step. Use an older step or another source."""
 
 
-ErrorHint = Literal["", "user_checkpoint", "invalid_values"]
+ErrorHint = Literal["", "user_checkpoint", "internal", "invalid_values"]
 """What a worker tells the agents about its error, so that they need not read the message.
 
 - ``user_checkpoint``: The resume may have failed because the setup has loaded a user checkpoint. All ranks run their
   next setup with that checkpoint hidden.
+- ``internal``: The resume has failed by an unexpected error or an expired time limit, which says nothing about its
+  strategy or its snapshot.
 - ``invalid_values``: The worker has found a numerical fault after NCCL had failed in its process.
 """
 

@@ -88,6 +88,8 @@ class ResumeSettings:
     """Whether the program's ``lmres.quorum.Manager`` captures and restores the state, so no engine is installed."""
     hides_own_checkpoints: bool = False
     """Whether to hide user checkpoints from the program's setup. See ``errors.ErrorHint``."""
+    had_internal_error: bool = False
+    """Whether lmres itself has raised or stalled in an earlier attempt."""
     has_set_up_failed: bool = False
     """Whether the program raised an exception, or exited with an error, during setup in the previous attempt."""
     failed_step: int = 0
@@ -140,6 +142,11 @@ class ResumeSettings:
     def is_last_attempt(self) -> bool:
         """Whether the snapshot is abandoned if this resume fails."""
         return attempts.is_last_attempt(self.failures)
+
+    @property
+    def may_give_up(self) -> bool:
+        """Whether this attempt may prefer a user checkpoint to a snapshot that the earlier ones could not restore."""
+        return self.is_last_attempt and (self.accept == "any" or not self.had_internal_error)
 
     @property
     def reruns_numerical_fault(self) -> bool:

@@ -191,7 +191,7 @@ def override(choices: dict[str, str], fixed: Mapping[str, str], axes: Mapping[st
 
 
 def _make_room_for_own_fault(choices: dict[str, str]) -> None:
-    """Change the choices that would keep a fault of lmres from striking, or give it another result."""
+    """Change the choices that would keep a fault of lmres from striking."""
     choices["second_fault"] = "none"  # together they could use up the attempts
     if snippets.FOLDERS[choices["folder"]].wrapper:
         choices["folder"] = "rmtree"  # the workers of a script are not forked, so nothing is planted in them
@@ -199,12 +199,6 @@ def _make_room_for_own_fault(choices: dict[str, str]) -> None:
         choices["library"] = "none"  # each combination would need an origin of its own
     if choices["phase"] in REFUSAL_PHASES:
         choices["fault"] = "standby_has_other_data"
-    if choices["own_fault"].endswith("always"):
-        # The run continues from the program's own checkpoint, so the program must be able to do that exactly.
-        if choices["checkpoint"] in ("complete", "numbered"):
-            choices |= {"folder": "exist_ok", "outputs": "models+best_model+small_files", "stopping": "none"}
-        else:
-            choices["checkpoint"] = "none"
 
 
 def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:

@@ -163,10 +163,10 @@ class Story:
         """``when``: as in ``_fails``."""
         return self._fails(node, classify_exit(status), exit_status=status, **when)
 
-    def raises(self, node: str, type_name: str, message: str, **when: Any) -> Story:
+    def raises(self, node: str, type_name: str, message: str, hint: Any = "", **when: Any) -> Story:
         """``when``: as in ``_fails``."""
         finding = classify_exception(type_name=type_name, message=message)
-        exception = ExceptionInfo(type_name=type_name, message=message)
+        exception = ExceptionInfo(type_name=type_name, message=message, hint=hint)
         return self._fails(node, finding, exit_status=1, exception=exception, **when)
 
     def has_own_checkpoint(self, use: Any = "loaded") -> Story:

@@ -64,6 +64,15 @@ def test_resume_fails_and_the_program_would_begin_at_step_0(golden: Golden) -> N
     golden(_fails(_restored().has_own_checkpoint("saved"), 3, *WAY_BACK))
 
 
+def test_an_error_of_lmres_repeats_the_attempt_and_never_gives_up_the_snapshot(golden: Golden) -> None:
+    story = _fails(_restored().has_own_checkpoint(), 1, *WAY_BACK, hint="user_checkpoint")
+    golden(_fails(story, 3, RESUME_ERROR, "the state of step 7 could not be restored: KeyError", hint="internal"))
+
+
+def test_a_check_that_fails_after_a_repeated_step_is_no_progress(golden: Golden) -> None:
+    golden(_fails(_restored(), 2, RESUME_ERROR, "the resume could not be checked", step=9, hint="internal"))
+
+
 def test_failure_after_the_loop_is_tried_again_from_the_last_step(golden: Golden) -> None:
     story, failure = _restored(directory="/files"), ("OSError", "the upload has failed")
     _fails(story, 1, *failure, step=40, key="40/2", after_loop=True)

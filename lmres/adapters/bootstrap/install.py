@@ -192,7 +192,7 @@ def _limiting_resume_start(session: WorkerSession) -> Iterator[None]:
             last_event = event
             if quiet_s > START_TIMEOUT_S:
                 message = f"lmres made no progress for {START_TIMEOUT_S:g} s while it opened step {resume_step}"
-                crash.fail_worker(session, "lmres.errors.ResumeError", message)
+                crash.fail_worker(session, "lmres.errors.ResumeError", message, "internal")
 
     thread = threading.Thread(target=watch, name="lmres-start", daemon=True)
     thread.start()

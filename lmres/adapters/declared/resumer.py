@@ -74,7 +74,8 @@ class DeclaredResumer(ResumeListener):
             on_failure(error)
             raise
         except BaseException as error:  # also that of a signal handler: the program could save a half-restored state
-            failure = ResumeError(f"the state of step {self._step} could not be restored: {explain_error(error)}")
+            message = f"the state of step {self._step} could not be restored: {explain_error(error)}"
+            failure = ResumeError(message, hint="internal")
             on_failure(failure)
             raise failure from error
 

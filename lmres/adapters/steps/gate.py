@@ -62,9 +62,8 @@ class ResumeGate:
         if isinstance(error, ResumeError):
             failure = error
         else:
-            failure = ResumeError(
-                f"the resume at step {self._engine.resume_step} could not be checked: {explain_error(error)}"
-            )
+            message = f"the resume at step {self._engine.resume_step} could not be checked: {explain_error(error)}"
+            failure = ResumeError(message, hint="internal")
         if self._fail is not None:
             self._fail(failure)
         raise failure

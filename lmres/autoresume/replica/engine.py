@@ -131,7 +131,8 @@ class ReplicaEngine:
         attachment.user_checkpoints.register_training_save_hook(self._evaluations.on_save)
 
     def _fail(self, error: Exception) -> None:
-        fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
+        hint = error.hint if isinstance(error, ResumeError) else ""
+        fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error), hint)
 
     def _on_step(self, step: int) -> None:
         """Publish a completed step. After the first step of a fresh start, also report where the program began."""

@@ -114,7 +114,7 @@ class CheckpointChoice:
             self._has_loaded_last_save = True
             self._may_hide_checkpoint = ranks.is_primary() and self._is_first_attempt and not had_loaded
         is_newer = self.step > self._snapshot_step
-        if settings.is_last_attempt or not (is_newer or self.step == _SOME_STEP):
+        if settings.may_give_up or not (is_newer or self.step == _SOME_STEP):
             return
 
         is_foreign = ranks.is_primary() and not newer_checkpoint.is_saved_by_run(

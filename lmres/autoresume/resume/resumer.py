@@ -290,7 +290,8 @@ class Resumer(ResumeListener):
                 if not isinstance(error, Exception):
                     raise
                 reraise_if_from_signal(error)
-            self._fail(ResumeError(f"the state of step {self._step} could not be restored: {explain_error(error)}"))
+            message = f"the state of step {self._step} could not be restored: {explain_error(error)}"
+            self._fail(ResumeError(message, hint="internal"))
 
     def _on_seek_error(self, error: Exception) -> None:
         with self._fail_on_error():
@@ -573,7 +574,7 @@ class Resumer(ResumeListener):
 
         if user_checkpoint.agree_on_use():
             self._use_user_checkpoint(user_checkpoint.step)
-        elif self._settings.is_last_attempt and self._can_use_user_checkpoint:
+        elif self._settings.may_give_up and self._can_use_user_checkpoint:
             self._use_user_checkpoint(user_checkpoint.step, "the position in the training loop cannot be restored")
         elif (
             self._seeker.has_call_path
@@ -633,6 +634,8 @@ class Resumer(ResumeListener):
 
     def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
         """End the resume without restoring the snapshot, and train from the user checkpoint of ``step``."""
+        if self._settings.is_last_attempt and not self._settings.may_give_up:
+            raise ResumeError(f"the program's own checkpoint of step {step} would replace the snapshot")
         self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
         self._engine.notes.repeats_no_steps = True
         self._engine.notes.adopted_step = step

@@ -194,6 +194,8 @@ class Fallback:
         hands_off: Whether snapshots and replay are disabled in the workers, because they may cause the failure.
         withheld_steps: The first and the last step that get no scheduled snapshot. ``hands_off`` ends after them.
         failures: The number of consecutive failed resumes. The workers choose their attempt by it.
+        hides_checkpoints: Whether the last of them has blamed a user checkpoint, which the setup then must not find.
+        had_internal_error: Whether lmres itself has raised or stalled in one of the attempts.
         own_failure: The ``FailureStreak.signature`` of the latest failure that is not attributed to a restore.
     """
 
@@ -203,6 +205,8 @@ class Fallback:
     direct: bool = False
     hands_off: bool = False
     failures: int = 0
+    hides_checkpoints: bool = False
+    had_internal_error: bool = False
     own_failure: str = ""
     withheld_steps: tuple[int, int] | None = None
 

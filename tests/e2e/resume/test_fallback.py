@@ -64,14 +64,23 @@ def test_a_bootstrap_that_fails_leaves_the_program_alone(tmp_path: Path) -> None
         assert "runs without protection" in run.logs()
 
 
+def test_an_error_of_lmres_does_not_trade_the_snapshot_for_the_own_checkpoint(tmp_path: Path) -> None:
+    env = {"PLANT": "restore:raises", "HOLD_AT": "11"}
+    policy = f"checkpoint: {{interval_steps: 5, durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=policy) as run:
+        a, b = run.kill_when_held("a", "b")
+        assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "may hold less state" in a.log
+        assert len(a.events("training_resumed")) == 1 and not run.cluster.all_events("resume_degraded")
+
+
 def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
     env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
-    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\nrecovery: {{accept: any}}\n"
     with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=policy) as run:
         run.kill_when_held("a", "b")
         run.assert_bitwise()
         told = run.cluster.all_events("resume_degraded")
-        assert {(e["from"], e["to"], e["generation"]) for e in told} == {("exact", "own_checkpoint", 5)}
+        assert {(e["from"], e["to"], e["generation"]) for e in told} == {("exact", "own_checkpoint", 6)}
         assert all(e["step"] == 10 and 1 <= e["steps_lost"] < 10 and e["reason"] for e in told), told
         aside = run.cluster.all_events("checkpoint_set_aside")
         assert {rank for e in aside if not e["problem"] and e["step"] > 10 for rank in e["ranks"]} == {0, 1}

@@ -20,7 +20,6 @@ FAILED_WAYS = {
     "ours": cause(RESUME_ERROR, on_way_back=True),
     "exception": cause(on_way_back=True),
     "memory": cause(failure_class="out_of_memory", exception=None, exit_status=-9, on_way_back=True),
-    "hang": cause(failure_class="hang", exception=None, exit_status=None, on_way_back=True),
     "crash in the first step": cause(failure_class="process_crash", exception=None, exit_status=-11),
     "crash before attaching": cause(exception=None, step=None, on_way_back=True),
 }
@@ -37,6 +36,13 @@ def test_a_resume_is_tried_twice_and_then_directly_without_spending_a_restart(fa
         (False, True),
     ]
     assert not any(r.is_counted for r in rungs)
+
+
+def test_the_first_stall_of_a_resume_is_repeated_with_the_same_strategy():
+    hang = cause(failure_class="hang", exception=None, exit_status=None, on_way_back=True)
+    repeated = after(hang, Fallback(failures=1, hides_checkpoints=True))
+    assert repeated.fallback == Fallback(failures=1, hides_checkpoints=True, had_internal_error=True)
+    assert not repeated.is_counted and after(hang, repeated.fallback).fallback.direct
 
 
 def test_a_new_step_resets_the_count():

@@ -15,6 +15,10 @@ A resume has failed if the workers fail before their first new step, or if verif
 verification, the last attempt seeks too. Failed resumes do not count against ``--max-restarts``. A new step resets the
 count to 0.
 
+An *internal error* is an unexpected exception in lmres, or a stall. It says nothing about the strategy, so the first one
+is not counted, and the attempt is repeated. Nor does it say anything about the snapshot, so after one the run stops
+instead of starting from the user checkpoint, which may hold less state.
+
 These failures skip straight to the last row:
 
 - The snapshot does not fit the program, or is known to be incomplete.
@@ -66,6 +70,7 @@ VERIFICATION_FAILED = "lmres.errors.Unproved"
 """Reported if a resume fails verification."""
 STATE_DAMAGED = "lmres.errors.StateError"
 """Reported if a worker finds no complete copy of its snapshot."""
+_VAULT_ERROR = "lmres.errors.VaultError"
 _CALL_ERROR = "lmres.errors.CallError"
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
 """Reported if a worker must restart because all other replica groups are restarting."""
@@ -119,9 +124,13 @@ def next_fallback(
     reached_step, _ = state
     if cause is not None:
         reached_step = max(reached_step, cause.step or 0)
-    has_stepped = reached_step > newest.recovery_step
-    failures = 0 if has_stepped else previous.failures
-    fallback = Fallback(failures=failures, direct=previous.direct and not has_stepped, own_failure=previous.own_failure)
+    # The steps that a resume repeats for its checks are no progress.
+    has_no_newer_state = state[0] <= newest.recovery_step
+    has_failed_check = is_verification_failure(cause) or (_has_raised(cause, RESUME_ERROR) and has_no_newer_state)
+    has_stepped = reached_step > newest.recovery_step and not has_failed_check
+    fallback = Fallback(own_failure=previous.own_failure)
+    if not has_stepped:
+        fallback = replace(previous, reason="", begins_again=False, steps_made=0, hands_off=False, withheld_steps=None)
     if cause is None:
         return FallbackChoice(fallback=fallback, streak=streak)
 
@@ -131,8 +140,8 @@ def next_fallback(
         follows_failed_setup = newest.cause is not None and newest.cause.in_set_up and not has_stepped
         is_counted = cause.after_loop or follows_failed_setup
         return FallbackChoice(fallback=fallback, streak=streak, is_counted=is_counted)
-    if is_verification_failure(cause):  # keep counting, even if some steps were repeated correctly
-        return _escalate(newest, cause, FailureStreak(), previous.failures + 1, exact=True)
+    if is_verification_failure(cause):
+        return _escalate(newest, cause, FailureStreak(), fallback, exact=True)
     if _has_raised(cause, STATE_DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
         return reset_fallback(newest)  # the damaged snapshot is banned, and the older one gets all attempts
     if is_reshard_refusal(cause) and newest.recovery_step:
@@ -147,8 +156,8 @@ def next_fallback(
 
     is_repeated = _follows_each_restore(cause, streak, limit=limit)
     if is_repeated or is_rejected(cause) or (_has_raised(cause, STATE_MISMATCH) and newest.recovery_step):
-        failures = MAX_FAILURES - 1  # another attempt would fail in the same way
-    elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
+        fallback = replace(fallback, failures=MAX_FAILURES - 1)  # another attempt would fail in the same way
+    elif fallback.failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
         if streak.count and not is_external(cause):  # the program has failed
             program_failure = fallback.own_failure if streak.after_restore else streak.signature
             hands_off = streak.count == limit - 1 and not _is_storage_error(cause)
@@ -159,7 +168,7 @@ def next_fallback(
                 lead_steps = HOST_LEAD_STEPS if device_error_source(cause) else 0
                 fallback = replace(fallback, withheld_steps=(cause.step - lead_steps, cause.step))
         return FallbackChoice(fallback=fallback, streak=streak)
-    return _escalate(newest, cause, streak, failures + 1, exact=exact)
+    return _escalate(newest, cause, streak, fallback, exact=exact)
 
 
 def _follows_each_restore(cause: Cause, streak: FailureStreak, *, limit: int) -> bool:
@@ -232,14 +241,14 @@ def full_headline(cause: Cause) -> str:
     return cause.headline()
 
 
-def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, *, exact: bool) -> FallbackChoice:
+def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, tried: Fallback, *, exact: bool) -> FallbackChoice:
     """Choose the next resume strategy after a failed resume, or abandon the snapshot if no strategy is left.
 
     Args:
         newest: The newest committed plan.
         cause: The first cause of the failure.
         streak: The failure streak, including this failure.
-        failures: The number of consecutive failed resumes, including this one.
+        tried: The strategy that has failed.
         exact: Whether a restore without seeking is forbidden.
     """
     program_failure = newest.fallback.own_failure
@@ -249,9 +258,16 @@ def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, 
     if program_failure and newest.streak.signature == program_failure:
         program_streak = newest.streak
 
+    if _is_internal_error(cause) and not (had_resumed or tried.had_internal_error):
+        fallback = replace(tried, had_internal_error=True)
+        return FallbackChoice(fallback=fallback, streak=program_streak or streak, is_counted=False)
+
+    failures = tried.failures + 1
     if failures < MAX_FAILURES:
         is_last = is_last_attempt(failures)
-        fallback = Fallback(failures=failures, direct=is_last and not exact, own_failure=program_failure)
+        fallback = replace(
+            tried, failures=failures, direct=is_last and not exact, hides_checkpoints=blames_user_checkpoint(cause)
+        )
         if is_last and exact and had_resumed:
             fallback = _hands_off(fallback, cause, newest.recovery_step)
         return FallbackChoice(fallback=fallback, streak=program_streak or streak, is_counted=False)
@@ -265,7 +281,7 @@ def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, 
         reason = f"failed to resume from step {newest.recovery_step}: {reason}"
     elif "does not fit" not in reason:
         reason = f"the state of step {newest.recovery_step} does not fit the program: {reason}"
-    fallback = Fallback(reason=reason, failures=failures, own_failure=program_failure)
+    fallback = replace(tried, reason=reason, failures=failures, direct=False, hides_checkpoints=False)
     return FallbackChoice(fallback=fallback, streak=program_streak or FailureStreak(), is_counted=False)
 
 
@@ -450,6 +466,16 @@ def has_no_progress(cause: Cause, streak: FailureStreak, *, limit: int) -> bool:
 
 def _has_raised(cause: Cause | None, type_name: str) -> bool:
     return cause is not None and cause.exception is not None and cause.exception.type_name == type_name
+
+
+def _is_internal_error(cause: Cause) -> bool:
+    """Return whether a resume has failed by an unexpected exception in lmres, or by a stall."""
+    is_unexpected = cause.exception is not None and cause.exception.hint == "internal"
+    return is_unexpected or _has_raised(cause, _VAULT_ERROR) or cause.failure_class == "hang"
+
+
+def blames_user_checkpoint(cause: Cause | None) -> bool:
+    return cause is not None and cause.exception is not None and cause.exception.hint == "user_checkpoint"
 
 
 def is_resume_error(cause: Cause) -> bool:

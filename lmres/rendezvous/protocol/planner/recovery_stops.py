@@ -19,7 +19,7 @@ from lmres.rendezvous.protocol.planner.planning import RecoveryCase, with_plan_i
 from lmres.rendezvous.protocol.planner.resume import (
     is_from_previous_job,
 )
-from lmres.rendezvous.protocol.planner.start_errors import cannot_resume_message
+from lmres.rendezvous.protocol.planner.start_errors import cannot_resume_message, fresh_start_advice
 from lmres.rendezvous.protocol.records import UserCheckpointUse
 
 SUSPECT_STATE = "every snapshot that is left may be corrupt"
@@ -98,6 +98,9 @@ def stop_instead_of_fallback(
         if not _has_user_checkpoint(context, cause, resume_failed=resume_failed):
             code = fallback.exit_code_for_unusable_state(resume_failure)
             reason += "; the run ends rather than train again from step 0"
+        elif resume_failed and _may_be_usable(context, case):
+            code = fallback.exit_code_for_unusable_state(resume_failure)
+            reason += f"; the run ends, since its own checkpoint may hold less state; {fresh_start_advice(context)}"
         elif resume_failed and update_wait.replaces_fallback(context, case):
             code = ExitCode.NO_PROGRESS
     if code is None:
@@ -114,6 +117,12 @@ def stop_instead_of_fallback(
     if resume_failed and _may_resume_if_declared(context, cause):
         plan = with_plan_id(replace(plan, reason=f"{plan.reason.rstrip('.')}. {fallback.DECLARED_ADVICE}"))
     return Commit(plan=plan, settle="window", failure=case.fallback.reason)
+
+
+def _may_be_usable(context: PlannerContext, case: RecoveryCase) -> bool:
+    """Return whether only errors of lmres speak against the snapshot, and the policy accepts no loss of state."""
+    is_unfit = fallback.is_state_mismatch(case.cause) or fallback.is_rejected(case.cause)
+    return case.fallback.had_internal_error and not (is_unfit or context.checkpointing.accepts_any)
 
 
 def _has_user_checkpoint(context: PlannerContext, cause: Cause | None, *, resume_failed: bool) -> bool:

@@ -59,6 +59,7 @@ class Checkpointing:
         enabled: Whether snapshots are taken and restored.
         replicas: The policy's ``checkpoint.replicas``.
         exact: Whether the run must stop if it cannot resume exactly.
+        accepts_any: Whether the run may continue with less state than its snapshot has.
         resumes_unchanged_program: Whether the workers seek, so that ``workers.resume: declared`` is an alternative.
         directory: The checkpoint directory, or None if snapshots are not persisted.
         keep_every: The interval in steps between permanently retained checkpoints, or 0 if there are none.
@@ -67,6 +68,7 @@ class Checkpointing:
     enabled: bool = False
     replicas: int = 2
     exact: bool = False
+    accepts_any: bool = False
     resumes_unchanged_program: bool = False
     directory: str | None = None
     keep_every: int = 0
@@ -82,6 +84,7 @@ class Checkpointing:
             enabled=enabled,
             replicas=policy.checkpoint.replicas,
             exact=policy.recovery.accept == "exact" and policy.mode != "quorum",  # replicas heal without a snapshot
+            accepts_any=policy.recovery.accept == "any",
             resumes_unchanged_program=policy.workers.resume != "declared" and policy.mode != "quorum",
             directory=durable.directory if enabled else None,
             keep_every=(durable.keep_every or 0) if durable.directory else 0,

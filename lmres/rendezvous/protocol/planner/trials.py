@@ -90,7 +90,11 @@ def may_retry(newest: Plan, cause: Cause | None) -> bool:
 
 def retried(plan: Plan, newest: Plan) -> Plan:
     """Make a restart plan repeat the trial of ``newest`` with the next resume strategy."""
-    strategy = Fallback(failures=newest.fallback.failures + 1, own_failure=newest.fallback.own_failure)
+    strategy = Fallback(
+        failures=newest.fallback.failures + 1,
+        hides_checkpoints=fallback.blames_user_checkpoint(plan.cause),
+        own_failure=newest.fallback.own_failure,
+    )
     return replace(
         plan, trial=newest.trial, fallback=strategy, steps_made=newest.steps_made, run_failures=newest.run_failures
     )
