@@ -253,10 +253,9 @@ def _decide_finish(run: RunRules, newest: Plan) -> Decisions | None:
         return fail_run(run, f"{problem}, but was lost before the end of the program, so the job must be restarted")
 
     is_fixed = run.quorum.world == "fixed"
-    causes = {n: newest_plan(views[n]).cause for n in late}
+    causes = {n: newest_plan(views[n]).cause for n in stepless}
     final_step = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
-    for n in stepless:  # a restart of all groups gives it the others' position, which is behind the loop
-        cause = newest_plan(views[n]).cause
+    for n, cause in causes.items():  # a restart of all groups gives it the others' position, which is behind the loop
         if cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= final_step:
             problem = f"the other replicas finished the program while replica {n} was still training: {cause.detail}"
             return fail_run(run, problem, ExitCode.NO_PROGRESS)
