@@ -212,6 +212,8 @@ class _ContentHasher(pickle.Pickler):
             return self._hash_bytes(array)
         if views.is_mapped(array) or not array.size:
             return id(array)
+        if array.dtype == object and array.size > _CHUNK_ITEMS:  # in chunks, because one memo would fill the memory
+            return array.shape, _ContentHasher(self._is_tracked, self._deadline_s).digest(array)
         if array.dtype.hasobject:
             return array.shape, array.tolist()
         if array.flags.forc:
