@@ -293,7 +293,8 @@ class OwnValues:
         if 0 < since <= self._local_step or (variable in self._assigned and since <= self._record.history.step):
             return True
         # The prologue may have created an object with the rank, which has not been compared yet.
-        return variable in self._recomputed and variable not in donor.changes and type(value) is int
+        is_uncompared = variable not in donor.changes or variable in donor.uncompared
+        return variable in self._recomputed and is_uncompared and type(value) is int
 
     def _is_as_scanned(self, donor: SnapshotReader, variable: int, location: Location) -> bool:
         """Return whether the donor's history is known to describe its value. A snapshot may be newer than its scan."""

@@ -244,11 +244,14 @@ class RankLocalVariables:
         while self.store.comparisons:
             comparison = self.store.comparisons.popleft()
             history.differing |= comparison.differing
-            history.compared.update(comparison.samples)
+            history.compared |= history.samples.intersection(comparison.variables)
+            history.uncompared.difference_update(comparison.variables)
 
+        appeared = changed - self._digests.keys()
         self._digests = scan.digests
         self._find_samples(scan, changed)
         counters = Counters(scan)
+        history.uncompared = ((history.uncompared - changed) | appeared) & counters.values.keys()
         unrecorded = history.samples | (scan.changed_since_setup() if is_first else set())
         for variable in changed | (unrecorded - history.changes.keys()):
             history.changes[variable] = Change(scan.digests[variable], step)
@@ -360,7 +363,7 @@ class RankLocalVariables:
         peer = self._peers.next_rank()
         if peer is None:
             return
-        uncompared = history.samples - history.compared
+        uncompared = (history.samples - history.compared) | history.uncompared
         candidates = (self._unoffered | uncompared) & self._digests.keys() - history.differing
         offered = sorted(candidates, key=lambda variable: (variable not in history.changes, variable))
         self._unoffered = set(offered[MAX_TABLE_ENTRIES:])

@@ -47,6 +47,7 @@ class VariableHistory(msgspec.Struct):
         differing: The variables that have differed between two replicas at the same step.
         samples: The variables that may select the samples of many steps. They are not volatile.
         compared: The ``samples`` that have been compared with another replica's.
+        uncompared: The integers that have appeared, and have neither changed nor been compared since.
         recomputable: The ``samples`` that the current prologue has computed.
         watched: Plain values that have never changed. Their first change is noticed in its step.
         first_changes: The first changes of the variables that were ``watched``.
@@ -63,6 +64,7 @@ class VariableHistory(msgspec.Struct):
     differing: set[int] = set()
     samples: set[int] = set()
     compared: set[int] = set()
+    uncompared: set[int] = set()
     recomputable: set[int] = set()
     watched: set[int] = set()
     first_changes: dict[int, Change] = {}

@@ -34,10 +34,10 @@ class KeyValueStore(Protocol):
 
 
 class Comparison(NamedTuple):
-    """The result of an exchange: the variables that differ between ranks, and the samples that were compared."""
+    """The result of an exchange: the variables that differ between ranks, and those that awaited a comparison."""
 
     differing: set[int]
-    samples: Collection[int]
+    variables: Collection[int]
 
 
 class VariableStore:
@@ -101,13 +101,13 @@ class VariableStore:
         if must_wait:
             is_done.wait(WRITE_WAIT_S)
 
-    def exchange(self, table: DigestTable, digests: Mapping[int, int], samples: Collection[int], peer: int) -> None:
+    def exchange(self, table: DigestTable, digests: Mapping[int, int], awaited: Collection[int], peer: int) -> None:
         """Offer a table, and compare the peer's table of the same step, if it has one.
 
         Args:
             table: The digests to offer.
             digests: The digests of all variables at that step.
-            samples: The variables that select samples.
+            awaited: The variables that the result names as compared.
             peer: The global rank whose table is read.
         """
         data = msgspec.msgpack.encode(table)
@@ -122,7 +122,7 @@ class VariableStore:
                     other = self._read(f"digests/{peer}/{suffix}", DigestTable)
                     if other.step == table.step:
                         differing = {key for key, digest in other.digests.items() if digests.get(key, digest) != digest}
-                        self.comparisons.append(Comparison(differing | other.differing, samples))
+                        self.comparisons.append(Comparison(differing | other.differing, awaited))
                         return
             except RuntimeError as error:  # the next exchange compares the variables
                 log.debug("failed to compare the variables after step %d: %s", table.step, error)

@@ -28,6 +28,7 @@ from torch.distributed import distributed_c10d
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.autoresume.replica import engine as replica_engine
+from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.drill.cluster import free_port
 from lmres.quorum.collectives import chunks, nccl, transport
 from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
@@ -38,7 +39,7 @@ from lmres.quorum.healing import receiver
 from lmres.quorum.healing.records import TrainingRecords
 from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent import interpose
-from lmres.quorum.transparent.worker import configure_logging
+from lmres.quorum.transparent.worker import _track_variables, configure_logging
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
@@ -76,7 +77,8 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         SetupResultCache(shared, slot, 1, is_joining=is_new),
         TrainingRecords(store, RunKeys(run="test"), 0),
     )
-    HealSender(engine, replicas, records, first)
+    variables = VariableStore(RunStore(store.clone(), "/lmres/test/program/"), replicas.threads.start, slot, slots)
+    HealSender(engine, replicas, records, first, boundary_hooks=[_track_variables(engine, replicas, variables)])
     received: list[StorageWeakRef] = []
 
     def allocate_and_note(size: int) -> torch.Tensor:
@@ -98,7 +100,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     assert all(state.expired() for state in received), "the state of another replica must not stay in memory"
 
 
-def fail(session: object, kind: str, error: str) -> None:
+def fail(session: object, kind: str, error: str, hint: str = "") -> None:
     print(error, flush=True)
     os._exit(3)
 

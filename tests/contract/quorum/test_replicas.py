@@ -141,9 +141,9 @@ def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path
 
 def test_a_new_replica_keeps_its_share_of_data_that_the_loop_divides(tmp_path: Path) -> None:
     assert unequal_steps(train("phases.py", tmp_path, 2, 16, "1@12")) == []
-    notes = [json.loads(line) for line in (tmp_path / "1.jsonl").read_text().splitlines()][3:]
+    notes = [json.loads(line) for line in (tmp_path / "1.jsonl").read_text().splitlines()][6:]
     assert len({note["pid"] for note in notes}) == 2
     for note in notes:
-        at = note["step"] - 4
+        at = note["step"] - 7
         expected = at // 7, at % 7 * 2 + 1, 2 * at + 1, [at, 1]
         assert (note["epoch"], note["row"], note["strided"], note["stream"]) == expected

@@ -51,6 +51,6 @@ def train_epochs(stream):
 
 
 strided = iter(range(rank, 1 << 30, world))
-for _ in range(3):
+for _ in range(6):  # longer than the first comparisons of the variables
     train(torch.ones(1))
 train_epochs(counted([rank]))
