@@ -252,9 +252,10 @@ class RankLocalVariables:
         self._find_samples(scan, changed)
         counters = Counters(scan)
         history.uncompared = ((history.uncompared - changed) | appeared) & counters.values.keys()
-        unrecorded = history.samples | (scan.changed_since_setup() if is_first else set())
-        for variable in changed | (unrecorded - history.changes.keys()):
-            history.changes[variable] = Change(scan.digests[variable], step)
+        changed_earlier = scan.changed_since_setup() - history.changes.keys() if is_first else set()
+        for variable in changed | changed_earlier | (history.samples - history.changes.keys()):
+            is_from_setup = variable not in changed and variable not in changed_earlier
+            history.changes[variable] = Change(scan.digests[variable], 1 if is_from_setup else step)
             if variable in history.watched:
                 history.first_changes[variable] = history.changes[variable]
             self._unoffered.add(variable)
