@@ -53,7 +53,7 @@ def test_sigterm_is_a_notice(tmp_path: Path) -> None:
         for node in (a, s):
             node.signal(signal.SIGTERM)
         assert [a.wait_exit(30), s.wait_exit(30)] == [143, 143]
-        assert any(mentions(line, "completed", "lost", "checkpoint.durable.directory") for line in a.log_lines())
+        assert any(mentions(line, "set aside", "checkpoint.durable.directory") for line in a.log_lines())
         c.assert_nothing_left(within_s=15)
 
 

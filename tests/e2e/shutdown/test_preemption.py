@@ -204,7 +204,7 @@ def test_the_others_go_on_if_the_replica_of_the_stores_host_fails_for_good(tmp_p
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])
-def test_only_a_run_that_is_over_for_good_ends_with_code_1(tmp_path: Path, mode: str) -> None:
+def test_a_run_that_is_over_for_good_does_not_end_like_a_preempted_one(tmp_path: Path, mode: str) -> None:
     """An active agent and a standby leave alone. Then the operator stops the run."""
     settings = {"nnodes": "2:4", "policy": f"mode: {mode}\n", "env": IN_CONTAINERS}
     with running(tmp_path, "epochs.py", "--epochs", "1000", **settings) as run:
@@ -215,7 +215,7 @@ def test_only_a_run_that_is_over_for_good_ends_with_code_1(tmp_path: Path, mode:
             node.wait_exit()
         s.wait_event("generation_started")
         by_the_operator(run)
-        assert codes_in_containers(run.cluster) == [1, 143, 1, 143], run.logs()
+        assert codes_in_containers(run.cluster) == [77, 143, 77, 143], run.logs()
 
 
 @pytest.mark.parametrize(("mode", "code"), [("restart", 0), ("quorum", 0), ("quorum", 143)])
