@@ -78,7 +78,8 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         TrainingRecords(store, RunKeys(run="test"), 0),
     )
     variables = VariableStore(RunStore(store.clone(), "/lmres/test/program/"), replicas.threads.start, slot, slots)
-    HealSender(engine, replicas, records, first, boundary_hooks=[_track_variables(engine, replicas, variables)])
+    hooks = [_track_variables(engine, replicas, variables)] if os.environ.get("TRACKS_VARIABLES") else []
+    HealSender(engine, replicas, records, first, boundary_hooks=hooks)
     received: list[StorageWeakRef] = []
 
     def allocate_and_note(size: int) -> torch.Tensor:

@@ -139,7 +139,10 @@ def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path
     assert torch.allclose(weights[0], -1 / torch.round(-1 / weights[0]))
 
 
-def test_a_new_replica_keeps_its_share_of_data_that_the_loop_divides(tmp_path: Path) -> None:
+def test_a_new_replica_keeps_its_share_of_data_that_the_loop_divides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TRACKS_VARIABLES", "1")
     assert unequal_steps(train("phases.py", tmp_path, 2, 16, "1@12")) == []
     notes = [json.loads(line) for line in (tmp_path / "1.jsonl").read_text().splitlines()][6:]
     assert len({note["pid"] for note in notes}) == 2

@@ -39,8 +39,9 @@ def test_the_next_try_uses_the_same_state(tmp_path: Path, kind: str) -> None:
         run.assert_bitwise()
         _, first, second = plans(run)
         assert second["recovery_step"] == first["recovery_step"] > 0 and second["charged"] == []
-        assert {(e["generation"], e["exact"]) for e in run.cluster.all_events("recovery_completed")} == {(3, False)}
-        assert "warm-up iteration was skipped" in run.logs(), "the first attempt failed in it"
+        is_repeated = kind == "hangs"  # otherwise the next attempt skips the warm-up, in which the first has failed
+        completed = {(e["generation"], e["exact"]) for e in run.cluster.all_events("recovery_completed")}
+        assert completed == {(3, is_repeated)} and ("warm-up iteration was skipped" in run.logs()) != is_repeated
 
 
 def test_the_third_try_restores_the_state_directly(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ POLICY = "checkpoint: {interval_steps: 5}\nrecovery: {rehearse_at_step: 10}\n"
 
 @pytest.mark.parametrize(
     ("kind", "attempts", "level"),
-    [("stream", 2, "exact"), ("chance", 2, "state"), ("hidden", 3, None), ("refuses", 1, "exact")],
+    [("stream", 1, "exact"), ("chance", 2, "state"), ("hidden", 3, None), ("refuses", 2, "exact")],
 )
 def test_a_failed_verification_falls_back_to_the_next_strategy(
     tmp_path: Path, kind: str, attempts: int, level: str | None

@@ -75,7 +75,9 @@ def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handle
             made, logs = made + sorted(run.printed()), run.logs()
         assert codes == [0, 0], logs
     else:
-        assert codes == [0, 0] + [exit_code_for_signal(number.name) * is_told_to_end(number, target)] * (target == "agent"), logs
+        assert codes == [0, 0] + [exit_code_for_signal(number.name) * is_told_to_end(number, target)] * (
+            target == "agent"
+        ), logs
     if mode == "restart":
         assert set(made) == set(range(1, STEPS + 1)) and len(made) <= STEPS + 1, (made, logs)
         assert ends(run.folder) == clean_end(PROGRAM, 2), logs

@@ -15,8 +15,8 @@ A resume has failed if the workers fail before their first new step, or if verif
 verification, the last attempt seeks too. Failed resumes do not count against ``--max-restarts``. A new step resets the
 count to 0.
 
-An *internal error* is an unexpected exception in lmres, or a stall. It says nothing about the strategy, so the first one
-is not counted, and the attempt is repeated. Nor does it say anything about the snapshot, so after one the run stops
+An *internal error* is an unexpected exception in lmres, or a stall. It says nothing about the strategy, so the first
+one is not counted, and the attempt is repeated. Nor does it say anything about the snapshot, so after one the run stops
 instead of starting from the user checkpoint, which may hold less state.
 
 These failures skip straight to the last row:
