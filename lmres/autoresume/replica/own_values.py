@@ -341,11 +341,20 @@ class OwnValues:
         shared = (donor.recomputable & donor.samples & self._recomputed.keys()) - donor.rank_local_samples
         is_prologue_right = all(self._recomputed[variable] == donor.changes[variable].digest for variable in shared)
         for variable in donor.rank_local_samples & scan.locations.keys():
+            if self._is_shared_by_setups(variable, scan):
+                continue
             is_from_first_prologue = donor.unchanged_since(variable) <= 1
             is_recomputed = is_from_first_prologue or (variable in donor.recomputable and variable in self._recomputed)
             is_refuted = self._recorded_digest(variable) is not None  # unless it is current
             if not self._is_current(variable, scan) and (is_refuted or not (is_recomputed and is_prologue_right)):
                 yield scan.locations[variable].name
+
+    def _is_shared_by_setups(self, variable: int, scan: VariableScan) -> bool:
+        """Return whether samples that were never compared come from this rank's setup, and equal the donor's."""
+        part = scan.locations[variable].part
+        is_of_setup = is_node(part) and scan.walk.graph[part[0]].first is not None
+        is_equal = scan.digests[variable] == self._donor.changes[variable].digest
+        return is_of_setup and is_equal and variable not in self._donor.differing
 
     def _recorded_digest(self, variable: int) -> int | None:
         """Return the digest of the rank's value at the donor's step, if its record has that."""
