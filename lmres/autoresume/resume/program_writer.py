@@ -235,9 +235,11 @@ class ProgramWriter(VariableWriter):
 
     def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[VariableDifference]:
         """Log and return how a new job differs. ``own_paths`` are user checkpoints of this run, and so no data."""
+        unread = {self._path_of(source.node) for source in self._source_counts}  # the earlier baseline had begun them
+        differences = [diff for diff in self.setup_differences if diff.path not in unread]
         data_changes = [
             diff
-            for diff in self._changes.data_changes(self.setup_differences, job_began_s, self._parameter_names())
+            for diff in self._changes.data_changes(differences, job_began_s, self._parameter_names())
             if type(diff.live) is not str or os.path.abspath(diff.live) not in own_paths  # noqa: PTH100
         ]
         self._data_changes = data_changes
@@ -267,14 +269,22 @@ class ProgramWriter(VariableWriter):
 
         The first item of the loop's own iterator does not count, because seeking consumes it anyway.
         """
-        graph = self._captured.graph
-        scope_nodes = (node for node in graph if node.kind is Kind.SCOPE)
-        loop_iterators = {part[0] for node in scope_nodes for part in node.items if nodes.is_node(part)}
+        loop_iterators = self._loop_iterators()
         to_reread = [source for source in self._training_sources if self._must_reread(source)]
         return any(
             source.node not in loop_iterators or source.taken > self._captured.step - source.since
             for source in to_reread
         )
+
+    @property
+    def warmup_passes_position(self) -> bool:
+        """Whether the loop was left after its first step, so that a warm-up iteration would take an item too many."""
+        is_first_exit = bool(self._captured.call_path.exit) and self._captured.step == 1
+        return is_first_exit and any(map(self._must_reread, self._training_sources))
+
+    def _loop_iterators(self) -> set[int]:
+        scope_nodes = (node for node in self._captured.graph if node.kind is Kind.SCOPE)
+        return {part[0] for node in scope_nodes for part in node.items if nodes.is_node(part)}
 
     def can_undo_load(self) -> bool:
         """Return whether the snapshot can overwrite all that a newer user checkpoint has changed in this setup.
@@ -543,6 +553,7 @@ class ProgramWriter(VariableWriter):
         walk = self._contents.walk(scopes(frame))
         matches = compare.match_nodes(graph, walk.graph)
         consumed_nodes: set[int] = set()
+        read_by_loops = {index for top in self._loop_iterators() for index, _ in opaque.iter_upstream(graph, [top])}
         for saved in to_reread:
             if saved.node not in matches:
                 continue
@@ -557,7 +568,12 @@ class ProgramWriter(VariableWriter):
                 continue
 
             consumed_nodes.update(index for index, _ in opaque.iter_upstream(graph, [saved.node]))
-            count, is_estimated = sources.items_to_skip(source, saved, self._captured.step, user_checkpoint_step)
+            count, is_estimated = sources.items_to_skip(
+                source, saved, self._captured.step, user_checkpoint_step, is_read_by_loop=saved.node in read_by_loops
+            )
+            is_assumed_moved = user_checkpoint_step > saved.since and not sources.is_counted(source)
+            if is_assumed_moved and not (saved.is_for_evaluation or self._captured.next_batch_hash):
+                findings.faults.append(USER_CHECKPOINT_MOVED_DATA)  # no batch would show whether it is so
             if is_estimated:
                 findings.unverified.append(Finding("estimated_position", (name,)))
             if not user_checkpoint_step and sources.first_batch_differs(source, saved):

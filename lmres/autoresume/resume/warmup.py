@@ -160,7 +160,8 @@ class WarmupController:
         # to rerun.
         changes = self._captured.metadata.changes or ()
         needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, setup_walk.graph)
-        would_overshoot = is_at_step and self._final_writer.warmup_consumes_source
+        writer = self._final_writer
+        would_overshoot = (is_at_step and writer.warmup_consumes_source) or writer.warmup_passes_position
 
         parameters = self._engine.objects.parameters(())
         is_frozen = notes.has_inferred_forwards and not any(parameter.requires_grad for parameter in parameters)

@@ -150,7 +150,7 @@ class SourceTracker:
         return not has_jobs and bool(counted.taken or capacity > 0)
 
     def items_to_skip(
-        self, source: object, saved: SourceCount, step: int, user_checkpoint_step: int
+        self, source: object, saved: SourceCount, step: int, user_checkpoint_step: int, *, is_read_by_loop: bool
     ) -> tuple[int, bool]:
         """Compute how many items to skip to bring a source to its captured position.
 
@@ -162,6 +162,7 @@ class SourceTracker:
             saved: The source's captured counters.
             step: The step of the snapshot.
             user_checkpoint_step: The step of the user checkpoint that the setup has loaded, or 0.
+            is_read_by_loop: Whether the head of a running loop reads the source, so that seeking has taken an item.
 
         Returns:
             The number of items, and whether that number is an estimate.
@@ -175,7 +176,7 @@ class SourceTracker:
 
         if counted is None:
             items_before_forward = max(0, round(items_per_step) - (saved.taken - saved.at_forward))
-            count = saved.taken + items_before_forward
+            count = saved.taken + (0 if is_read_by_loop else items_before_forward)
         else:
             count = saved.taken - counted.taken
         if is_moved:
