@@ -81,3 +81,17 @@ def test_a_time_that_the_programs_own_checkpoint_has_spent_stays_spent(nursery, 
     assert trial.recorded(6).noted("stopped") == [["stopped", 6]]
     later = trial.resumed(6, settings={"is_new_job": True})
     assert (later.codes, steps(later), later.noted("failure")) == ([0], [], [])
+
+
+def test_a_prefetched_stream_continues_after_a_job_of_one_step(nursery, tmp_path):
+    trial = Trial(nursery, tmp_path, "prefetches_until_late.py", "1")
+    trial.recorded(1)
+    later = trial.resumed(1, settings={"is_new_job": True}, env={"LIMIT": "99"})
+    assert later.last_words == trial.live("clean", "clean", env={"LIMIT": "99"}).last_words, later.err
+
+
+def test_an_own_checkpoint_is_not_assumed_to_have_moved_a_prefetched_stream(nursery, tmp_path):
+    trial = Trial(nursery, tmp_path / "run", "prefetches_until_late.py", "3", str(tmp_path))
+    trial.recorded(3)
+    later = trial.resumed(3, settings={"is_new_job": True}, env={"LIMIT": "99"})
+    assert "own checkpoint may have started its data" in later.noted("failure")[0][1], later.err
