@@ -30,8 +30,9 @@ LIMITS = {
         "adapters.verification.comparison:LOSS_TOLERANCE": "allowed difference in the loss of such a step on a GPU",
         "adapters.verification.data_files:USUAL_FILES": "data files of a list that a new host compares at least",
         "adapters.verification.data_files:MAX_S": "longest time that a worker spends on reading them",
-        "link.outputs.stash:MAX_COPY_BYTES": "largest output file that is copied if a hard link cannot protect it",
-        "link.outputs.stash:MAX_TOTAL_COPY_BYTES": "total size of those copies",
+        "outputs.journal:MAX_ENTRIES": "entries in the journal of a rank's outputs",
+        "outputs.journal:MAX_SERIES_ENTRIES": "numbered files of a folder after which the further ones share an entry",
+        "outputs.appends:MAX_FILES": "newest outputs of a rank whose lengths a snapshot stores",
     },
     "Detection": {
         "scout.hangs.timeout:AUTO_MIN_MS": "short hang timeout, before it adapts to the program",

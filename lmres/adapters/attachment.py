@@ -144,6 +144,8 @@ class Attachment(abc.ABC):
         self.divergence = DivergenceDetector(engine.objects.roots, self._report_divergence)
         self.replays = ReplayRunner(engine, settings, context.vault, reporter)
         self.outputs = OutputKeeper(engine, settings, reporter.mark_progress)
+        self.user_checkpoints.on_saved_path = self.outputs.on_save
+        contents.update_notes = self.outputs.update_notes
         self.resumer: ResumeListener | None = None
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
@@ -188,6 +190,7 @@ class Attachment(abc.ABC):
             engine.callbacks.on_training_forward = self.signals.on_forward
 
         self.user_checkpoints.register_training_save_hook(self.checkpointer.on_user_save)
+        self.outputs.on_occasional_write = self.checkpointer.on_occasional_write
         self.user_checkpoints.register_training_save_hook(hashing.on_user_save)
         self.user_checkpoints.register_save_hook(self.numerics.check_before_save)
         self.user_checkpoints.on_saved_contents = self.numerics.record_saved_contents
@@ -195,7 +198,8 @@ class Attachment(abc.ABC):
     def install_adapters(self) -> None:
         """Install the framework adapters and the handlers for the end of the process. Call it after ``resume``."""
         if self.resumer is not None:
-            self.outputs.keep()
+            self.outputs.guard_setup()
+        self.outputs.install()
         for framework in builtin.FRAMEWORKS:
             framework.install(self.engine, self._forwards)
         if self.context.settings.adapter is not None:

@@ -1,5 +1,6 @@
 """Attach the layer that resumes unchanged programs to the core of a worker."""
 
+import functools
 import os
 import sys
 from collections.abc import Sequence
@@ -42,7 +43,7 @@ class ProgramAttachment(Attachment):
         contents = ProgramContents(engine, LoaderTracker(engine))
         super().__init__(context, engine, contents)
 
-        self.outputs.find_names = self._names_of_setup
+        self.outputs.is_earlier_output = functools.partial(places.is_loop_output, engine)
         self.user_checkpoints.read_scalars = self._before_first_load
         if settings.check_identity and (ranks.env_rank() == 0 or settings.is_of_replica):
             self.user_checkpoints.on_load = contents.inputs.record_load
@@ -127,9 +128,6 @@ class ProgramAttachment(Attachment):
         newer_checkpoint.record_save(self.context.settings, engine, engine.steps)
         if engine.is_protected and engine.outside():
             self.guard.run(lambda: self.contents.on_user_save(contents), Activity.SNAPSHOTS)
-
-    def _names_of_setup(self) -> list[str]:
-        return [*self.contents.paths.written.values(), *places.texts_in(self.contents.baseline.graph)]
 
     def _on_other_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
         """Handle a module call that is not a training forward, on a rank that may be passive."""

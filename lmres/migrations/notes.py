@@ -31,7 +31,6 @@ _FIELDS = {
     "time at which the loop first began": "loop_start_s",
     "times of the later set-ups": "setup_intervals",
     "what the setup has found on the disk": "setup_record",
-    "where the program writes": "output_record",
     "paths in the environment": "environment_paths",
     "working directories at the start and in the loop": "working_dirs",
     "folders that the loop has made": "created_dirs",
@@ -53,11 +52,12 @@ _DICT_FIELDS = {
 }
 """The fields whose entries were keys of their own, by the prefix of these keys."""
 _UNUSED_KEYS = (
+    "where the program writes",
     "variables of the donor",
     "first states of the added generators",
     "added states that change before the forward pass",
 )
-"""The notes of formats up to 14 that nothing reads any more. They must not be taken for an adapter's values."""
+"""The notes of formats up to 15 that nothing reads any more. They must not be taken for an adapter's values."""
 _KEPT_LEGACY_PREFIXES = (
     "time",
     "processes that wrote to",

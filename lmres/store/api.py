@@ -32,7 +32,7 @@ MAX_TXN_OPS = 128
 _AREA_PATTERN = re.compile(rf"{ROOT}/[^/]+/[^/]+/")
 MARKER_AREA = "written"
 """The area in which the etcd client records the last write to each watched area. Its keys are hidden from reads."""
-_UNWATCHED_AREAS = ("/lease/", "/posted/", "/quorum/", "/site/", f"/{MARKER_AREA}/")
+_UNWATCHED_AREAS = ("/lease/", "/outputs/", "/posted/", "/quorum/", "/site/", f"/{MARKER_AREA}/")
 """The areas that are read by key or in full, never incrementally."""
 MAX_TXN_BYTES = 16 << 20
 """The maximum total size of the keys and values in a transaction."""

@@ -117,7 +117,7 @@ class DeclaredCalls(StepListener):
                 self.activate()
                 with self._engine.ours:
                     end_setup()
-                    attachment.outputs.end_setup(frame)
+                    attachment.outputs.end_setup()
                     track_loaders(attachment.contents.added_states, attachment.verifier.record_difference)
                     attachment.guard.run(lambda: self._describe_data(frame, own_step), Activity.SNAPSHOTS)
                     step = self._start(own_step)

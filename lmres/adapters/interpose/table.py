@@ -433,13 +433,19 @@ WEIGHT_LOADS = Patch(
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 SANDBOX = Patch(
-    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir tarfile.bltn_open"
-    " torch.serialization._open_zipfile_writer safetensors.torch.serialize_file",
+    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir tarfile.bltn_open",
     name=ESSENTIAL,
     mode=AUTO,
     when="in a restarted worker, until its state is restored",
-    purpose="protect the files that the training loop wrote before the restart",
+    purpose="keep rerun code from changing files, and a returning replica from deleting those of the others",
     reason="an audit hook can reject a call, but cannot redirect or skip it",
+)
+SETUP_COMMANDS = Patch(
+    "os.system subprocess.Popen.wait",
+    name=ESSENTIAL,
+    when="in a restarted worker, until the end of its setup",
+    purpose="see which outputs a command has destroyed, and release the others",
+    reason="no audit event marks the end of a command",
 )
 SOCKET_SENDS = Patch(
     "socket.socket.send .sendall .sendto .sendmsg ssl.SSLSocket.send",

@@ -185,8 +185,10 @@ class Notes:
     """When each later setup began and ended, in Unix seconds."""
     setup_record: str = ""
     """What the first setup has found on the disk: the text of a ``SetupRecord``."""
-    output_record: str = ""
-    """Where the program writes: an encoded ``OutputRecord``."""
+    output_journal: str = ""
+    """Which files this rank has written: an encoded ``Journal``."""
+    output_sizes: str = ""
+    """The newest of them as they were at the snapshot, from ``Appends.encode``."""
     environment_paths: dict[str, str] = field(default_factory=dict)
     """The environment variables that the program mentions and whose values are paths."""
     working_dirs: tuple[str, str] | None = None

@@ -126,9 +126,17 @@ class Checkpointer(StepListener):
     def on_user_save(self) -> None:
         """Schedule a snapshot after a user checkpoint, so that the newest snapshot is not older than the checkpoint."""
         engine = self._engine
-        if not engine.is_protected:
-            return
-        self._pauses.on_user_save()
+        if engine.is_protected:
+            self._pauses.on_user_save()
+            self._capture_after_write()
+
+    def on_occasional_write(self) -> None:
+        """Schedule a snapshot after another output, if that is affordable, so that a restart does not repeat it."""
+        if self._engine.is_protected and self._schedule.affords_extra_snapshot(self._engine.steps):
+            self._capture_after_write()
+
+    def _capture_after_write(self) -> None:
+        engine = self._engine
         if not ranks.has_peers():
             self.capture_soon()
         elif not engine.is_followed:

@@ -1,270 +1,314 @@
-"""The worker's part in keeping the program's outputs across a restart. ``lmres.link.outputs`` has the overview."""
+"""The worker's part in keeping the program's outputs across a restart. ``lmres.outputs`` has the overview."""
 
 import contextlib
-import itertools
+import fcntl
+import functools
 import os
-import stat
+import subprocess
 import sys
-import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
-from types import CodeType, FrameType
+import threading
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
 
-import torch
+import psutil
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
-from lmres.link.outputs import open_files, record, search, stash
-from lmres.link.outputs.put_back import Outcome, Restorer, Rules
-from lmres.link.outputs.record import OutputRecord
+from lmres.adapters.verification import ranks
 from lmres.link.settings import ResumeSettings
-from lmres.system.linux import mtime_barrier
+from lmres.outputs import guard, open_files
+from lmres.outputs.appends import Appends, stamp_of
+from lmres.outputs.events import FileEvents, FileListener, resolve_path
+from lmres.outputs.journal import Entry, Journal, find_entry, node_file, read_journals, series_of
+from lmres.outputs.put_back import Rules, put_back
+from lmres.outputs.recorder import LoopRecorder, SetupRecorder
+from lmres.outputs.stash import Stash, walk
+from lmres.system.atomic_files import write_atomically
 from lmres.system.log_output import write_log_line
 
 OTHER_SETUPS_TIMEOUT_S = 20.0
-"""How long missing files wait for the other ranks' setups, which may fail if files appear under them."""
-MAX_EXAMINED_FILES = 4096
-MAX_SETUP_FILES_PER_FOLDER = 64
-_PUT_BACK = "put back the earlier outputs"
+"""How long deleted files wait for the other ranks' setups, which may fail if files appear under them."""
+MAX_WRITE_STEPS = 256
+_MIN_MAPPED_BYTES = 64
+"""A smaller file that is open for reading and writing is a lock."""
+
+
+def command_digest() -> int:
+    return zlib.crc32(repr(sys.orig_argv[1:]).encode())
 
 
 class OutputKeeper(StepListener):
-    """Records where the program writes, and in a restarted worker puts back what the setup has destroyed.
+    """Keeps the journal of this rank, and in a restarted worker undoes what the setup does to the journal's files.
 
     Args:
-        engine: Carries the record from one process to the next.
+        engine: Carries the journal from one process to the next.
         settings: This worker's resume settings.
         mark_progress: Keeps long work on the disk from being taken for a hang.
 
     Attributes:
-        find_names: Returns further strings of the setup that may be paths.
-        deleted: The resolved paths that the setup is known to have deleted.
+        on_occasional_write: Called in the step of a write that does not recur in every step.
+        is_earlier_output: Stands in for the journal after a snapshot of a format that has none.
     """
 
     def __init__(self, engine: StepEngine, settings: ResumeSettings, mark_progress: Callable[[], None]) -> None:
-        self.find_names: Callable[[], Iterable[str]] = tuple
-        self.deleted: set[str] = set()
+        self.on_occasional_write: Callable[[], None] = lambda: None
+        self.is_earlier_output: Callable[[str], bool] = lambda path: False
+        self.journal = Journal()
         self._engine = engine
         self._settings = settings
         self._mark_progress = mark_progress
         self._state_dir = os.environ.get("LMRES_STATE_DIR", "")
-        self._rank = os.environ.get("RANK", "0")
-        self._attempt = str(settings.generation)
+        self._rank = int(os.environ.get("RANK", "0"))
         self._start_folder = os.path.realpath("/proc/self/cwd")
-        self._attached_s = mtime_barrier()
-        self._record: OutputRecord | None = None
-        self._stashes: list[stash.Stash] | None = None
-        """None until ``keep``."""
-        self._entries: dict[str, stash.Entry] = {}
-        self._restorers: list[Restorer] = []
-        self._outcome = Outcome()
-        self._has_ended_setup = False
+        self._stash = Stash(settings.run_id, self._rank, self._start_folder)
+        note = self._node_file(f"{self._rank}.appends") if self._state_dir else None
+        self._appends = Appends(note, lambda path: self._peer_entry(path) is not None)
+        self._setup: SetupRecorder | None = SetupRecorder(self.journal, self._appends)
+        """None after the setup."""
+        self._loop = LoopRecorder(self.journal, self._appends, self._on_output)
+        self._events = FileEvents(self._current_listener, self._state_dir)
+        self._stored_revision = -1
+        self._write_steps: dict[str, int] = {}
+        """The last step in which each series of names was written."""
+        self._command_threads: set[int] = set()
+        self._has_left_setup = False
 
-    def keep(self, loop_began_s: float | None = None) -> None:
-        """Stash the outputs that the agent did not know of. Call it once the snapshot's metadata is restored.
+    def install(self) -> None:
+        """Begin to observe the program."""
+        patches.skip_compilation(self._events.on_event.__code__, recursive=True)
+        os.register_at_fork(after_in_child=self._events.stop)
+        self._events.start()
 
-        Args:
-            loop_began_s: When the run's loop first began, for a snapshot of a format that has no record.
-        """
-        if self._stashes is not None:
+    def _node_file(self, name: str) -> Path:
+        return node_file(self._state_dir, self._settings.job_began_s, name)
+
+    def _current_listener(self) -> FileListener | None:
+        return self._setup or (None if self._engine.phase == "seek" else self._loop)
+
+    def on_save(self, path: str) -> None:
+        if not Path(path).is_dir():
+            self._events.on_save(path)
+
+    # -- a repeated setup ----------------------------------------------------------------------------------------------
+
+    def guard_setup(self) -> None:
+        """Treat the setup as a repeated one. Call it once the snapshot's metadata is restored."""
+        if isinstance(self._setup, guard.SetupGuard):
             return
-        self._stashes = []
-        known = self._read_record()
-        if known is None and loop_began_s is not None:
-            known = OutputRecord(began_s=loop_began_s, loop_began_s=loop_began_s)
-        if known is None:
+        notes = self._engine.notes
+        self.journal = Journal.decode(notes.output_journal, self._start_folder)
+        if self._settings.is_of_replica:  # the journal that the agent has may be newer, and no step is lost
+            self.journal = self._peers.pop(self._rank, self.journal)
+        else:
+            self._appends.restore(notes.output_sizes, is_same_job=not self._settings.is_new_job)
+        self._stash.find(self.journal.entries)
+        self._setup = guard.SetupGuard(self.journal, self._appends, self._stash, self.find_entry, self._before_command)
+        self._loop = LoopRecorder(self.journal, self._appends, self._on_output)
+        if os.environ.get("WORLD_SIZE", "1") == "1":  # else the entry script of another rank may still be running
+            self._after_command()
+        for owner, name in ((os, "system"), (subprocess.Popen, "wait")):
+            patches.wrap(table.SETUP_COMMANDS, owner, name, self._wrap_wait)
+
+    @functools.cached_property
+    def _peers(self) -> dict[int, Journal]:
+        """The journals that the agent has collected, by rank."""
+        return read_journals(self._node_file("all"), self._start_folder) if self._state_dir else {}
+
+    def _peer_journals(self) -> list[Journal]:
+        return [journal for rank, journal in self._peers.items() if rank != self._rank]
+
+    def _peer_entry(self, path: str) -> Entry | None:
+        entry = find_entry(self._peer_journals(), path)
+        return entry if entry is not None and entry.is_observed else None
+
+    def find_entry(self, path: str) -> Entry | None:
+        """Return the entry of a path in the journal of any rank."""
+        entry = find_entry([self.journal, *self._peer_journals()], path)
+        if entry is None and not self.journal.command_digest and self.is_earlier_output(path):
+            return Entry("loop")
+        return entry
+
+    def is_output(self, path: str) -> bool:
+        """Return whether the training has written a file."""
+        entry = self.find_entry(resolve_path(path))
+        return entry is not None and entry.is_observed
+
+    def _before_command(self) -> None:
+        callers = program_stack(sys._getframe())
+        if callers and is_user_file(callers[-1].f_code.co_filename):  # libraries only query the machine
+            self._command_threads.add(threading.get_ident())
+            journals = [self.journal, *self._peer_journals()]
+            guard.link_in_advance(self._stash, journals, self._mark_progress, may_move=not self._settings.is_of_replica)
+
+    def _wrap_wait(self, original: Callable[..., object]) -> Callable[..., object]:
+        def wait(*args: object, **kwargs: object) -> object:
+            result = original(*args, **kwargs)
+            if threading.get_ident() in self._command_threads:
+                self._command_threads.remove(threading.get_ident())
+                if not self._command_threads:
+                    self._after_command()
+            return result
+
+        return wait
+
+    def _after_command(self) -> None:
+        if isinstance(setup := self._setup, guard.SetupGuard) and self._stash:
+            with self._events.unobserved():
+                setup.has_deleted |= guard.after_command(self._stash, self.find_entry, setup.written)
+
+    def leave_setup(self) -> None:
+        """Tell the other ranks that this setup is over. ``end_setup`` does so too, but may follow a wait for them."""
+        if self._has_left_setup or not isinstance(self._setup, guard.SetupGuard):
             return
-        self._record = known.merge(replace(known, working_dirs=(self._start_folder,)))
-        with self._engine.ours, _logging_errors("keep the earlier outputs while the setup runs again"):
-            self._publish(self._record)
-            if self._has_agent_searched(self._record):
-                self._stashes = stash.find(self._settings.run_id, self._record)
-            else:
-                self._stashes = stash.keep(self._settings.run_id, self._record, self._mark_progress)
-            for each in self._stashes:
-                each.join(self._attempt, self._rank)
-                self._entries |= each.entries
+        self._has_left_setup = True
+        patches.remove(table.SETUP_COMMANDS)
+        self._after_command()
+        with self._events.unobserved():
+            open_files.flush(self._held_outputs())
+        if self._has_peers:
+            if self._setup.has_deleted:
+                ranks.count("outputs to put back")
+            ranks.count("ended setups")
 
-    def _has_agent_searched(self, known: OutputRecord) -> bool:
-        """Return whether another search would be in vain. A search that finds no output leaves no stash to tell."""
-        searched = record.read_file(record.job_file(self._state_dir, self._settings.job_began_s, record.SEARCHED))
-        return searched is not None and searched.covers(known)
+    @property
+    def _has_peers(self) -> bool:
+        return ranks.has_peers() and not self._settings.is_of_replica
 
-    def may_delete(self, path: str) -> bool:
-        """Return whether an output can be put back if the setup deletes it, and nobody needs it meanwhile."""
-        if self._record is not None and path in self._record.excluded:
-            return True
-        entry = self._entries.get(search.database_of(path) or path)
-        if entry is None:  # the database of such a file may be gone already
-            return path.endswith(search.DATABASE_SIDECARS) and path.rpartition("-")[0] in self.deleted
-        if self._settings.is_of_replica:  # the other replicas may use the file
-            return self._record is not None and entry.path in self._record.setup_files
-        return entry.is_linked or entry.is_copied or stat.S_ISLNK(entry.mode)
+    def _held_outputs(self) -> list[int]:
+        """Return this process's descriptors for writing to what the loop had written before the restart."""
+        held = open_files.open_for_writing("self").items()
+        return [fd for path, fds in held if self.journal.entries.get(path, Entry("setup")).is_observed for fd in fds]
 
-    def restore_open_files(self, rules: Rules | None = None) -> None:
-        """Restore the files that this process has open, and tell the other ranks that its setup is over.
-
-        ``end_setup`` does this too. Call it earlier if this rank waits for another one before that.
-        """
-        stashes, self._stashes = self._stashes, []
-        if not stashes or self._record is None:
-            return
-        settings = self._settings
-        rules = replace(
-            rules or Rules(),
-            has_live_writers=settings.is_of_replica,
-            deleted=self.deleted,
-            is_new_job=settings.is_new_job,
-            snapshot_s=max((snapshot_s for snapshot_s, _ in self._engine.lost_times), default=0.0),
-            is_same_setup=not (settings.is_new_job or settings.is_update or settings.follows_rejected_update),
-        )
-        self._restorers = [Restorer(each, self._record, rules, self._outcome, self._mark_progress) for each in stashes]
-        for restorer in self._restorers:
-            with _logging_errors(_PUT_BACK), restorer.stash.locked(self._mark_progress) as exists:
-                if exists:
-                    restorer.stash.leave(self._attempt, self._rank)
-                    restorer.restore_open_files(self._attempt)
-
-    def end_setup(self, frame: FrameType) -> dict[str, str]:
-        """Put the earlier outputs back, and record what this setup has written. Only the first call has an effect.
+    def end_setup(self, rules: Rules | None = None) -> dict[str, str]:
+        """Put the earlier outputs back, and begin to record the loop's. Only the first call has an effect.
 
         Returns:
             For each file that begins anew, the path of its earlier contents.
         """
-        if self._has_ended_setup:
+        setup = self._setup
+        if setup is None:
             return {}
-        self._has_ended_setup = True
-        self.restore_open_files()
-        deadline_s = time.monotonic() + OTHER_SETUPS_TIMEOUT_S
-        while self._restorers:
-            with _logging_errors(_PUT_BACK):
-                self._restore_rest(self._restorers.pop(), deadline_s)
-        for line in self._outcome.describe():
-            write_log_line(f"lmres: {line}")
+        self.leave_setup()
+        kept_beside = {}
+        with self._events.unobserved():
+            if isinstance(setup, guard.SetupGuard):
+                kept_beside = self._put_back(setup, rules)
+            setup.finish()
+            self._appends.end_setup(lambda path: self.journal.entries.get(path, Entry("setup")).is_read)
+            self._begin_loop(setup)
+            self._setup = None
+        return kept_beside
 
-        with _logging_errors("record where the program writes"):
-            self._record_setup(frame)
-        self._entries = {}
-        return self._outcome.kept_beside
+    def _put_back(self, setup: guard.SetupGuard, rules: Rules | None) -> dict[str, str]:
+        settings = self._settings
+        has_peers = self._has_peers
+        world_size = int(os.environ.get("WORLD_SIZE", "1"))
+        has_other_command = settings.is_new_job and self.journal.command_digest != command_digest()
+        rules = Rules(
+            has_new_settings=settings.is_update or (has_other_command if rules is None else rules.has_new_settings),
+            may_delete_flag=settings.is_new_job and setup.has_deleted,
+            written=setup.written,
+            is_newer_elsewhere=lambda path: world_size > 1 and path not in setup.backdated,
+            has_remote_writers=world_size > int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
+            starts_anew=(rules or Rules()).starts_anew,
+        )
+        held = self._held_outputs()
+        if has_peers and (setup.has_deleted or (held and ranks.count("outputs to put back", 0))):
+            ranks.await_count("ended setups", world_size, OTHER_SETUPS_TIMEOUT_S, self._mark_progress)
+
+        kept_beside = {}
+        if self._stash:
+            for path in (path for folder in setup.renamed_folders for path in walk(folder)):
+                with contextlib.suppress(OSError):  # it has other files
+                    os.removedirs(path)
+            outcome = put_back(self._stash, self.find_entry, rules, self._mark_progress)
+            for folder, modified_ns in setup.folder_times.items():  # programs sort checkpoints by these times
+                with contextlib.suppress(OSError):  # its files stay deleted
+                    os.utime(folder, ns=(modified_ns, modified_ns))
+            for line in outcome.describe():
+                write_log_line(f"lmres: {line}")
+            kept_beside = outcome.kept_beside
+
+        if has_peers and setup.has_deleted:
+            ranks.count("outputs put back")
+        if has_peers and held and (expected := ranks.count("outputs to put back", 0)):
+            ranks.await_count("outputs put back", expected, 2 * OTHER_SETUPS_TIMEOUT_S, self._mark_progress)
+            with open_files.at_end_after([fd for fd in held if _open_flags(fd) & os.O_ACCMODE == os.O_WRONLY]):
+                pass
+        return kept_beside
+
+    # -- the loop ------------------------------------------------------------------------------------------------------
 
     def next_due_step(self, step: int) -> float:
-        return NEVER if self._has_ended_setup else step
+        return NEVER if self._setup is None else step
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
-        if is_in_loop and not self._has_ended_setup:
+        if is_in_loop and self._setup is not None:
             with self._engine.ours:
-                self.end_setup(frame)
+                self.end_setup()
 
-    def _restore_rest(self, restorer: Restorer, deadline_s: float) -> None:
-        """Put back the files that no rank has open. If none is missing, that is left to the last rank."""
-        kept = restorer.stash
-        if kept.has_setups(self._attempt) and not restorer.has_missing_files():
-            return
-        while kept.has_setups(self._attempt) and time.monotonic() < deadline_s:
-            self._mark_progress()
-            time.sleep(stash.POLL_S)
-        with kept.locked(self._mark_progress) as exists:
-            if exists:
-                restorer.restore_all(self._attempt)
-                if not kept.has_setups(self._attempt):
-                    kept.release()
+    def _begin_loop(self, setup: SetupRecorder) -> None:
+        journal = self.journal
+        journal.command_digest = command_digest()
+        journal.revision += 1
+        held = {path: fds for path, fds in open_files.open_for_writing("self").items() if self._may_be_output(path)}
+        consoles = {path for path, fds in held.items() if min(fds) <= 2}
+        consoles.update(filter(self._may_be_output, _files_of_entry_script()))
+        for path in consoles:
+            journal.add(path, "console")
+        flags = {path: _open_flags(fds[0]) for path, fds in held.items() if path not in consoles}
+        for path, flag in flags.items():  # the time of a mapped file does not show every write
+            is_large = (stamp := stamp_of(path)) is not None and stamp.size >= _MIN_MAPPED_BYTES
+            if flag & os.O_ACCMODE == os.O_RDWR and is_large and not open_files.is_database(path):
+                journal.add(path, "loop")
+        self._appends.hold({path for path, flag in flags.items() if flag & os.O_APPEND})
+        self._loop.begin([*flags, *setup.databases])
 
-    def _read_record(self) -> OutputRecord | None:
-        stored = self._engine.notes.output_record
-        on_node = record.read_job_files(self._state_dir, self._settings.job_began_s) if self._state_dir else None
-        return record.merged([on_node, OutputRecord.decode(stored) if stored else None])
+    def _may_be_output(self, path: str) -> bool:
+        return path.startswith("/") and self._events.may_be_output(path) and Path(path).is_file()
 
-    def _publish(self, known: OutputRecord) -> None:
-        if self._state_dir:
-            with contextlib.suppress(OSError):  # the state directory is full or gone; the snapshots get the record
-                record.write_file(record.job_file(self._state_dir, self._settings.job_began_s, self._rank), known)
+    def _on_output(self, path: str) -> None:
+        step = self._engine.steps
+        last_step = self._write_steps.pop(series_of(path), self._engine.resume_step)
+        self._write_steps[series_of(path)] = step
+        if len(self._write_steps) > MAX_WRITE_STEPS:
+            del self._write_steps[next(iter(self._write_steps))]
+        if step > last_step + 1 and self._engine.phase == "live" and self._engine.outside():
+            self.on_occasional_write()
 
-    def _record_setup(self, frame: FrameType) -> None:
-        earlier = self._read_record()
-        launched_s = self._attached_s
-        if earlier is not None and earlier.launched_s:
-            launched_s = min(launched_s, earlier.launched_s)
-        began_s = min(launched_s, earlier.began_s) if earlier is not None else launched_s
-
-        working_dir = os.path.realpath("/proc/self/cwd")
-        literals = _user_literals(frame)
-        variables = (value for name, value in os.environ.items() if name in literals)
-        descriptors = open_files.open_for_writing("self")
-        open_paths = [
-            path for path, fds in descriptors.items() if min(fds) > 2 and not open_files.is_shared_memory(path)
-        ]
-        names = itertools.chain(sys.argv[1:], literals, variables, open_paths, self.find_names())
-        known = OutputRecord(
-            began_s=began_s,
-            loop_began_s=mtime_barrier(),
-            working_dirs=tuple({self._start_folder: None, working_dir: None}),
-            paths=record.find_paths(names, working_dir, began_s),
-            excluded=tuple(os.path.realpath(path) for path in (self._state_dir, _store_file()) if path),
-        )
-        known = known if earlier is None else earlier.merge(known)
-        written = {
-            path: time_ns
-            for path, time_ns in _setup_files(known, launched_s, filter(known.is_own, open_paths))
-            if path not in self._entries or self._entries[path].is_from_setup(known)  # else it gets the loop's version
-        }
-        known = replace(known, setup_files=written).merge(known)
-        self._engine.notes.output_record = replace(known, launched_s=0.0).encode()
-        self._publish(known)
+    def update_notes(self) -> None:
+        """Bring the journal in the notes up to date, and pass it to the agent. Call this for each snapshot."""
+        notes = self._engine.notes
+        with self._events.unobserved():
+            self._loop.look()
+            notes.output_sizes = self._appends.encode(_is_open_test())
+            if self._stored_revision != self.journal.revision:
+                self._stored_revision = self.journal.revision
+                notes.output_journal = self.journal.encode(self._start_folder)
+                if self._state_dir:
+                    with contextlib.suppress(OSError):  # the state directory is full or gone; the snapshot has it
+                        write_atomically(self._node_file(f"{self._rank}.journal"), notes.output_journal.encode())
 
 
-def _setup_files(known: OutputRecord, since_s: float, likely: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """Yield the program's own files that were written since a Unix time, with their modification times."""
-    per_folder: Counter[str] = Counter()
-    written = search.written_since(replace(known, loop_began_s=since_s), since_s, enters_shared=False)
-    found = dict(itertools.islice(written, MAX_EXAMINED_FILES))
-    for path in (*likely, *known.setup_files):  # the search may miss them among many other files
-        with contextlib.suppress(OSError):
-            status = os.lstat(path)
-            if status.st_mtime >= since_s and stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFLNK):
-                found.pop(path, None)
-                yield search.database_of(path) or path, status.st_mtime_ns
-    for path, status in found.items():
-        folder, _, _ = path.rpartition("/")
-        if not stat.S_ISDIR(status.st_mode) and per_folder[folder] < MAX_SETUP_FILES_PER_FOLDER and known.is_own(path):
-            per_folder[folder] += 1
-            yield search.database_of(path) or path, status.st_mtime_ns
+def _is_open_test() -> Callable[[str], bool]:
+    held = functools.cache(lambda: open_files.open_for_writing("self"))
+    return lambda path: path in held()
 
 
-def _store_file() -> str:
-    """Return the file of the default process group's store, if it has one. Its earlier contents must not come back."""
-    if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
-        return ""
-    store = torch.distributed.distributed_c10d._get_default_store()
-    while isinstance(store, torch.distributed.PrefixStore):
-        store = store.underlying_store
-    return str(store.path) if isinstance(store, torch.distributed.FileStore) else ""
+def _open_flags(descriptor: int) -> int:
+    return fcntl.fcntl(descriptor, fcntl.F_GETFL)
 
 
-def _user_literals(frame: FrameType) -> set[str]:
-    """Return the string constants of the user's running code, and of the functions of its modules."""
-    frames = [each for each in program_stack(frame) if is_user_file(each.f_code.co_filename)]
-    pending: list[object] = [each.f_code for each in frames]
-    for names in {id(each.f_globals): each.f_globals for each in frames}.values():
-        functions = (value for value in list(names.values()) if type(value) is type(_user_literals))
-        pending += (each.__code__ for each in functions if is_user_file(each.__code__.co_filename))
-
-    literals = set()
-    while pending:
-        item = pending.pop()
-        if type(item) is str:
-            literals.add(item)
-        elif isinstance(item, CodeType):
-            pending += item.co_consts
-        elif type(item) is tuple:
-            pending += item
-    return literals
-
-
-@contextlib.contextmanager
-def _logging_errors(action: str) -> Iterator[None]:
-    try:
-        yield
-    except (OSError, ValueError) as error:
-        write_log_line(f"lmres: failed to {action}: {error}. Training continues")
+def _files_of_entry_script() -> list[str]:
+    """Return the files that the other processes of an entry script write, such as ``tee``."""
+    if os.getsid(0) == os.getpid() or "LMRES_NODE_ID" not in os.environ:
+        return []
+    with contextlib.suppress(psutil.Error):
+        own = {os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True))}
+        pids = {child.pid for child in psutil.Process(os.getsid(0)).children()} - own
+        return [path for pid in pids for path in open_files.open_for_writing(str(pid))]
+    return []

@@ -28,6 +28,10 @@ from lmres.gemini.protocol.slowdown import SlowdownEstimate
 from lmres.link.settings import ResumeSettings
 
 OVERHEAD_REPORT_INTERVAL_S = 10.0
+EXTRA_SNAPSHOT_SHARE = 0.0025
+"""The share of the time that the snapshots after the loop's occasional writes may take."""
+EXTRA_SNAPSHOT_RESERVE_S = 1.0
+"""How much of that time can be saved up."""
 
 
 def _create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
@@ -63,6 +67,10 @@ class SnapshotSchedule:
         self.tuner = _create_interval_tuner(settings)
         self.meter = OverheadMeter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self._device_meter: DeviceMeter | None = None  # on a GPU, it replaces the times of ``meter`` for the tuner
+        self._last_cost_s = 0.0
+        self._extra_step = -1
+        self._extras_paid_s = 0.0
+        """The monotonic time at which the extra snapshots so far are within their share."""
         self.user_saves = ranks.SaveAnnouncer()
         self._follows_saves = not settings.is_of_replica and ranks.env_rank() != 0
         self.settings = settings
@@ -195,6 +203,7 @@ class SnapshotSchedule:
             background_s: The CPU time of the copy thread.
         """
         self._holder_pid = self.vault.pid
+        self._last_cost_s = blocking_s
         self.meter.capture_s += blocking_s
         self.meter.copy_s += background_s
         if self._device_meter is not None:
@@ -220,6 +229,16 @@ class SnapshotSchedule:
         else:  # on the CPU, no rank can finish the next step without rank 0, so the announcement arrives in time
             self.user_saves.announce(step + 1)
             self._request_step(step + 1)
+
+    def affords_extra_snapshot(self, step: int) -> bool:
+        """Return whether a snapshot after a write in this step is within the budget, and charge it."""
+        now_s = time.monotonic()
+        paid_s = max(now_s, self._extras_paid_s)
+        if step == self._extra_step or (paid_s - now_s) * EXTRA_SNAPSHOT_SHARE > EXTRA_SNAPSHOT_RESERVE_S:
+            return False
+        self._extra_step = step
+        self._extras_paid_s = paid_s + max(self._last_cost_s, self.tuner.choice.cost_s) / EXTRA_SNAPSHOT_SHARE
+        return True
 
     def request_from_group(self, step: int) -> None:
         """Have all ranks take a snapshot shortly after this step, unless one is due by then anyway."""

@@ -30,6 +30,7 @@ class StateContents:
         self.initial_rng = rng.pack(rng.get_rng())
         """The packed RNG states from the first start of the run."""
         self.setup_metadata = SetupMetadata()
+        self.update_notes: Callable[[], None] = lambda: None
         self.has_loaded_checkpoint: Callable[[], bool] = lambda: False
         """Returns whether the setup has loaded a user checkpoint, which other ranks learn only after their setup."""
         self._engine = engine
@@ -50,6 +51,7 @@ class StateContents:
         """Return the current values of the fields of ``StateMetadata``."""
         engine = self._engine
         objects = engine.objects
+        self.update_notes()
         metadata = StateMetadata(
             set_up=replace(self.setup_metadata, has_loaded=self.has_loaded_checkpoint()),
             notes=engine.notes,

@@ -48,6 +48,8 @@ class UserCheckpointHooks:
         """Returns the value for ``variables_before_load`` in a restarted program."""
         self.on_saved_contents: Callable[[Sequence[object]], None] = lambda _: None
         """Called after the hooks of every save, with its arguments. Those of a pickle are not known."""
+        self.on_saved_path: Callable[[str], None] = lambda _: None
+        """Called after the hooks of every save whose path is known."""
         self._save_hooks: list[Callable[[bool], None]] = []
         self._training_save_hooks: list[Callable[[], None]] = []
         self._pickle_files: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
@@ -134,6 +136,7 @@ class UserCheckpointHooks:
                 training_hook()
         if path and self._engine.phase != "seek":
             self._reporter.report_user_save(path)
+            self.on_saved_path(path)
         self.on_saved_contents(contents)
 
 

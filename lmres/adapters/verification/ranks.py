@@ -174,6 +174,19 @@ def reduce_any(flags: Sequence[bool], topic: str) -> list[bool]:
     return [bool(text) for text in texts]
 
 
+def count(topic: str, amount: int = 1) -> int:
+    """Add to a counter of all ranks, and return its value."""
+    return int(_store().add(f"lmres/count/{topic}", amount))
+
+
+def await_count(topic: str, expected: int, timeout_s: float, mark_progress: Callable[[], None]) -> None:
+    """Wait until a counter has reached a value, or the timeout has passed."""
+    start_s = time.monotonic()
+    while count(topic, 0) < expected and (waited_s := time.monotonic() - start_s) < timeout_s:
+        mark_progress()
+        time.sleep(0.002 + waited_s * _POLL_SHARE)
+
+
 def encode_flag(flag: bool) -> str:
     """Encode a boolean as a string for ``first_nonempty``."""
     return "yes" if flag else ""

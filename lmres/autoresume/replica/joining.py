@@ -11,7 +11,6 @@ ends the process.
 """
 
 import contextlib
-import functools
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -35,9 +34,9 @@ from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.program.call_path import leaves_position_in_frame
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
-from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops
+from lmres.autoresume.program.outputs import places, repeated_file_ops
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.replica import buckets
+from lmres.autoresume.replica import buckets, clearing
 from lmres.autoresume.replica.boundary import DonorState, StepBoundary
 from lmres.autoresume.replica.current_item import rewind_loop
 from lmres.autoresume.replica.own_values import OwnValues
@@ -175,7 +174,7 @@ class JoiningReplica(ResumeListener):
         self._outer_loop_writer: ProgramWriter | None = None
         self._local_restore: tuple[ProgramWriter, LocalSnapshotRules] | None = None
         self._own_values: OwnValues | None = None
-        self._sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine))
+        self._sandbox = Sandbox(engine, attachment.outputs.is_output)
 
         if received is not None:
             engine.set_resume_step(received.step)
@@ -189,7 +188,7 @@ class JoiningReplica(ResumeListener):
             engine.restore_metadata(metadata.notes, [*metadata.lost_times, (now_s, now_s)])  # no steps were lost
             attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
 
-        clearing.protect_outputs(engine, attachment.outputs, lambda: self._sandbox.is_in_setup)
+        clearing.protect_outputs(attachment.outputs, lambda: self._sandbox.is_in_setup)
 
         self._seeker: Seeker | None = None
         if self._call_path.running:
@@ -312,9 +311,8 @@ class JoiningReplica(ResumeListener):
         contents = self._attachment.contents
         local = self._local_snapshot
         engine.start_seeking()
-        stateful_files.restore_open_files(self._attachment.outputs)
         self._baseline = contents.take_baseline(frame)
-        stateful_files.backups.update(self._attachment.outputs.end_setup(frame))
+        stateful_files.end_setup(self._attachment.outputs, has_new_settings=False)
         record = None if self._variables is None else self._variables.store.read_record()
 
         self._join()

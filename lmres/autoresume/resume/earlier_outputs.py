@@ -1,31 +1,20 @@
 """What each stage of a resume does for the files that the program wrote before the restart.
 
-``lmres.link.outputs`` describes the stash, from which files come back after the setup.
+``lmres.outputs`` describes the stash, from which files come back after the setup.
 """
 
-import functools
-
 from lmres.adapters.snapshots.outputs import OutputKeeper
-from lmres.autoresume.program.outputs import clearing, places, repeated_file_ops, reused_names
+from lmres.autoresume.program.outputs import places, repeated_file_ops, reused_names
 from lmres.autoresume.resume import stateful_files
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.setup_changes import SetupChanges
 
 
 def protect_from_setup(attempt: ResumeAttempt, outputs: OutputKeeper) -> None:
-    """Stash the outputs, and guard those that the stash could not bring back. Needs the restored metadata."""
-    sandbox = attempt.sandbox
-    clearing.protect_outputs(attempt.engine, outputs, lambda: sandbox.is_in_setup)
+    """Guard the outputs while the setup runs again. Needs the restored metadata."""
+    outputs.guard_setup()
     if not attempt.is_snapshot_shared:
-        is_loop_output = functools.partial(places.is_loop_output, attempt.engine)
-        stateful_files.back_up_before_setup(attempt.captured.metadata.set_up.files, is_loop_output)
-
-
-def restore_open_files(attempt: ResumeAttempt, outputs: OutputKeeper) -> None:
-    """Undo what the setup has done to the outputs that it has opened."""
-    has_left_loop = attempt.settings.is_new_job and bool(attempt.captured.call_path.exit)
-    has_stopped_itself = has_left_loop and attempt.stop.cause != "clock"  # no file was the cause then
-    stateful_files.restore_open_files(outputs, has_stopped_itself=has_stopped_itself)
+        stateful_files.back_up_before_setup(attempt.captured.metadata.set_up.files, outputs.is_output)
 
 
 def copy_to_new_paths(attempt: ResumeAttempt, writer: VariableWriter, changes: SetupChanges) -> None:

@@ -168,7 +168,7 @@ class Resumer(ResumeListener):
         # In quorum mode, the snapshot may come directly from another replica group instead of a vault.
         is_borrowed = restored.source == "replica" and restored.origin < 0
         deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
-        sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine), deferred_reads.on_c_call)
+        sandbox = Sandbox(engine, outputs.is_output, deferred_reads.on_c_call)
         self._sandbox = sandbox
 
         writer_class = choose_writer(captured)
@@ -530,7 +530,7 @@ class Resumer(ResumeListener):
         contents = attempt.contents
         engine.start_seeking()
         self._reporter.report_seeking()
-        earlier_outputs.restore_open_files(attempt, self._outputs)
+        self._outputs.leave_setup()
         # The baseline walk samples the tensors that the restore does not fill, so they must be read first.
         attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
         setup_walk = contents.take_baseline(frame)
@@ -544,8 +544,8 @@ class Resumer(ResumeListener):
         if rank0_step:
             attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
-        stateful_files.backups.update(self._outputs.end_setup(frame))
         changes = self._setup_changes()
+        stateful_files.end_setup(self._outputs, has_new_settings=changes.new_inputs is not None)
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)

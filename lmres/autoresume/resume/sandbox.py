@@ -4,9 +4,8 @@ Between the first loop and the restore point, the program reruns warm-up iterati
 body, and the code between training phases.
 
 1. Existing files are neither overwritten nor appended to. The program writes to a scratch file instead, and switches to
-   the real file if it still has the file open at the restore point (``scratch``). During the setup, this protects only
-   the training loop's outputs, such as a log that is opened with ``w``. Without a call path, everything before the
-   first forward pass counts as setup.
+   the real file if it still has the file open at the restore point (``scratch``). Without a call path, everything
+   before the first forward pass counts as setup, for which see ``lmres.outputs``.
 2. Any other operation that would modify a file, run a command or send a message is *blocked*: an exception aborts the
    call in the user's code that led to it. That call returns ``PLACEHOLDER``, and the program continues. To catch the
    exception, each call in the user's code is wrapped just before Python executes it. SQLite connections are made
@@ -25,7 +24,6 @@ import operator
 import os
 import queue
 import re
-import shutil
 import socket
 import sys
 import threading
@@ -35,14 +33,12 @@ from types import BuiltinFunctionType, FrameType, MethodDescriptorType
 from typing import Any, Literal
 
 from lmres.adapters.interpose import patches, table, training_thread
-from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
 from lmres.adapters.spi.engine import Position
 from lmres.autoresume.interpose import profile_hook
 from lmres.autoresume.program.outputs import path_calls, places
-from lmres.autoresume.program.outputs.reused_names import WRITERS
 from lmres.autoresume.resume import silence, stateful_files
 from lmres.autoresume.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
 from lmres.autoresume.resume.scratch import ScratchFiles
@@ -73,8 +69,6 @@ _REMOTE_READ_NAME = re.compile(
 _CALLBACK_NAME = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
 """The save functions that bypass ``open``, as (module, function), each with the name of its path parameter."""
-_SETUP_EVENTS = frozenset({"os.rename", "os.utime", "sys.settrace"})
-"""The audit events that the sandbox handles during the setup."""
 _DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
 _CALLER_SENSITIVE_MODULES = frozenset(
     {"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging", *_DEBUGGERS}
@@ -89,8 +83,8 @@ class RefusedCall(BaseException):
 class Sandbox:
     """Suppresses the program's external side effects during one resume.
 
-    The sandbox has three stages. In ``set-up`` it only protects the training loop's earlier outputs. After ``begin`` it
-    is ``closed`` and blocks side effects. After ``end`` it is ``ended`` and does nothing.
+    The sandbox has three stages. In ``set-up`` it only tracks the files that the program opens. After ``begin`` it is
+    ``closed`` and blocks side effects. After ``end`` it is ``ended`` and does nothing.
 
     Args:
         engine: Tells whether exempt code, such as a forward pass, is running.
@@ -122,8 +116,6 @@ class Sandbox:
         self._scratch = ScratchFiles()
         self.seek_to_end_after = self._scratch.seek_to_end_after
         self._muted_writers = contextlib.ExitStack()
-        self._touched_files: set[str] = set()
-        """Outputs of the training loop whose modification time the setup has updated."""
         self._new_files: list[str] = []
         self._new_directories: list[str] = []
         """The directories that warm-up iterations have created."""
@@ -138,9 +130,6 @@ class Sandbox:
             patches.set_attribute(table.SANDBOX, owner, "open", patched)
         if (tarfile := sys.modules.get("tarfile")) is not None:  # it has bound ``open`` at its import
             patches.set_attribute(table.SANDBOX, tarfile, "bltn_open", patched)
-        for module, (name, position) in WRITERS.items():
-            wrap = functools.partial(self._wrap_writer, name, position)
-            when_imported(module, wrap, "the program's setup may overwrite a checkpoint that its training loop wrote")
         for method in (Sandbox._call_guarded, Sandbox._call_exempt, Sandbox._on_audit, Sandbox._on_profile):
             skip_compilation(method.__code__)
         self._audit_hook: Any = functools.partial(Sandbox._on_audit, self)
@@ -309,19 +298,12 @@ class Sandbox:
                     folder.rmdir()
 
     def _is_preserved(self, path: object) -> bool:
-        """Return whether a file or directory must be protected from changes.
-
-        During the setup, the training loop's outputs are protected. Once the sandbox is closed, everything that existed
-        before is protected. Caches never are.
-        """
-        if not isinstance(path, (str, bytes, os.PathLike)):
+        """Return whether the closed sandbox protects a path: all that existed before it closed, except for caches."""
+        if self._stage != "closed" or not isinstance(path, (str, bytes, os.PathLike)):
             return False
         name = _absolute(path)
         if _is_cache(name):
             return False
-
-        if self._stage != "closed":
-            return self._stage == "set-up" and (name in self._touched_files or self._is_loop_output(name))
         try:
             if os.lstat(name).st_mtime < self._closed_at_s:
                 return True
@@ -336,14 +318,18 @@ class Sandbox:
         if not is_write or isinstance(file, int) or self._is_exempt or has_opener:
             return self._original_open(file, mode, *args, **kwargs)
 
-        if self._is_preserved(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
+        if self._is_preserved(file):
             caller = path_calls.direct_caller(sys._getframe())
             is_memmap = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
             if is_memmap:
                 kwargs["opener"] = _open_untruncated
             else:
                 kwargs["opener"] = self._scratch.opener
-        elif "a" in mode and self._is_preserved(file) and stateful_files.is_truncated_stream(_absolute(file)):
+        elif (
+            "a" in mode
+            and self._is_loop_output(_absolute(file))
+            and stateful_files.is_truncated_stream(_absolute(file))
+        ):
             stateful_files.move_to_backup(_absolute(file))
 
         self._is_opening = "opener" in kwargs
@@ -353,24 +339,6 @@ class Sandbox:
             self._is_opening = False
         self._scratch.track(opened, is_at_end="r" not in mode)
         return opened
-
-    def _wrap_writer(self, name: str, position: int, module: object) -> None:
-        """Patch one of the ``WRITERS``, so that a save during the setup cannot overwrite an output of the loop.
-
-        ``on_call`` is not sufficient for this, because most of the setup runs untraced.
-        """
-
-        def wrap_write(original: Callable[..., object]) -> Callable[..., object]:
-            def write(*args: Any, **kwargs: object) -> object:
-                if self.is_in_setup and len(args) > position and self._is_preserved(args[position]):
-                    scratch_path = self._scratch.path_for(os.fsdecode(args[position]))
-                    args = (*args[:position], scratch_path, *args[position + 1 :])
-                return original(*args, **kwargs)
-
-            return write
-
-        if self._stage == "set-up":
-            patches.wrap(table.SANDBOX, module, name, wrap_write)
 
     def on_call(self, frame: FrameType) -> None:
         """Inspect a call of a ``WATCHED`` function, and redirect or block a side effect that bypasses ``open``."""
@@ -414,24 +382,16 @@ class Sandbox:
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle a Python audit event: block file changes, commands and HTTP requests, and track new files."""
-        if self._stage != "closed" and (event not in _SETUP_EVENTS or self._stage == "ended"):
+        if self._stage != "closed" and (event != "sys.settrace" or self._stage == "ended"):
             return
         if event == "object.__getattr__":  # raised for every traced call
             return
         if event == "sys.settrace" and not module_of(sys._getframe().f_back or sys._getframe()).startswith("lmres."):
             self._before_new_tracer()
-        if self._is_exempt:
+        if self._is_exempt or self._stage != "closed" or threading.get_ident() in self._setup_threads:
             return
 
-        # Nothing is blocked in the setup and its threads. If a rename is about to replace a protected file, copy that
-        # file's contents into the replacement instead.
-        if self._stage != "closed" or threading.get_ident() in self._setup_threads:
-            if event == "os.rename" and self._replaces_preserved_file(*arguments):
-                source, target = arguments[:2]
-                shutil.copy2(target, source)
-            elif event == "os.utime" and self._is_preserved(arguments[0]):
-                self._touched_files.add(_absolute(arguments[0]))
-        elif event == "open":
+        if event == "open":
             path, _, flags = arguments[:3]
             if flags & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_preserved(path):
                 self._block(f"writing {path}")
@@ -495,12 +455,6 @@ class Sandbox:
             return False
         name = _absolute(path)
         return not (_is_cache(name) or "tfevents" in name or silence.is_loading_data(sys._getframe()))
-
-    def _replaces_preserved_file(self, source: str, target: str, *dir_fds: int | None) -> bool:
-        are_files = all(os.path.isfile(path) and not os.path.islink(path) for path in (source, target))  # noqa: PTH113, PTH114
-        if not are_files or not set(dir_fds) <= {None, -1}:
-            return False
-        return self._is_preserved(target) and not self._is_preserved(source)
 
     def _on_profile(self, frame: FrameType, event: str, callee: object) -> None:
         """Inspect a C call: make SQLite connections read-only, and block socket sends and silenced queue puts."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.autoresume.program.outputs import places
-from lmres.link.outputs.put_back import Rules, backup_names
+from lmres.outputs.put_back import Rules, backup_names
 from lmres.system.log_output import write_log_line
 
 _STREAM_MODULES = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ": "lzma"}
@@ -92,12 +92,10 @@ def back_up_before_setup(paths: Iterable[str], is_loop_output: Callable[[str], b
             move_to_backup(path)
 
 
-def restore_open_files(outputs: OutputKeeper, *, has_stopped_itself: bool = False) -> None:
-    """Undo what the setup has done to the outputs that it has opened. A stateful one ends up beside the new file."""
-    rules = Rules(
-        has_stopped_itself=has_stopped_itself, starts_anew=lambda *paths: any(map(has_stateful_format, paths))
-    )
-    outputs.restore_open_files(rules)
+def end_setup(outputs: OutputKeeper, *, has_new_settings: bool) -> None:
+    """Undo what the setup has done to the outputs. A stateful one that it has opened ends up beside the new file."""
+    rules = Rules(has_new_settings=has_new_settings, starts_anew=lambda *paths: any(map(has_stateful_format, paths)))
+    backups.update(outputs.end_setup(rules))
 
 
 @contextlib.contextmanager

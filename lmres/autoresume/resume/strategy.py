@@ -15,8 +15,9 @@ from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from lmres.adapters.schema.notes import AttemptName, KnownStrategy, Notes
+from lmres.adapters.snapshots.outputs import command_digest
 from lmres.adapters.verification.retry_hints import RetryHints
-from lmres.autoresume.program.outputs.places import command_digest, is_same_command
+from lmres.autoresume.program.outputs.places import is_same_command
 from lmres.link.settings import ResumeSettings
 
 

@@ -70,7 +70,7 @@ from lmres.autoresume.variables.tensors import ValueSource
 from lmres.autoresume.variables.views import has_opaque_type
 from lmres.autoresume.variables.walk import WalkResult, sampled_objects, walk
 from lmres.link.modules import InstallLocations
-from lmres.link.outputs.open_files import is_shared_memory
+from lmres.outputs.open_files import is_shared_memory
 
 ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
 REPLIES_ROOT = f"{SYNTHETIC_PREFIX}replies in queues"

@@ -6,7 +6,7 @@ Checkpoints preserve the training state if every host that holds a snapshot is l
                                             rank-000001.json           the manifest, which describes the data file
     DIRECTORY/RUN/skipped-120-135                                      empty; every job skips these steps' updates
     DIRECTORY/RUN/.saved-by-program                                    the newest user checkpoint's step, for workers
-    DIRECTORY/RUN/.outputs                                             where the program writes; see ``link.outputs``
+    DIRECTORY/RUN/.outputs-RANK                                        what a rank has written; see ``lmres.outputs``
     DIRECTORY/RUN/.job                                                 locked by the job that trains the run
     DIRECTORY/RUN/.history/                                            each job's incidents; see ``observer.archive``
 

@@ -175,6 +175,7 @@ class ControlLoop:
         )
         self.workers = WorkerGroup(
             context,
+            connection.store.clone(),
             token=token,
             fork_server=self._readiness.fork_server,
             on_message=self._on_worker_message,

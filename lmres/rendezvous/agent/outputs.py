@@ -1,97 +1,120 @@
-"""The agent's part in keeping the program's outputs across a restart. ``lmres.link.outputs`` has the overview.
+"""The agent's part in keeping the program's outputs across a restart. ``lmres.outputs`` has the overview.
 
-The agent stashes the outputs before it starts a worker, so that a wrapper script cannot destroy them either. The
-workers normally put them back. The agent does so if they have failed before that, or are unable to.
+A setup may destroy the files of another rank, so the agents pass their workers' journals on: through the store to the
+other hosts, and beside the checkpoints to the next job. An entry script that is not Python runs before anything can be
+observed, so the agent makes the links for it. It also empties the stash of a worker that has died in its setup.
 """
 
+import contextlib
+import functools
+import json
 import logging
-import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from lmres.errors import StoreUnavailable
 from lmres.gemini.files.layout import run_folder
 from lmres.link.environment import CHECKPOINT_VARIABLE
-from lmres.link.outputs import record, split_logs, stash
-from lmres.link.outputs.put_back import Outcome, Restorer, Rules
-from lmres.link.outputs.record import OutputRecord
 from lmres.link.settings import ResumeSettings
+from lmres.outputs import guard, open_files, split_logs
+from lmres.outputs.journal import Journal, find_entry, node_file
+from lmres.outputs.put_back import Rules, put_back
+from lmres.outputs.stash import Stash
 from lmres.rendezvous.agent.context import AgentContext, start_thread
 from lmres.rendezvous.agent.vault_supervisor import durable_directory
-from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.system.linux import mtime_barrier
+from lmres.store.api import MAX_TXN_OPS, Get, Put, Range, Store, Txn
+from lmres.system.atomic_files import write_atomically
 
 log = logging.getLogger("lmres")
 
-RECORD_FILE = ".outputs"
-"""The file beside a run's checkpoints through which the record reaches the agents of its next job."""
-RECORD_INTERVAL_S = 30.0
+JOURNAL_PREFIX = ".outputs-"
+"""Followed by a rank, this names a file beside a run's checkpoints."""
+MAX_EXCHANGING_RANKS = 256
+"""In a larger run, only the host of rank 0 gets all journals. Any other gets that of rank 0, and its own."""
+PUBLISH_INTERVAL_S = 1.0
 LAUNCH_TIMEOUT_S = 120.0
 CLOSE_TIMEOUT_S = 8.0
-_DISTANT_FUTURE_S = math.pow(2, 40)
+_STORE_TIMEOUT_MS = 2_000
 
 
 class OutputGuard:
-    """Stashes the outputs of this node's workers. The work runs in threads, because a disk may not answer."""
+    """Looks after the outputs of this node's workers. The work runs in threads, because a disk may not answer."""
 
-    def __init__(self, context: AgentContext) -> None:
+    def __init__(self, context: AgentContext, store: Store) -> None:
         self._context = context
+        self._store = store
+        self._prefix = context.agent.keys.outputs
+        self._start_folder = os.path.realpath("/proc/self/cwd")
         self._run = ""
-        self._saved_paths: list[str] = []
-        self._stepped_ranks: set[int] = set()
+        self._ranks = range(0)
+        self._texts: dict[int, str] = {}
+        """The newest known journal of each rank."""
+        self._in_store: dict[int, str] = {}
+        self._in_files: dict[int, str] = {}
         self._has_launched = False
-        self._next_record_s = time.monotonic() + RECORD_INTERVAL_S
+        self._ranks_in_setup: set[int] = set()
+        self._is_publishing = False
         self._work_lock = threading.Lock()
 
-    def begin_generation(self, earlier_workers: Iterable[WorkerProcess]) -> None:
-        self._note_saves(earlier_workers)
+    def begin_generation(self) -> None:
         self._has_launched = False
 
-    def before_launch(self, command: Sequence[str], env: Mapping[str, str]) -> None:
-        """Stash the outputs, if this is the first worker of its generation."""
+    def before_launch(self, command: Sequence[str], env: Mapping[str, str], *, is_wrapped: bool) -> None:
+        """Prepare the setups, if this is the first worker of its generation."""
         if self._has_launched:
             return
         self._has_launched = True
-        has_trained = bool(self._stepped_ranks)
-        self._stepped_ranks = set()
+        is_resume = False
         if CHECKPOINT_VARIABLE in env:
             settings = ResumeSettings.decode(env[CHECKPOINT_VARIABLE])
             self._run = settings.run_id
-            action = "keep the program's outputs across the restart"
-            self._work(action, lambda: self._keep(settings, command, has_trained=has_trained), LAUNCH_TIMEOUT_S)
-        else:
-            self._work("put back the program's outputs", lambda: self._end(has_trained=has_trained), LAUNCH_TIMEOUT_S)
+            is_resume = bool(settings.resume_step or (settings.is_of_replica and settings.run_s))
+        is_unobserved = is_wrapped or not Path(command[0]).name.startswith("python")
+
+        def prepare() -> None:
+            self._put_back()
+            self._read_own()
+            first_rank = int(env["RANK"]) - int(env["LOCAL_RANK"])
+            self._ranks = range(first_rank, first_rank + self._context.local_world_size)
+            if is_resume:
+                self._collect(int(env["WORLD_SIZE"]))
+                self._ranks_in_setup = set(self._ranks)
+                if is_unobserved:
+                    self._link_in_advance()
+
+        self._work("keep the program's outputs across the restart", prepare, LAUNCH_TIMEOUT_S)
 
     def on_first_step(self, rank: int) -> None:
-        self._stepped_ranks.add(rank)
-        if len(self._stepped_ranks) == self._context.local_world_size:
-            self._work("remove the links to the program's outputs", lambda: self._end(has_trained=True), None)
+        self._ranks_in_setup.discard(rank)
 
     def on_snapshot(self) -> None:
-        if self._stepped_ranks and time.monotonic() > self._next_record_s:
-            self._next_record_s = time.monotonic() + RECORD_INTERVAL_S
-            self._work("record where the program writes", self._leave_record, None)
+        def publish() -> None:
+            time.sleep(PUBLISH_INTERVAL_S)
+            self._is_publishing = False
+            with self._work_lock:
+                self._publish()
 
-    def close(self, workers: Iterable[WorkerProcess]) -> None:
-        """Put back what a failed setup has destroyed, and remove the stashes. Call it once the workers are gone."""
-        self._note_saves(workers)
-        has_trained = bool(self._stepped_ranks)
+        if not self._is_publishing:
+            self._is_publishing = True
+            start_thread("lmres-outputs", publish, functools.partial(_log_failure, "record the program's outputs"))
+
+    def close(self) -> None:
+        """Put back what a failed setup has destroyed, and leave the journals. Call it once the workers are gone."""
 
         def end() -> None:
-            self._end(has_trained=has_trained)
-            if (known := self._read_record()) is not None:
-                split_logs.join(known.setup_files)
+            self._put_back()
+            self._read_own()
+            self._write_files()
+            split_logs.join(_consoles(self._journals()))
 
         self._work("put back the program's outputs", end, CLOSE_TIMEOUT_S)
+        self._store.close()
 
-    def _note_saves(self, workers: Iterable[WorkerProcess]) -> None:
-        self._saved_paths = [path for worker in workers for path in list(worker.reported.saved_paths)]
-
-    def _work(self, action: str, body: Callable[[], None], timeout_s: float | None) -> None:
-        """Run ``body`` in a thread, after any earlier work, and wait for it unless the timeout is None."""
+    def _work(self, action: str, body: Callable[[], None], timeout_s: float) -> None:
+        """Run ``body`` in a thread, after any earlier work, and wait for it."""
         if not self._run:
             return
 
@@ -99,89 +122,61 @@ class OutputGuard:
             with self._work_lock:
                 body()
 
-        thread = start_thread("lmres-outputs", run, lambda error: log.warning("failed to %s: %s", action, error))
-        if timeout_s is not None and thread.is_alive():
+        thread = start_thread("lmres-outputs", run, functools.partial(_log_failure, action))
+        if thread.is_alive():
             thread.join(timeout_s)
-            if thread.is_alive():
-                log.warning("the disk has not let this agent %s within %g s; the agent continues", action, timeout_s)
+        if thread.is_alive():
+            log.warning("the disk has not let this agent %s within %g s; the agent continues", action, timeout_s)
 
-    def _keep(self, settings: ResumeSettings, command: Sequence[str], *, has_trained: bool) -> None:
-        context = self._context
-        is_resume = bool(settings.resume_step or (settings.is_of_replica and settings.run_s))
-        run_files = self._run_files()
-        working_dir = os.path.realpath("/proc/self/cwd")
-        launched_s = mtime_barrier()
-        own = OutputRecord(
-            began_s=launched_s,
-            loop_began_s=_DISTANT_FUTURE_S,
-            launched_s=launched_s,
-            working_dirs=(working_dir,),
-            excluded=tuple(os.path.realpath(folder) for folder in (context.state_dir, run_files) if folder),
-        )
-        earlier = self._read_record()
-        if is_resume and run_files is not None:
-            earlier = record.merged([record.read_file(run_files / RECORD_FILE), earlier])
-        if earlier is None and is_resume:
-            earlier = record.read_job_files(context.state_dir, None)
-        if earlier is None and is_resume:  # a standby knows only the command line
-            began_s = min(launched_s - settings.run_s, settings.job_began_s)
-            named = record.find_paths(command[1:], working_dir, began_s)
-            earlier = OutputRecord(began_s=began_s, loop_began_s=began_s, paths=named)
-        known = own if earlier is None else earlier.merge(own)
-        record.write_file(record.job_file(context.state_dir, context.start_time_s, "agent"), known)
+    # -- passing the journals on ---------------------------------------------------------------------------------------
 
-        if not is_resume:
-            self._end(has_trained=has_trained)
-            return
-        # Each attempt finds the same files. On a shared disk, the first agent sees to that, before any setup runs.
-        mark = f"launch-{settings.generation}"
-        self._put_back(known, has_trained=has_trained, releases=has_trained, unless_marked=mark)
-        stash.keep(self._run, known, mark=mark)
-        record.write_file(record.job_file(context.state_dir, context.start_time_s, record.SEARCHED), known)
+    def _node_file(self, name: str) -> Path:
+        return node_file(self._context.state_dir, self._context.start_time_s, name)
 
-    def _end(self, *, has_trained: bool) -> None:
-        """Put back and remove all stashes, and leave the record for the next job."""
-        known = self._read_record()
-        if known is None:
-            return
-        self._put_back(known, has_trained=has_trained, releases=True)
-        stash.remove_released(self._run, known)
-        if has_trained:
-            self._leave_record()
+    def _read_own(self) -> None:
+        for rank in self._ranks:
+            with contextlib.suppress(FileNotFoundError):  # it has taken no snapshot
+                self._texts[rank] = self._node_file(f"{rank}.journal").read_text()
 
-    def _leave_record(self) -> None:
-        """Write the record for the next job, once the run has checkpoints."""
-        run_files = self._run_files()
-        if run_files is not None and not run_files.is_dir():
-            return
-        self._next_record_s = math.inf
-        if run_files is not None and (known := self._read_record()) is not None:
-            record.write_file(run_files / RECORD_FILE, replace(known, launched_s=0.0))
+    def _unwritten(self, written: Mapping[int, str]) -> dict[int, str]:
+        return {rank: text for rank in self._ranks if (text := self._texts.get(rank)) not in (None, written.get(rank))}
 
-    def _put_back(self, known: OutputRecord, *, has_trained: bool, releases: bool, unless_marked: str = "") -> None:
-        """Put back the files of the stashes that no worker has released."""
-        outcome = Outcome()
-        rules = Rules(has_live_writers=has_trained or self._context.is_quorum_mode)
-        for each in stash.find(self._run, known):
-            with each.locked() as exists:
-                if not exists or (unless_marked and each.is_marked(unless_marked)):
-                    continue
-                Restorer(each, known, rules, outcome).restore_all("agent")
-                if releases:
-                    each.release()
-                else:
-                    each.mark(unless_marked)
-        for line in outcome.describe():
-            log.log(logging.WARNING if outcome.problems else logging.INFO, "%s", line)
+    def _publish(self) -> None:
+        self._read_own()
+        self._write_files()
+        changed = list(self._unwritten(self._in_store).items())[:MAX_TXN_OPS]
+        if changed:
+            puts = tuple(Put(key=f"{self._prefix}{rank}", value=text) for rank, text in changed)
+            with contextlib.suppress(StoreUnavailable):  # the next snapshot tries again
+                self._store.transact(Txn(success=puts), timeout_ms=_STORE_TIMEOUT_MS)
+                self._in_store.update(changed)
 
-    def _read_record(self) -> OutputRecord | None:
-        """Return what this node's workers have recorded, with the folders of the checkpoints that they have saved."""
-        known = record.read_job_files(self._context.state_dir, self._context.start_time_s)
-        if known is None or not self._saved_paths:
-            return known
-        working_dir = os.path.realpath("/proc/self/cwd")
-        unknown = {str(Path(path).parent) for path in self._saved_paths if not known.is_own(os.path.realpath(path))}
-        return replace(known, paths=record.find_paths(unknown, working_dir, known.began_s)).merge(known)
+    def _write_files(self) -> None:
+        if (folder := self._run_files()) is not None and (changed := self._unwritten(self._in_files)):
+            with contextlib.suppress(FileNotFoundError):  # the run has no checkpoints yet
+                for rank, text in changed.items():
+                    write_atomically(folder / f"{JOURNAL_PREFIX}{rank}", text.encode())
+                    self._in_files[rank] = text
+
+    def _collect(self, world_size: int) -> None:
+        """Get the journals of other hosts and of earlier jobs, and leave them for the workers."""
+        gets_all = 0 in self._ranks or world_size <= MAX_EXCHANGING_RANKS
+        wanted = range(world_size) if gets_all else (0, *self._ranks)
+        gets = [Get(key=f"{self._prefix}{rank}") for rank in wanted][:MAX_TXN_OPS]
+        with contextlib.suppress(StoreUnavailable):  # each rank still has its own journal, in its snapshot
+            txn = Txn(success=(Range(prefix=self._prefix),) if gets_all else tuple(gets))
+            reads = self._store.transact(txn, timeout_ms=_STORE_TIMEOUT_MS).reads
+            self._in_store = {int(entry.key.rpartition("/")[2]): entry.value for read in reads for entry in read}
+            self._texts |= self._in_store
+        if not self._texts and (folder := self._run_files()) is not None:
+            for rank in wanted:
+                with contextlib.suppress(FileNotFoundError):
+                    self._texts[rank] = (folder / f"{JOURNAL_PREFIX}{rank}").read_text()
+        self._read_own()
+        write_atomically(self._node_file("all"), json.dumps(self._texts).encode())
+
+    def _journals(self) -> list[Journal]:
+        return [Journal.decode(text, self._start_folder) for text in self._texts.values()]
 
     def _run_files(self) -> Path | None:
         """Return the folder of the run's checkpoints, unless there is none or it is in a bucket."""
@@ -189,3 +184,37 @@ class OutputGuard:
         if directory is None or "://" in directory:
             return None
         return run_folder(Path(directory), self._run)
+
+    # -- the stashes ---------------------------------------------------------------------------------------------------
+
+    def _link_in_advance(self) -> None:
+        """Protect the outputs from an entry script. A shell truncates its log in place, so that has to leave."""
+        stash = Stash(self._run, self._ranks[0], self._start_folder)
+        journals = self._journals()
+        own_journals = [Journal.decode(self._texts.get(rank, ""), self._start_folder) for rank in self._ranks]
+        in_use = open_files.open_for_writing("self")
+        for path in _consoles(own_journals):
+            if path not in in_use and Path(path).is_file():
+                stash.add(path, "moved", os.rename)
+        guard.link_in_advance(stash, journals, lambda: None, may_move=not self._context.is_quorum_mode)
+
+    def _put_back(self) -> None:
+        """Empty the stashes of the workers that have not finished their setup."""
+        ranks, self._ranks_in_setup = self._ranks_in_setup, set()
+        journals = self._journals() if ranks else []
+        find = functools.partial(find_entry, journals)
+        for rank in sorted(ranks):
+            stash = Stash(self._run, rank, self._start_folder)
+            stash.find(path for journal in journals for path in journal.entries)
+            guard.after_command(stash, find)
+            outcome = put_back(stash, find, Rules(), lambda: None)
+            for line in outcome.describe():
+                log.log(logging.WARNING if outcome.problems else logging.INFO, "%s", line)
+
+
+def _consoles(journals: Sequence[Journal]) -> list[str]:
+    return [path for journal in journals for path, entry in journal.entries.items() if entry.origin == "console"]
+
+
+def _log_failure(action: str, error: BaseException) -> None:
+    log.warning("failed to %s: %s", action, error)

@@ -49,6 +49,7 @@ from lmres.rendezvous.workers.proctree import read_process, still_alive
 from lmres.rendezvous.workers.slow_exit import ExitOutcome, await_exits
 from lmres.rendezvous.workers.stop import KILL_TIMEOUT_S, StopReport, await_saves, stop_workers
 from lmres.rendezvous.workers.warm_start import ForkServer
+from lmres.store.api import Store
 
 log = logging.getLogger("lmres")
 
@@ -114,6 +115,7 @@ class WorkerGroup:
 
     Args:
         context: The agent's shared state.
+        store: The connection through which the journals of the outputs reach other hosts.
         token: The token that marks the environment of this agent's workers.
         fork_server: The fork server for warm starts, if any.
         on_message: Receives each worker message, after this class has handled it.
@@ -126,6 +128,7 @@ class WorkerGroup:
     def __init__(
         self,
         context: AgentContext,
+        store: Store,
         *,
         token: str,
         fork_server: ForkServer | None,
@@ -152,7 +155,7 @@ class WorkerGroup:
         """The latest generation in which all local workers succeeded, or 0."""
         self.are_peers_exiting = False
         """Whether the other nodes' workers exit as slowly. The control thread updates it while ``is_exiting``."""
-        self._outputs = OutputGuard(context)
+        self._outputs = OutputGuard(context, store)
         self._prepare_code = prepare_launch
         self.monitor = WorkerMonitor(
             token=token,
@@ -191,7 +194,7 @@ class WorkerGroup:
 
     def close(self) -> None:
         uninstall(self.monitor)
-        self._outputs.close(self.current)
+        self._outputs.close()
         self.monitor.close()
         self.faults.close()
         self._memory.close()
@@ -217,7 +220,7 @@ class WorkerGroup:
         """
         self.faults.begin_generation(generation, restored, origin)
         self._user_checkpoints.begin_generation()
-        self._outputs.begin_generation(self.current)
+        self._outputs.begin_generation()
         step = restored.step if restored is not None else 0
         pause = PauseCoordinator(self._context, self.monitor, generation, num_workers=num_workers, restored_step=step)
         with self._lock:
@@ -227,7 +230,7 @@ class WorkerGroup:
         self.monitor.set_generation(generation, env)
 
     def _prepare_launch(self, command: Sequence[str], env: dict[str, str], local_rank: int) -> Sequence[str]:
-        self._outputs.before_launch(command, env)
+        self._outputs.before_launch(command, env, is_wrapped=self.is_wrapped)
         return self._prepare_code(command, env, local_rank)
 
     # -- state of the current generation -------------------------------------------------------------------------------

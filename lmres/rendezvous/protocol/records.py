@@ -150,6 +150,11 @@ class RunKeys:
         return f"{self.base}posted/"
 
     @property
+    def outputs(self) -> str:
+        """The prefix under which agents publish the journal of each rank's outputs."""
+        return f"{self.base}outputs/"
+
+    @property
     def site(self) -> str:
         """The key with the addresses of the agent that began its site check most recently."""
         return f"{self.base}site/newest"

@@ -15,6 +15,7 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.workers.guardian import Guardian
+from tests.support.memory_store import MemoryStore
 from tests.support.samples import member_of
 
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(120)"]
@@ -48,6 +49,7 @@ class Harness:
         self.guardian = Guardian(token="t" * 16, timeout_s=30)
         self.worker_group = WorkerGroup(
             context(guardian=self.guardian, attaches_to_workers=False, policy=QUICK, wake=self.changed.set),
+            MemoryStore(),
             token=f"token-{time.monotonic_ns()}",
             fork_server=None,
             on_message=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),

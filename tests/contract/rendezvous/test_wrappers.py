@@ -26,6 +26,7 @@ from lmres.scout.hangs.timeout import StallHistory
 from tests.contract.rendezvous.agent_kit import QUICK, context
 from tests.contract.rendezvous.workers_kit import read_when_there
 from tests.contract.rendezvous.wrappers_kit import PTH, make_python
+from tests.support.memory_store import MemoryStore
 from tests.support.processes import gone
 from tests.support.repository import ROOT
 from tests.support.waiting import BOUND_S, until
@@ -74,6 +75,7 @@ class Script:
         guardian = SimpleNamespace(pid=None, register=lambda pid: None)
         self.group = WorkerGroup(
             context(guardian=guardian, policy=QUICK, events=events),
+            MemoryStore(),
             token=os.urandom(8).hex(),
             fork_server=None,
             on_message=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),

@@ -104,8 +104,8 @@ if "STORING" in os.environ:  # a state has these texts, to tell them from the pr
     os.environ["FILES"] = "."
     if "lmres.autoresume.program.outputs.places" in sys.modules:
         sys.modules["lmres.autoresume.program.outputs.places"]._working_folders = lambda: [".", "."]
-    if "lmres.link.outputs.record" in sys.modules:
-        sys.modules["lmres.link.outputs.record"].OutputRecord.encode = lambda record: (
+    if "lmres.outputs.record" in sys.modules:
+        sys.modules["lmres.outputs.record"].OutputRecord.encode = lambda record: (
             f'{{"began_s": {record.began_s}, "loop_began_s": {record.loop_began_s}}}'
         )
     os.environ.update(MASTER_ADDR="host", TORCHELASTIC_ERROR_FILE="", LMRES_STATE_DIR="", LMRES_RESTART_CONTEXT="")

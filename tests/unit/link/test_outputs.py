@@ -12,10 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from lmres.outputs.record import OutputRecord
 
-from lmres.link.outputs import record, search, split_logs, stash
-from lmres.link.outputs.put_back import RESCUE_DIR, Outcome, Restorer, Rules
-from lmres.link.outputs.record import OutputRecord
+from lmres.outputs import record, search, split_logs, stash
+from lmres.outputs.put_back import RESCUE_DIR, Outcome, Restorer, Rules
 
 BEGAN_S = 1_000_000
 ALONE = Rules()

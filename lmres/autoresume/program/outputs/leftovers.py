@@ -25,7 +25,7 @@ from typing import Any
 from lmres.autoresume.program.outputs.hider import HiddenPaths
 from lmres.autoresume.program.outputs.path_calls import PROCEED, Access, PathCall
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, digest
-from lmres.link.outputs.open_files import is_shared_memory, open_for_writing
+from lmres.outputs.open_files import is_shared_memory, open_for_writing
 from lmres.system.linux import mtime_barrier
 
 _ZEROS = bytes(1 << 20)

@@ -19,7 +19,7 @@ from typing import Any
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.builtin_wrapper import BuiltinWrapper
 from lmres.adapters.runtime.call_stack import module_of
-from lmres.link.outputs.open_files import SHARED_MEMORY_FOLDER
+from lmres.outputs.open_files import SHARED_MEMORY_FOLDER
 
 PROCEED = object()
 """The answer of a ``PathListener`` that leaves a call to the original function."""
@@ -158,17 +158,6 @@ def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> N
     """Redirect ``os.<name>`` to ``wrapper(original, *args, **kwargs)``."""
     original = getattr(os, name)
     set_os_function(patch, name, functools.wraps(original)(functools.partial(wrapper, original)))
-
-
-def resolve_path(path: str, dir_fd: int | None) -> str:
-    """Return the absolute path, with symbolic links resolved in all but the last component."""
-    folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
-    if dir_fd is not None:
-        base = os.readlink(f"/proc/self/fd/{dir_fd}")  # noqa: PTH115
-        if not folder:
-            return f"{base}/{name}"
-        folder = os.path.join(base, folder)  # noqa: PTH118
-    return os.path.join(os.path.realpath(folder), name)  # noqa: PTH118
 
 
 def _describe(

@@ -37,14 +37,14 @@ from pathlib import Path
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
 from lmres.adapters.schema.notes import Notes, RunStart
+from lmres.adapters.snapshots.outputs import command_digest
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program import process
 from lmres.autoresume.program.outputs import linked_files, tensorboard
-from lmres.autoresume.variables.nodes import Graph, Kind
-from lmres.autoresume.variables.values import PATH_LABELS
-from lmres.link.outputs import open_files, search
-from lmres.link.outputs.open_files import is_text
-from lmres.link.outputs.stash import DATABASE_LOGS, has_database_signature
+from lmres.autoresume.variables.nodes import Graph
+from lmres.outputs import open_files
+from lmres.outputs.journal import DATABASE_SIDECARS, database_of
+from lmres.outputs.open_files import is_database, is_text
 from lmres.system.atomic_files import OWN_PREFIX, replacing
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
@@ -88,10 +88,6 @@ def record_loop_start(engine: Memory) -> None:
         notes.setup_intervals = [*notes.setup_intervals, (restart_s, now_s)][-MAX_SETUP_INTERVALS:]
 
 
-def command_digest() -> int:
-    return zlib.crc32(repr(sys.orig_argv[1:]).encode())
-
-
 def is_same_command(notes: Notes) -> bool:
     """Return whether this process has the command line of the process that took the snapshot."""
     return notes.run_start is not None and notes.run_start.command_digest == command_digest()
@@ -106,14 +102,6 @@ def _working_folders() -> tuple[str, str]:
     """Return the worker's initial and current working directories."""
     cwd = os.path.realpath("/proc/self/cwd")
     return getattr(agent_link.current(), "start_folder", cwd), cwd
-
-
-def texts_in(graph: Graph) -> Iterator[str]:
-    """Yield the strings and paths of the setup's variables and attributes, which may name folders for outputs."""
-    for node in graph:
-        yield from (part for part in (*node.values, *node.items[:MAX_FILES]) if type(part) is str)
-        if node.kind is Kind.VALUE and node.label in PATH_LABELS and type(node.data) is str:
-            yield node.data
 
 
 def find_pending_dirs(graph: Graph) -> list[str]:
@@ -368,7 +356,7 @@ def _plan_copies(engine: Memory, old: Path, new: Path, *, is_same_output: bool) 
     is_fresh = not is_input and (is_same_output or old.is_dir())
     writers = functools.cache(open_files.open_for_writing)
     for source in _walk(old):
-        if search.database_of(str(source)):  # it is copied with its database
+        if source.name.endswith(DATABASE_SIDECARS) and Path(database_of(str(source))).is_file():  # copied with it
             continue
         relative_path = source.relative_to(old)
         source_stat = source.lstat()
@@ -433,7 +421,7 @@ def _choose_replacement(
     if not is_fresh:
         return None
     # The times of databases and of mapped files do not show every write.
-    if has_database_signature(str(source)) and (is_from_loop or is_same):
+    if is_database(str(source)) and (is_from_loop or is_same):
         if resolved in writers("self"):
             return _fill_held_file
         return None if is_open else _copy_database
@@ -447,19 +435,19 @@ def _choose_replacement(
 
 def _with_logs(path: Path) -> list[Path]:
     """Return a path, and the files that hold part of its contents if it is a database."""
-    return [path, *(log for suffix in DATABASE_LOGS if (log := Path(f"{path}{suffix}")).exists())]
+    return [path, *(log for suffix in DATABASE_SIDECARS[:2] if (log := Path(f"{path}{suffix}")).exists())]
 
 
 def _fill_held_file(old: Path, new: Path) -> None:
     """Give its contents to a database or a mapped file that this rank has open. No other rank can do that."""
-    if has_database_signature(str(old)):
+    if is_database(str(old)):
         _copy_database(old, new)
     else:
         _overwrite(old, new)
 
 
 def _copy_database(old: Path, new: Path) -> None:
-    from lmres.link.outputs import databases
+    from lmres.outputs import databases
 
     modified_ns = max(part.stat().st_mtime_ns for part in _with_logs(old))
     if not new.exists():

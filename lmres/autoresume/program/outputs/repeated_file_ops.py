@@ -26,6 +26,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import linked_files, path_calls
 from lmres.autoresume.program.outputs.handled_errors import expects_missing_file
+from lmres.outputs.events import resolve_path
 from lmres.system.log_output import write_log_line
 
 MAX_LOGGED_PATHS = 16
@@ -170,4 +171,4 @@ def _unlink_everywhere(engine: Memory, original: Callable[..., None], path: str,
     status = os.lstat(path, dir_fd=dir_fd)
     original(path, dir_fd=dir_fd)
     if status.st_nlink > 1:
-        linked_files.remove_earlier_links(engine, Path(path_calls.resolve_path(path, dir_fd)), status.st_ino)
+        linked_files.remove_earlier_links(engine, Path(resolve_path(path, dir_fd)), status.st_ino)

@@ -20,7 +20,7 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.schema.notes import LoweredCounter
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import path_calls
-from lmres.link.outputs.put_back import backup_names
+from lmres.outputs.put_back import backup_names
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 

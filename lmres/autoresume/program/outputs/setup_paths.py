@@ -28,7 +28,6 @@ MAX_RECORD_CHARS = 1 << 16
 MAX_PATHS_PER_FOLDER = 64
 """Keeps the files of a dataset from filling the record."""
 MAX_LISTED_NAMES = 64
-MAX_WRITTEN_PATHS = 64
 _CACHING_PACKAGES = ("torch", "triton")
 _KERNEL_FOLDERS = ("/proc/", "/sys/")
 _DIGITS = re.compile(r"\d+")
@@ -106,13 +105,11 @@ class SetupRecorder(path_calls.PathListener):
     """Extends a record while the program runs its setup.
 
     Attributes:
-        written: The absolute paths that the setup has tried to create or write, one for each folder and function.
         on_series: Receives the fact that this setup has taken a new name, which its retry must know.
     """
 
     def __init__(self, engine: Memory) -> None:
         self.on_stop: list[Callable[[], None]] = []
-        self.written: dict[tuple[str, str], str] = {}
         self.on_series: Callable[[str], None] = lambda fact: None
         self._is_repeated = False
         self._engine = engine
@@ -141,14 +138,6 @@ class SetupRecorder(path_calls.PathListener):
         patches.remove(table.SETUP_PATHS)
         while self.on_stop:
             self.on_stop.pop()()
-
-    def answer(self, call: PathCall) -> object:
-        writes_file = call.access in (Access.WRITE, Access.CREATE) and call.function != "shm_open"
-        if writes_file and len(self.written) < MAX_WRITTEN_PATHS:
-            folder = call.path if call.function == "mkdir" else call.path.rpartition("/")[0]
-            if (folder, call.function) not in self.written and path_calls.is_program_call(_CACHING_PACKAGES):
-                self.written[folder, call.function] = call.path
-        return path_calls.PROCEED
 
     def observe(self, call: PathCall, *, has_succeeded: bool) -> None:
         record = self._record

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from lmres.link.outputs import databases
+from lmres.outputs import databases
 
 COMPARED_ROWS = 10_000
 """How many of a table's last committed rows are checked for updates and deletions. New rows have no limit."""

@@ -10,20 +10,9 @@ import time
 from collections.abc import Iterator
 from urllib.parse import quote
 
-from lmres.link.outputs.open_files import instances_of
+from lmres.outputs.open_files import instances_of
 
 BUSY_TIMEOUT_S = 5.0
-
-
-def has_lost_rows(source: str, path: str) -> bool:
-    """Return whether a table of the database ``source`` is missing in the one at ``path``, or has fewer rows there."""
-    earlier = _count_rows(source)
-    try:
-        present = _count_rows(path)
-    except OSError:
-        _commit_transactions(path)
-        present = _count_rows(path)
-    return any(present.get(table, -1) < count for table, count in earlier.items())
 
 
 def overwrite(source: str, path: str) -> None:
@@ -53,13 +42,6 @@ def connect(path: str, timeout_s: float = 0.5) -> Iterator[sqlite3.Connection]:
             yield connection
     except sqlite3.Error as error:
         raise OSError(f"SQLite reports: {error}") from error
-
-
-def _count_rows(path: str) -> dict[str, int]:
-    with connect(path) as database:
-        query = "select name from sqlite_master where type = 'table' and sql not like 'create virtual%'"
-        names = [name.replace('"', '""') for (name,) in database.execute(query)]
-        return {name: database.execute(f'select count(*) from "{name}"').fetchone()[0] for name in names}
 
 
 def _commit_transactions(path: str) -> None:

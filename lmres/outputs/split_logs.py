@@ -12,7 +12,7 @@ import socket
 from collections.abc import Iterable
 from pathlib import Path
 
-from lmres.link.outputs import open_files
+from lmres.outputs import open_files
 from lmres.system.atomic_files import replacing
 
 _INFIX = ".before-restart-on-"

@@ -1,9 +1,4 @@
-"""Keep a restarted setup from deleting those outputs of the training loop that could not be put back.
-
-A setup may clear its output folder for a fresh start, and the files normally come back from a stash
-(``lmres.link.outputs``). A deletion from Python is skipped if the stash lacks the file, as with a large file on a file
-system without hard links, if another replica may be using the file, or if it belongs to the stash itself.
-"""
+"""Keep the setup of a returning replica from deleting the run's outputs, which the other replicas are still using."""
 
 import functools
 from collections.abc import Callable
@@ -12,21 +7,19 @@ from typing import Any
 
 from lmres.adapters.interpose import table
 from lmres.adapters.snapshots.outputs import OutputKeeper
-from lmres.adapters.spi.engine import Memory
-from lmres.autoresume.program.outputs import places
-from lmres.autoresume.program.outputs.path_calls import patch_os, resolve_path
-from lmres.link.outputs.stash import NAME_PREFIX
+from lmres.autoresume.program.outputs.path_calls import patch_os
+from lmres.outputs.events import resolve_path
 
 
-def protect_outputs(engine: Memory, outputs: OutputKeeper, is_in_setup: Callable[[], bool]) -> None:
-    """Stash the outputs, and guard the others until ``table.SANDBOX`` is removed. Needs the restored metadata."""
-    outputs.keep(engine.notes.loop_start_s)
+def protect_outputs(outputs: OutputKeeper, is_in_setup: Callable[[], bool]) -> None:
+    """Guard the outputs, and skip their deletion from Python until ``table.SANDBOX`` is removed."""
+    outputs.guard_setup()
     kept_dirs: set[str] = set()
     cleared_dirs: set[str] = set()
 
     def skips_unlink(path: str) -> bool:
-        if NAME_PREFIX not in path and (outputs.may_delete(path) or not places.is_loop_output(engine, path)):
-            outputs.deleted.add(path)
+        entry = outputs.find_entry(path)
+        if entry is None or entry.origin == "setup":
             return False
         kept_dirs.update(map(str, Path(path).parents))
         return True

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 SHARED_MEMORY_FOLDER = "/dev/shm"
+_DATABASE_SIGNATURE = b"SQLite format 3\0"
 
 
 def open_for_writing(pid: str = "[0-9]*") -> dict[str, list[int]]:
@@ -38,15 +39,27 @@ def is_text(path: str | os.PathLike[str]) -> bool:
         return b"\0" not in file.read(1024)
 
 
-@contextlib.contextmanager
-def at_end_after(descriptors: Sequence[int]) -> Iterator[None]:
-    """Flush this process's writers of a file before a block that changes it, and move them to its end afterwards."""
+def is_database(path: str) -> bool:
+    with contextlib.suppress(PermissionError, IsADirectoryError), open(path, "rb") as file:
+        return file.read(len(_DATABASE_SIGNATURE)) == _DATABASE_SIGNATURE
+    return False
+
+
+def flush(descriptors: Sequence[int]) -> list[Any]:
+    """Flush this process's writers of some descriptors, and return them."""
     files = []
-    for file in instances_of((io.TextIOWrapper, io.BufferedWriter)):
+    for file in instances_of((io.TextIOWrapper, io.BufferedWriter)) if descriptors else ():
         with contextlib.suppress(OSError, ValueError, AttributeError):  # it is closed, or does not write to a file
             if file.fileno() in descriptors:
                 file.flush()
                 files.append(file)
+    return files
+
+
+@contextlib.contextmanager
+def at_end_after(descriptors: Sequence[int]) -> Iterator[None]:
+    """Flush this process's writers of a file before a block that changes it, and move them to its end afterwards."""
+    files = flush(descriptors)
     yield
     for file in files:
         file.seek(0, os.SEEK_END)

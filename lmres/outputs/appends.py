@@ -1,0 +1,188 @@
+"""Follow the sizes of the newest outputs, and cut what lost steps have appended before the program reads it back.
+
+A log that nothing reads keeps the lines of lost steps. Their ranges are remembered, in case it is read later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import tempfile
+from collections.abc import Callable
+from dataclasses import astuple, dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from lmres.outputs.events import WriteMode
+from lmres.system.atomic_files import write_atomically
+from lmres.system.log_output import write_log_line
+
+MAX_FILES = 64
+MAX_LOST_RANGES = 64
+
+
+class Stamp(NamedTuple):
+    """What shows that a file has changed. Its time is only ever compared with its own earlier one."""
+
+    size: int
+    modified_ns: int
+
+
+def stamp_of(path: str) -> Stamp | None:
+    try:
+        status = os.lstat(path)
+    except OSError:
+        return None
+    return Stamp(status.st_size, status.st_mtime_ns)
+
+
+@dataclass(slots=True)
+class _File:
+    """A file as it was at the last snapshot.
+
+    Attributes:
+        is_appended: Whether the last write appended to it.
+        is_shared: Whether another writer has changed it between two appends.
+        lost: The start and the end of each range that lost steps have written.
+    """
+
+    size: int = 0
+    modified_ns: int = 0
+    is_appended: bool = False
+    is_shared: bool = False
+    lost: list[list[int]] = field(default_factory=list)
+
+
+class Appends:
+    """The newest files that this rank has written.
+
+    Args:
+        note: A file on this host that tells the next process which files were appended to after the last snapshot.
+        is_written_by_others: Returns whether another rank writes a path too.
+    """
+
+    def __init__(self, note: Path | None, is_written_by_others: Callable[[str], bool]) -> None:
+        self._note = note
+        self._is_written_by_others = is_written_by_others
+        self._files: dict[str, _File] = {}
+        self._snapshots = 0
+        self._written: set[str] = set()
+        """The files that were opened since the last snapshot."""
+        self._held: set[str] = set()
+        self._first_appends: dict[str, list[int]] = {}
+        """For each file, the snapshot after which it was last appended to, and its size before that."""
+        self._unsettled: set[str] = set()
+        """The files that lost steps may have extended, until that range is measured."""
+
+    def restore(self, text: str, *, is_same_job: bool) -> None:
+        """Continue from the result of ``encode`` in the restored snapshot."""
+        if text:
+            self._snapshots, held, files = json.loads(text)
+            self._files = {path: _File(*fields) for path, fields in files.items()}
+            self._unsettled = set(held) if is_same_job else set()
+        if self._note is None or not self._note.exists():  # the lost steps ran on another host
+            self._unsettled |= self._files.keys() if is_same_job else set()
+            return
+        for path, (snapshot, size) in json.loads(self._note.read_bytes()).items():
+            if snapshot >= self._snapshots:
+                self._files.setdefault(path, _File(size, is_appended=True))
+                self._unsettled.add(path)
+
+    def hold(self, paths: set[str]) -> None:
+        """Name the files that stay open for appending."""
+        self._held = paths
+        for path in paths:
+            self._file(path).is_appended = True
+        self._write_note()
+
+    def has_changed(self, path: str) -> bool:
+        """Return whether a file is known to differ from what the snapshot has seen."""
+        file = self._files.get(path)
+        return file is not None and stamp_of(path) != (file.size, file.modified_ns)
+
+    def on_write(self, path: str, mode: WriteMode) -> None:
+        is_known = path in self._files
+        file = self._file(path)
+        file.is_appended = mode == "append"
+        if not file.is_appended:
+            file.lost = []
+        elif path not in self._written:
+            size = (stamp_of(path) or Stamp(0, 0)).size
+            file.is_shared |= is_known and size != file.size and path not in self._held
+            self._first_appends[path] = [self._snapshots, size]
+            self._write_note()
+        self._written.add(path)
+
+    def forget(self, path: str) -> None:
+        self._files.pop(path, None)
+        self._first_appends.pop(path, None)
+        self._written.discard(path)
+
+    def _file(self, path: str) -> _File:
+        self._files[path] = file = self._files.pop(path, None) or _File()
+        if len(self._files) > MAX_FILES:  # a series of new files must not displace a log
+            self.forget(min(self._files, key=lambda each: self._files[each].is_appended or each == path))
+        return file
+
+    def _write_note(self) -> None:
+        if self._note is not None:
+            with contextlib.suppress(OSError):  # the state directory is full or gone, and nothing will be cut
+                write_atomically(self._note, json.dumps(self._first_appends).encode())
+
+    def encode(self, is_open: Callable[[str], bool]) -> str:
+        """Measure the files for a snapshot, and return what it must store."""
+        written = (self._written | self._held) & self._files.keys()
+        self._held = {path for path in written if self._files[path].is_appended and is_open(path)}
+        for path in written:
+            self._measure(path)
+        self._written = set()
+        self._snapshots += 1
+        files = {path: astuple(file) for path, file in self._files.items()}
+        return json.dumps([self._snapshots, sorted(self._held), files])
+
+    def _measure(self, path: str) -> None:
+        file = self._files[path]
+        file.size, file.modified_ns = stamp_of(path) or (0, 0)
+
+    def end_setup(self, is_read: Callable[[str], bool]) -> None:
+        """Measure what lost steps have appended, and cut it where the program is known to read it."""
+        for path in list(self._files):
+            if is_read(path):
+                self.cut(path)
+            self._settle(path)
+            self._measure(path)
+
+    def _settle(self, path: str) -> None:
+        if path in self._unsettled and (stamp := stamp_of(path)) is not None:
+            self._unsettled.remove(path)
+            file = self._files[path]
+            if file.is_appended and stamp.size > file.size and len(file.lost) < MAX_LOST_RANGES:
+                file.lost.append([file.size, stamp.size])
+
+    def cut(self, path: str) -> None:
+        """Remove the lost ranges of a file that is about to be read, and keep them in the state directory."""
+        if (file := self._files.get(path)) is None:
+            return
+        self._settle(path)
+        ranges, file.lost = file.lost, []
+        if not ranges or self._note is None or file.is_shared or self._is_written_by_others(path):
+            return
+        with open(path, "r+b") as output, tempfile.TemporaryFile(dir=self._note.parent) as rest:
+            if ranges[-1][1] > os.fstat(output.fileno()).st_size:  # something else has shortened it
+                return
+            descriptor, kept_path = tempfile.mkstemp(prefix=f"cut-{Path(path).name}-", dir=self._note.parent)
+            with open(descriptor, "wb") as kept:
+                position = output.seek(ranges[0][0])
+                for start, end in ranges:
+                    rest.write(output.read(start - position))
+                    kept.write(output.read(end - start))
+                    position = end
+            shutil.copyfileobj(output, rest)
+            rest.seek(0)
+            output.seek(ranges[0][0])
+            shutil.copyfileobj(rest, output)
+            output.truncate()
+        self._measure(path)
+        write_log_line(f"lmres: the program reads {path}, so what lost steps have appended was moved to {kept_path}")
