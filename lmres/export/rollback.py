@@ -4,7 +4,6 @@ This happens once, between two jobs. An option of the launch command would inste
 """
 
 import contextlib
-import fcntl
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
@@ -16,6 +15,8 @@ from lmres.export.steps import SavedStep, in_restore_order, job_id, select_steps
 from lmres.gemini.files import layout
 from lmres.gemini.files.storage import open_storage
 from lmres.gemini.files.storage_path import StoragePath, to_storage_path
+from lmres.system.file_locks import try_lock
+from lmres.system.file_pulse import has_pulse
 from lmres.system.formatting import join_truncated
 
 
@@ -136,11 +137,11 @@ def _without_job(directory: StoragePath, run_ids: set[str]) -> Iterator[None]:
         for run_id in sorted(run_ids) if isinstance(directory, Path) else ():
             path = layout.run_folder(Path(str(directory)), run_id) / layout.JOB_LOCK_NAME
             try:
-                fcntl.flock(stack.enter_context(path.open("r+b")), fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+                is_free = try_lock(stack.enter_context(path.open("r+b")))
+            except OSError:  # no job has left the file, or the file system has no locks
+                is_free = True
+            if not is_free or has_pulse(path):
                 raise ConfigError(
                     f"a job is training the run {run_id!r}; stop it first, or roll it back without --checkpoints"
-                ) from None
-            except OSError:
-                continue  # no job has left the file, or the file system has no locks
+                )
         yield

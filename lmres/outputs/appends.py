@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from lmres.outputs.events import WriteMode
+from lmres.outputs.journal import is_within
 from lmres.system.atomic_files import write_atomically
 from lmres.system.log_output import write_log_line
 
@@ -119,6 +120,11 @@ class Appends:
         self._files.pop(path, None)
         self._first_appends.pop(path, None)
         self._written.discard(path)
+
+    def move(self, old: str, new: str) -> None:
+        """Follow the files below ``old`` to their copies below ``new``."""
+        for path in [path for path in self._files if is_within(path, old)]:
+            self._files[new + path[len(old) :]] = self._files.pop(path)
 
     def _file(self, path: str) -> _File:
         self._files[path] = file = self._files.pop(path, None) or _File()

@@ -81,7 +81,7 @@ class Outcome:
 
 def put_back(stash: Stash, find_entry: FindEntry, rules: Rules, on_progress: Callable[[], None]) -> Outcome:
     """Put the moved files back, and remove the stash unless one of them has to stay in it."""
-    restorer = _Restorer(rules)
+    restorer = Restorer(rules)
     contents = list(stash.contents("moved"))
     is_flag = rules.may_delete_flag and len(contents) == 1 and _is_flag(*contents[0])
     for kept, path in () if is_flag else contents:
@@ -103,7 +103,9 @@ def _is_flag(kept: str, path: str) -> bool:
     return os.path.isfile(kept) and os.path.getsize(kept) < MAX_FLAG_BYTES and not os.path.lexists(path)
 
 
-class _Restorer:
+class Restorer:
+    """Gives paths the contents of kept files, which it may consume."""
+
     def __init__(self, rules: Rules) -> None:
         self.outcome = Outcome()
         self._rules = rules

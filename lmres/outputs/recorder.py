@@ -30,14 +30,16 @@ class SetupRecorder(FileListener):
 
     Attributes:
         written: The first paths that it has created or written.
+        databases: The first databases to which it has connected.
+        folders: The first folders that it has asked for, and whether each was new.
     """
 
     def __init__(self, journal: Journal, appends: Appends) -> None:
         self.written: dict[str, None] = {}
         self.databases: set[str] = set()
+        self.folders: dict[str, bool] = {}
         self._journal = journal
         self._appends = appends
-        self._new_folders: set[str] = set()
         self._is_first = not journal.command_digest
 
     def may_want_read(self, name: str) -> bool:
@@ -55,14 +57,12 @@ class SetupRecorder(FileListener):
             self.databases.add(path)
 
     def on_create_folder(self, path: str) -> None:
-        if not os.path.lexists(path):
-            self._new_folders.add(path)
-            watch_folder(self._journal, path, is_of_setup=True)
+        if len(self.folders) < MAX_SETUP_PATHS:
+            self.folders[path] = self.folders.get(path, False) or not os.path.lexists(path)
 
     def on_delete(self, path: str) -> None:
         self.written.pop(path, None)
-        if path in self._new_folders and self._is_first:
-            self._journal.remove(path)
+        self.folders.pop(path, None)
 
     def on_rename(self, source: str, target: str) -> None:
         self.written.pop(source, None)
@@ -72,10 +72,12 @@ class SetupRecorder(FileListener):
             self._journal.add(target, "loop")
 
     def _has_made(self, folder: str) -> bool:
-        return not self._new_folders.isdisjoint((folder, *parents_of(folder)))
+        return any(map(self.folders.get, (folder, *parents_of(folder))))
 
     def finish(self) -> None:
-        """Add the small files to the journal."""
+        """Add the new folders and the small files to the journal."""
+        for folder in filter(self.folders.get, self.folders):
+            watch_folder(self._journal, folder, is_of_setup=True)
         bytes_left = MAX_SETUP_BYTES
         for path in self.written:
             if (stamp := stamp_of(path)) is not None and stamp.size <= bytes_left:

@@ -12,8 +12,6 @@ only the launches of its own command on this host.
 
 import contextlib
 import copy
-import errno
-import fcntl
 import os
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
@@ -23,6 +21,7 @@ import msgspec
 
 from lmres.errors import ConfigError
 from lmres.prefix.trainings import HostLaunch, LedgerEntry, Outcome, find_training, new_run_id
+from lmres.system import file_locks
 from lmres.system.file_pulse import Pulse, PulseWatch
 
 LEDGER_DIR = ".lmres-launches"
@@ -111,7 +110,7 @@ class Ledger:
 
             self._index = trainings.index(training)
             self._launches = training.launches
-            fcntl.lockf(self._fd, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _FIRST_ENTRY_LOCK + self._index)
+            file_locks.try_lock(self._fd, shared=True, byte=_FIRST_ENTRY_LOCK + self._index)
             if not self._is_in_memory:
                 self._pulse_path(self._index).touch()
                 self._pulse = Pulse(self._pulse_path(self._index), hosts)
@@ -179,7 +178,7 @@ class Ledger:
                 os.ftruncate(self._fd, len(new_data))
                 os.fsync(self._fd)
         finally:
-            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _MUTEX)
+            file_locks.unlock(self._fd, _MUTEX)
 
     def _wait_for_mutex(self) -> None:
         import tenacity  # not at the top, because most launches find the mutex free
@@ -201,17 +200,11 @@ class Ledger:
         offset = _FIRST_ENTRY_LOCK + index
         if not self._try_lock(offset):
             return True
-        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, offset)
+        file_locks.unlock(self._fd, offset)
         return False
 
     def _try_lock(self, offset: int) -> bool:
-        try:
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
-        except OSError as error:
-            if error.errno not in (errno.EACCES, errno.EAGAIN):
-                raise
-            return False
-        return True
+        return file_locks.try_lock(self._fd, byte=offset)
 
 
 def _record_launch(training: LedgerEntry, launch: HostLaunch) -> None:

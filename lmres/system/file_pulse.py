@@ -1,7 +1,8 @@
 """Tell a file lock whose holder lives from one that a dead host has left behind.
 
-An NFSv3 server keeps a client's locks until that client returns. The holders of a lock therefore touch a file from time
-to time. Whoever finds the lock taken watches the file's timestamp for any change, and compares no clocks.
+An NFSv3 server keeps a client's locks until that client returns. On other file systems, a lock holds only within its
+host. The holders of a lock therefore touch a file from time to time. Whoever finds that file watches its timestamp for
+any change, and compares no clocks.
 """
 
 import contextlib
@@ -14,6 +15,8 @@ from pathlib import Path
 
 STALE_AFTER_S = 20.0
 """The holders count as dead if the file stays unchanged for this long."""
+QUIET_S = 5.0
+"""The same, if no lock is held on this host either."""
 POLL_S = 0.1
 _MIN_INTERVAL_S = 1.0
 _MAX_TOUCHES_PER_S = 10
@@ -45,6 +48,11 @@ class Pulse:
                 os.utime(self._path)
 
 
+def has_pulse(path: Path) -> bool:
+    """Return whether a file exists and is being touched, although this host may see no lock on it."""
+    return path.exists() and PulseWatch(path).wait_for_change(QUIET_S)
+
+
 class PulseWatch:
     """Observes the ``Pulse`` of a file, beginning now."""
 
@@ -66,10 +74,10 @@ class PulseWatch:
     def is_stale(self) -> bool:
         return time.monotonic() - self._changed_at_s > STALE_AFTER_S
 
-    def wait_for_change(self) -> bool:
-        """Wait until the file is touched or stale, and return whether it was touched."""
+    def wait_for_change(self, timeout_s: float | None = None) -> bool:
+        """Wait until the file is touched or stale, or for a shorter time. Return whether it was touched."""
         while not self.has_changed():
-            if self.is_stale:
+            if self.is_stale or (timeout_s is not None and time.monotonic() - self._changed_at_s > timeout_s):
                 return False
             time.sleep(POLL_S)
         return True

@@ -9,6 +9,7 @@ import sys
 import threading
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
@@ -20,7 +21,7 @@ from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
 from lmres.adapters.verification import ranks
 from lmres.link.settings import ResumeSettings
-from lmres.outputs import guard, open_files
+from lmres.outputs import guard, new_paths, open_files
 from lmres.outputs.appends import Appends, stamp_of
 from lmres.outputs.events import FileEvents, FileListener, resolve_path
 from lmres.outputs.journal import Entry, Journal, find_entry, node_file, read_journals, series_of
@@ -51,12 +52,14 @@ class OutputKeeper(StepListener):
 
     Attributes:
         on_occasional_write: Called in the step of a write that does not recur in every step.
+        replaced_folders: The folders that a repeated setup has created in place of earlier ones, by the latter.
         is_earlier_output: Stands in for the journal after a snapshot of a format that has none.
     """
 
     def __init__(self, engine: StepEngine, settings: ResumeSettings, mark_progress: Callable[[], None]) -> None:
         self.on_occasional_write: Callable[[], None] = lambda: None
         self.is_earlier_output: Callable[[str], bool] = lambda path: False
+        self.replaced_folders: dict[str, str] = {}
         self.journal = Journal()
         self._engine = engine
         self._settings = settings
@@ -76,6 +79,7 @@ class OutputKeeper(StepListener):
         """The last step in which each series of names was written."""
         self._command_threads: set[int] = set()
         self._has_left_setup = False
+        self._rules = Rules()
 
     def install(self) -> None:
         """Begin to observe the program."""
@@ -137,6 +141,10 @@ class OutputKeeper(StepListener):
         entry = self.find_entry(resolve_path(path))
         return entry is not None and entry.is_observed
 
+    def is_of_run(self, path: str) -> bool:
+        """Return whether the training has written a file, or the run has created a folder."""
+        return self.is_output(path) or resolve_path(path) in self.journal.folders
+
     def _before_command(self) -> None:
         callers = program_stack(sys._getframe())
         if callers and is_user_file(callers[-1].f_code.co_filename):  # libraries only query the machine
@@ -197,6 +205,9 @@ class OutputKeeper(StepListener):
         with self._events.unobserved():
             if isinstance(setup, guard.SetupGuard):
                 kept_beside = self._put_back(setup, rules)
+                earlier = filter(self.journal.folders.get, self.journal.folders)
+                created = filter(setup.folders.get, setup.folders)
+                self.replaced_folders = new_paths.pair_folders(earlier, created, setup.folders)
             setup.finish()
             self._appends.end_setup(lambda path: self.journal.entries.get(path, Entry("setup")).is_read)
             self._begin_loop(setup)
@@ -208,7 +219,7 @@ class OutputKeeper(StepListener):
         has_peers = self._has_peers
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
         has_other_command = settings.is_new_job and self.journal.command_digest != command_digest()
-        rules = Rules(
+        rules = self._rules = Rules(
             has_new_settings=settings.is_update or (has_other_command if rules is None else rules.has_new_settings),
             may_delete_flag=settings.is_new_job and setup.has_deleted,
             written=setup.written,
@@ -240,6 +251,25 @@ class OutputKeeper(StepListener):
             with open_files.at_end_after([fd for fd in held if _open_flags(fd) & os.O_ACCMODE == os.O_WRONLY]):
                 pass
         return kept_beside
+
+    def move_outputs(self, old: str, new: str, *, may_link: bool) -> int:
+        """Copy this rank's outputs to the path that the setup has chosen instead, and return their number."""
+        old, new = os.path.realpath(old), os.path.realpath(new)
+        world_size = int(os.environ.get("WORLD_SIZE", "1"))
+        inherited = [journal for rank, journal in self._peers.items() if rank >= world_size and not self._rank]
+        files = {
+            path: entry
+            for journal in (*inherited, self.journal)
+            for path in journal.paths()
+            if (entry := journal.entries[journal.key_of(path)]).is_observed or self._peer_entry(path) is None
+        }
+        with self._events.unobserved():
+            outcome = new_paths.fill(files, old, new, self._rules, self._mark_progress, may_link=may_link)
+        self.journal.move_folder(old, new)
+        self._appends.move(old, new)
+        for line in replace(outcome, restored=[]).describe():
+            write_log_line(f"lmres: {line}")
+        return len(outcome.restored)
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,6 @@ The design follows these rules:
 
 import contextlib
 import errno
-import fcntl
 import functools
 import math
 import os
@@ -59,6 +58,7 @@ from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import CheckpointSource
 from lmres.gemini.wire.loop import lower_priority
 from lmres.system.daemon_threads import call_with_timeout
+from lmres.system.file_locks import try_lock
 from lmres.system.formatting import pluralize
 
 T = TypeVar("T")
@@ -380,7 +380,7 @@ class CheckpointFiles(Destination):
         try:
             if mount.probe(folder).renames:
                 self._lock = (folder / LOCK_NAME).open("a")
-                self._acquire_lock(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
+                self._acquire_lock(functools.partial(try_lock, self._lock, byte=0))
                 self._lock.truncate(0)
                 self._lock.write(token)
                 self._lock.flush()
@@ -397,7 +397,7 @@ class CheckpointFiles(Destination):
         cleanup.callback(os.close, folder_fd)
         os.register_at_fork(after_in_child=cleanup.close)  # an orphaned DataLoader worker must not hold the lock
         try:
-            self._acquire_lock(lambda: fcntl.flock(folder_fd, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            self._acquire_lock(functools.partial(try_lock, folder_fd))
         except OSError as error:
             if error.errno not in mount.UNSUPPORTED_ERRNOS:
                 raise
@@ -409,19 +409,16 @@ class CheckpointFiles(Destination):
         mount.create_file(folder / LOCK_NAME, token.encode())
         return token
 
-    def _acquire_lock(self, try_lock: Callable[[], None]) -> None:
+    def _acquire_lock(self, attempt: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + LOCK_TIMEOUT_S
-        while True:
-            try:
-                return try_lock()
-            except (BlockingIOError, PermissionError):  # POSIX allows EAGAIN or EACCES for a lock that is held
-                if time.monotonic() > deadline_s:
-                    raise
-                log_once(
-                    f"another program is saving checkpoints in {self._directory}:"
-                    f" waiting up to {LOCK_TIMEOUT_S:g} s for it to exit"
-                )
-                time.sleep(0.1)
+        while not attempt():
+            if time.monotonic() > deadline_s:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            log_once(
+                f"another program is saving checkpoints in {self._directory}:"
+                f" waiting up to {LOCK_TIMEOUT_S:g} s for it to exit"
+            )
+            time.sleep(0.1)
 
     def _read_owner_token(self) -> str:
         """Return the owner token in the lock file, or an empty string if the file is missing. Raises OSError."""

@@ -345,7 +345,11 @@ class JoiningReplica(ResumeListener):
             self._local_restore = writer, rules
             with self._sandbox.seek_to_end_after():
                 places.copy_previous_outputs(
-                    engine, writer.renames, local.metadata.set_up.files, contents.setup_metadata.files
+                    engine,
+                    self._attachment.outputs,
+                    writer.renames,
+                    local.metadata.set_up.files,
+                    contents.setup_metadata.files,
                 )
 
     def _prepare_update(self, captured: SnapshotReader, writer: ProgramWriter) -> ProgramUpdate:

@@ -1,6 +1,6 @@
 """What each stage of a resume does for the files that the program wrote before the restart.
 
-``lmres.outputs`` describes the stash, from which files come back after the setup.
+``lmres.outputs`` has the overview.
 """
 
 from lmres.adapters.snapshots.outputs import OutputKeeper
@@ -17,13 +17,15 @@ def protect_from_setup(attempt: ResumeAttempt, outputs: OutputKeeper) -> None:
         stateful_files.back_up_before_setup(attempt.captured.metadata.set_up.files, outputs.is_output)
 
 
-def copy_to_new_paths(attempt: ResumeAttempt, writer: VariableWriter, changes: SetupChanges) -> None:
+def copy_to_new_paths(
+    attempt: ResumeAttempt, outputs: OutputKeeper, writer: VariableWriter, changes: SetupChanges
+) -> None:
     """Bring the earlier outputs to the paths that the new setup has chosen."""
     old_files = attempt.captured.metadata.set_up.files
     new_files = attempt.contents.setup_metadata.files
     with attempt.sandbox.seek_to_end_after():
         places.copy_previous_outputs(
-            attempt.engine, writer.renames, old_files, new_files, may_link=changes.new_inputs is None
+            attempt.engine, outputs, writer.renames, old_files, new_files, may_link=changes.new_inputs is None
         )
 
 

@@ -1,7 +1,6 @@
 """Hide from a restarted setup what the attempt's strategy says, and record what that setup finds on the disk."""
 
 import contextlib
-import functools
 import os
 import posix
 import stat
@@ -9,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.outputs import path_calls, places, setup_paths
 from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
@@ -40,7 +40,7 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     recorder.start(record, journal)
 
 
-def prepare_resume(attempt: ResumeAttempt, choice: Choice) -> None:
+def prepare_resume(attempt: ResumeAttempt, choice: Choice, outputs: OutputKeeper) -> None:
     """Prepare a setup that leads to a restore."""
     hides = choice.strategy.hides
     engine = attempt.engine
@@ -61,11 +61,15 @@ def prepare_resume(attempt: ResumeAttempt, choice: Choice) -> None:
         is_suspect = record.key(str(path)) == choice.refused_folder
         return is_suspect or places.is_unfinished_save(engine, attempt.captured.step, path)
 
+    def is_loop_output(path: Path) -> bool:  # the journal lacks what lost steps have begun
+        is_written = outputs.is_output(str(path)) or places.is_loop_output(engine, path)
+        return is_written and record.series_key(str(path)) not in record.series
+
     if hides == "leftovers":
-        hide(Leftovers(record, began_s), is_in_setup)
+        hide(Leftovers(record, began_s, outputs.is_of_run), is_in_setup)
         _log_retry(settings, _FIRST_SETUP)
     elif hides == "checkpoints":
-        hide(LoopCheckpoints(functools.partial(places.is_loop_output, engine), is_refused), is_in_setup)
+        hide(LoopCheckpoints(is_loop_output, is_refused), is_in_setup)
         _log_retry(settings, "without the checkpoints that the program saved")
     if is_same_run and hides != "checkpoints" and (settings.has_set_up_failed or not record.text):
         suspects = _SuspectFolders(began_s, lambda path: hints.record(refused_folder=record.key(path)))

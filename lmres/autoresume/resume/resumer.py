@@ -199,7 +199,7 @@ class Resumer(ResumeListener):
         earlier_outputs.protect_from_setup(attempt, outputs)
         self._choice = choose_attempt(settings, hashes.retry_hints, engine.notes)
         self._strategy = self._choice.strategy
-        hiding.prepare_resume(attempt, self._choice)
+        hiding.prepare_resume(attempt, self._choice, outputs)
 
         call_path = self._call_path_to_follow(captured.call_path)
         self._seeker: Seeker = Seeker(
@@ -568,7 +568,7 @@ class Resumer(ResumeListener):
         state = _Seeking(attempt, user_checkpoint, restore_point)
         self._state = state
         if writer is not None:
-            earlier_outputs.copy_to_new_paths(attempt, writer, changes)
+            earlier_outputs.copy_to_new_paths(attempt, self._outputs, writer, changes)
         if isinstance(writer, ProgramWriter):
             self._prepare_graph(writer, setup_walk)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.autoresume.program.outputs import places
+from lmres.outputs.new_paths import CHUNK_BYTES
 from lmres.outputs.put_back import Rules, backup_names
 from lmres.system.log_output import write_log_line
 
@@ -58,7 +59,7 @@ def is_truncated_stream(path: str) -> bool:
     module = importlib.import_module(name)
     try:
         with module.open(path, "rb") as file:
-            while file.read(places.CHUNK_BYTES):
+            while file.read(CHUNK_BYTES):
                 places.mark_progress()
     except (EOFError, OSError, zlib.error, getattr(module, "LZMAError", OSError)):
         return True

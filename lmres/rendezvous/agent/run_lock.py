@@ -1,18 +1,17 @@
 """Keep a second job from writing the checkpoints of a run that another job is training.
 
 Each agent holds a shared lock on ``DIRECTORY/RUN/.job``. The file lists the names of the job, which are the aliases of
-its store's endpoint. An agent that finds the file locked under other names waits. It is refused if that job keeps
-running, and replaces the file if the job shows no sign of life (``lmres.system.file_pulse``). A job that was only
+its store's endpoint. An agent that finds other names there waits, even if it sees no lock. It is refused if that job
+keeps running, and replaces the file if the job shows no sign of life (``lmres.system.file_pulse``). A job that was only
 suspended finds the new file when it continues, and stops.
 
 A refused job must leave the folder as it found it. So a second line keeps what a killed job had left in the file, and
-the last agent puts that back.
+the last agent puts that back. If locks hold only within a host, every host has a last agent, and the others undo that.
 
 A bucket has no locks, and is not protected.
 """
 
 import contextlib
-import fcntl
 import logging
 import os
 import time
@@ -28,7 +27,8 @@ from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.api import Compare, Get, Put, Store, Txn
 from lmres.system.addresses import current_addresses, default_node_id, is_loopback_host
 from lmres.system.daemon_threads import call_with_timeout, run_in_daemon_thread
-from lmres.system.file_pulse import POLL_S, STALE_AFTER_S, Pulse, PulseWatch
+from lmres.system.file_locks import try_lock
+from lmres.system.file_pulse import POLL_S, STALE_AFTER_S, Pulse, PulseWatch, has_pulse
 
 log = logging.getLogger("lmres")
 
@@ -75,6 +75,7 @@ class RunLock:
         self._names = names
         self._on_lost = on_lost
         self._fd: int | None = None
+        self._earlier_names = ""
         self._pulse: Pulse | None = None
 
     def acquire(self) -> None:
@@ -108,17 +109,23 @@ class RunLock:
 
     def _try_lock(self) -> bool:
         mount.make_folder(self._path.parent)
-        with contextlib.ExitStack() as on_failure, contextlib.suppress(BlockingIOError, FileNotFoundError):
+        with contextlib.ExitStack() as on_failure, contextlib.suppress(FileNotFoundError):
             fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mount.mode_for(self._path, 0o666))
             on_failure.callback(os.close, fd)
-            if _try_exclusive_lock(fd):
-                found, _ = self._read()
-                _overwrite(fd, f"{' '.join(sorted(self._names))}\n{found}")
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            if not self._names.isdisjoint(self._read()[0].split()):
+            if try_lock(fd) and self._names.isdisjoint(self._read()[0].split()):
+                if self._other_job() and has_pulse(self._path):
+                    return False
+                self._write_names(fd)
+            if try_lock(fd, shared=True) and not self._names.isdisjoint(self._read()[0].split()):
                 on_failure.pop_all()
                 self._fd = fd
+                _, self._earlier_names = self._read()
         return self._fd is not None
+
+    def _write_names(self, fd: int) -> None:
+        found, earlier_names = self._read()
+        is_own = not self._names.isdisjoint(found.split())  # an agent on another host has been faster
+        _overwrite(fd, f"{' '.join(sorted(self._names))}\n{earlier_names if is_own else found}")
 
     def _read(self) -> tuple[str, str]:
         """Return the names of the job that has locked the file last, and those of the job before it."""
@@ -134,6 +141,11 @@ class RunLock:
         return names[-1] if names and self._names.isdisjoint(names) else ""
 
     def _is_held(self) -> bool:
+        with contextlib.suppress(OSError):  # the directory may return
+            if self._pulse is not None and (not self._path.exists() or self._read() == (self._earlier_names, "")):
+                fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mount.mode_for(self._path, 0o666))
+                with open(fd, "rb"):
+                    self._write_names(fd)
         if other_job := self._other_job():
             message = f"another job, with its store at {other_job}, has taken over this run in {self._path.parent}"
             self._on_lost(ConfigError(f"{message}, while this job was suspended or cut off from that directory"))
@@ -142,7 +154,7 @@ class RunLock:
     def _release(self) -> None:
         assert self._fd is not None
         with contextlib.suppress(OSError), open(self._fd, "rb"):
-            if _try_exclusive_lock(self._fd) and not self._other_job():
+            if try_lock(self._fd) and not self._other_job():
                 _, found = self._read()
                 if found:
                     _overwrite(self._fd, f"{found}\n")
@@ -156,11 +168,3 @@ def _overwrite(fd: int, text: str) -> None:
     os.ftruncate(fd, 0)
     os.pwrite(fd, text.encode(), 0)
     mount.sync(fd)
-
-
-def _try_exclusive_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

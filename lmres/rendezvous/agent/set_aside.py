@@ -12,7 +12,6 @@ An agent that writes there at the end of an unfinished run adds a hidden note ab
 """
 
 import contextlib
-import fcntl
 import hashlib
 import io
 import logging
@@ -240,11 +239,9 @@ def _copy_if_newest(state: _State, target: Path) -> bool:
 
 
 def _copy_file(source: Path, target: Path) -> None:
-    with source.open("r+b") as reader:
-        with contextlib.suppress(OSError):  # without locks, several hosts may copy the same bytes
-            fcntl.lockf(reader, fcntl.LOCK_EX)
-        if target.exists():
-            return
+    if target.exists():  # otherwise several hosts may copy the same bytes, each atomically
+        return
+    with source.open("rb") as reader:
         mount.make_folder(target.parent)
         with replacing(target) as draft, io.BufferedWriter(mount.open_new_file(draft)) as writer:
             shutil.copyfileobj(reader, writer)

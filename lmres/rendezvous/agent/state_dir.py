@@ -17,7 +17,6 @@ A temporary-file cleaner may delete the directory during a run. It is then recre
 """
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import logging
@@ -33,6 +32,7 @@ from typing import Final
 from lmres.errors import ConfigError
 from lmres.system.advice import option_names
 from lmres.system.atomic_files import write_atomically
+from lmres.system.file_locks import try_lock
 
 log = logging.getLogger("lmres")
 
@@ -80,25 +80,22 @@ class StateDir:
             ConfigError: If another agent holds the lock.
         """
         fd = os.open(self.path / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with contextlib.suppress(OSError):  # The file system is full or lacks locks. The store rejects a duplicate too.
+            if not try_lock(fd):
+                holder = os.pread(fd, 32, 0).decode("ascii", "replace") or "unknown"
+                os.close(fd)
+                raise ConfigError(
+                    f"state_dir {self.path} is in use by a live agent on this host, pid {holder}. If both agents have"
+                    f" the same node_id, give each its own: {option_names().add_conf('node_id=NAME')}"
+                )
             os.ftruncate(fd, 0)
             os.pwrite(fd, str(os.getpid()).encode(), 0)
-        except BlockingIOError as error:
-            holder = os.pread(fd, 32, 0).decode("ascii", "replace") or "unknown"
-            os.close(fd)
-            raise ConfigError(
-                f"state_dir {self.path} is in use by a live agent on this host, pid {holder}. If both agents have the "
-                f"same node_id, give each its own: {option_names().add_conf('node_id=NAME')}"
-            ) from error
-        except OSError:
-            pass  # The file system is full or lacks locks. The store also rejects a duplicate agent.
 
         locks = [fd]
         with contextlib.suppress(OSError):  # systemd-tmpfiles skips a directory that is itself locked.
             dir_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             locks.append(dir_fd)
-            fcntl.flock(dir_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            try_lock(dir_fd, shared=True)
         return locks
 
 

@@ -37,9 +37,13 @@ class Leftovers(HiddenPaths):
     Args:
         record: What the first setup has found.
         run_began_s: The Unix time of the run's first start.
+        is_of_run: Returns whether the journal has a path. Then its time and its owner do not matter.
     """
 
-    def __init__(self, record: SetupRecord, run_began_s: float) -> None:
+    def __init__(
+        self, record: SetupRecord, run_began_s: float, is_of_run: Callable[[str], bool] = lambda path: False
+    ) -> None:
+        self._is_of_run = is_of_run
         self._record = SetupRecord(record.text)
         self._run_began_s = run_began_s
         self._attempt_began_s = mtime_barrier()
@@ -102,7 +106,7 @@ class Leftovers(HiddenPaths):
             status = posix.lstat(path)
         except (OSError, ValueError):
             return False
-        if status.st_ctime < self._run_began_s or status.st_uid != os.geteuid():
+        if (status.st_ctime < self._run_began_s or status.st_uid != os.geteuid()) and not self._is_of_run(path):
             return False
         if stat.S_ISDIR(status.st_mode) and not is_listed:  # it also changes when lmres backs up a file in it
             return True

@@ -5,22 +5,11 @@ are deleted with them, because they would otherwise keep the disk space.
 """
 
 import contextlib
-import os
 from pathlib import Path
 
 from lmres.adapters.spi.engine import Memory
 
 MAX_EARLIER_FOLDERS = 64
-
-
-def try_link(old: Path, new: Path) -> bool:
-    """Create a hard link, and return whether the file system has allowed it."""
-    try:
-        new.parent.mkdir(parents=True, exist_ok=True)
-        os.link(old, new)
-    except OSError:
-        return False
-    return True
 
 
 def record_folders(engine: Memory, old: Path, new: Path) -> None:
