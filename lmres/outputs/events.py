@@ -15,7 +15,8 @@ from urllib.parse import unquote, urlsplit
 
 WriteMode = Literal["replace", "append", "update"]
 _NO_OUTPUT = re.compile(r"^/(proc|sys)/|^/dev/(?!shm/.*/)|/(__pycache__|\.triton)/|/torchinductor_")
-_COMMAND_EVENTS = ("subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn")
+_WORD = re.compile(r"""[^\s'"=;,&|<>()\0]+""")
+MAX_COMMAND_WORDS = 32
 
 
 class FileListener:
@@ -44,7 +45,8 @@ class FileListener:
 
     def on_rename(self, source: str, target: str) -> None: ...
 
-    def on_command(self) -> None: ...
+    def on_command(self, paths: list[str]) -> None:
+        """Handle the start of a command, whose words may name these paths."""
 
 
 class FileEvents:
@@ -72,7 +74,8 @@ class FileEvents:
             "shutil.rmtree": lambda to, path, dir_fd=None: self._report(to.on_delete_tree, path, dir_fd),
             "os.rename": self._rename,
             "sqlite3.connect": self._connect,
-            **dict.fromkeys(_COMMAND_EVENTS, lambda to, *_: to.on_command()),
+            "os.system": lambda to, command: self._command(to, [command], None),
+            "subprocess.Popen": lambda to, _, words, folder, env: self._command(to, words, folder),
         }
         handlers, dispatch = self._handlers, self._dispatch
 
@@ -134,6 +137,12 @@ class FileEvents:
         name = unquote(urlsplit(name).path) if name.startswith("file:") else name
         if name not in ("", ":memory:"):
             self._report(listener.on_database, name, None)
+
+    def _command(self, listener: FileListener, arguments: Any, folder: Any) -> None:
+        texts = [os.fsdecode(each) for each in arguments if isinstance(each, (str, bytes, os.PathLike))]
+        words = list(dict.fromkeys(word for text in texts for word in (*_WORD.findall(text), text)))
+        paths = (os.path.join(os.fsdecode(folder or ""), word) for word in words[:MAX_COMMAND_WORDS])
+        listener.on_command([resolved for path in paths if (resolved := self._resolve(path, None))])
 
     def _report(self, handler: Callable[..., None], path: Any, dir_fd: int | None, *arguments: object) -> None:
         if resolved := self._resolve(path, dir_fd):

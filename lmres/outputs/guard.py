@@ -103,7 +103,8 @@ class SetupGuard(SetupRecorder):
             if not os.path.isdir(path) and self._must_keep(path, is_cleared=True):
                 self._move_aside(path)
 
-    def on_command(self) -> None:
+    def on_command(self, paths: list[str]) -> None:
+        super().on_command(paths)
         self._before_command()
 
     def _must_keep(self, path: str, *, is_cleared: bool = False) -> bool:

@@ -1,7 +1,7 @@
 """Keep a worker's journal up to date.
 
-Python code reports each file that it opens. What C code and commands write shows in two other ways: a file that was
-open at the end of the setup has changed, or a name has appeared in a folder that the run has created.
+Python code reports each file that it opens. What C code and commands write shows in other ways: a file has changed that
+was open at the end of the setup or that a command has named, or a name has appeared in a folder that the run has made.
 """
 
 from __future__ import annotations
@@ -60,6 +60,10 @@ class SetupRecorder(FileListener):
         if len(self.folders) < MAX_SETUP_PATHS:
             self.folders[path] = self.folders.get(path, False) or not os.path.lexists(path)
 
+    def on_command(self, paths: list[str]) -> None:
+        for path in itertools.filterfalse(os.path.lexists, paths):
+            self.on_create_folder(path)
+
     def on_delete(self, path: str) -> None:
         self.written.pop(path, None)
         self.folders.pop(path, None)
@@ -74,9 +78,12 @@ class SetupRecorder(FileListener):
     def _has_made(self, folder: str) -> bool:
         return any(map(self.folders.get, (folder, *parents_of(folder))))
 
+    def new_folders(self) -> list[str]:
+        return [folder for folder, is_new in self.folders.items() if is_new and os.path.isdir(folder)]
+
     def finish(self) -> None:
         """Add the new folders and the small files to the journal."""
-        for folder in filter(self.folders.get, self.folders):
+        for folder in self.new_folders():
             watch_folder(self._journal, folder, is_of_setup=True)
         bytes_left = MAX_SETUP_BYTES
         for path in self.written:
@@ -101,8 +108,9 @@ class LoopRecorder(FileListener):
         self._unchanged: dict[str, list[Stamp | None]] = {}
         """The files that the training may write unobserved, and has not written so far."""
         self._folder_stamps: dict[str, Stamp | None] = {}
-        self._of_setup: dict[str, Stamp | None] = {}
-        self._has_run_command = False
+        self._of_setup: set[str] = set()
+        self._named: dict[str, Stamp | None] = {}
+        """The paths that commands have named since the last snapshot, as they were before."""
 
     def begin(self, held_files: Iterable[str]) -> None:
         """Take note of what the setup has left open, and of what it has left in its folders."""
@@ -114,7 +122,7 @@ class LoopRecorder(FileListener):
             if len(paths) > MAX_WATCHED_FILES:  # it holds data
                 journal.remove(folder)
             else:
-                self._of_setup.update((path, stamp_of(path)) for path in paths)
+                self._of_setup.update(paths)
 
     def watch(self, paths: Iterable[str]) -> None:
         for path in map(database_of, paths):
@@ -157,8 +165,10 @@ class LoopRecorder(FileListener):
             self.on_delete(source)
             self.on_write(target, "replace")
 
-    def on_command(self) -> None:
-        self._has_run_command = True
+    def on_command(self, paths: list[str]) -> None:
+        for path in paths:
+            if path not in self._named and len(self._named) < MAX_LISTED_NAMES and not os.path.isdir(path):
+                self._named[path] = stamp_of(path)
 
     def look(self) -> None:
         """Add what was written unobserved. Call this for each snapshot."""
@@ -167,20 +177,22 @@ class LoopRecorder(FileListener):
                 del self._unchanged[path]
                 self._journal.add(path, "loop")
 
-        has_run_command, self._has_run_command = self._has_run_command, False
+        named, self._named = self._named, {}
+        for path, stamp in named.items():
+            if stamp_of(path) not in (None, stamp):
+                self._journal.add(path, "loop")
+
         earlier_stamps = self._folder_stamps
         self._folder_stamps = {folder: stamp_of(folder) for folder in self._journal.folders}
         for folder, stamp in self._folder_stamps.items():
-            if stamp != earlier_stamps.get(folder) or has_run_command:
-                self._adopt_names(folder, has_run_command=has_run_command)
+            if stamp != earlier_stamps.get(folder):
+                self._adopt_names(folder)
 
-    def _adopt_names(self, folder: str, *, has_run_command: bool) -> None:
+    def _adopt_names(self, folder: str) -> None:
         journal = self._journal
         for path in _list_folder(folder):
-            if path in journal.folders or self._is_known(path):
-                continue
-            is_of_setup = path in self._of_setup and not (has_run_command and stamp_of(path) != self._of_setup[path])
-            if not (is_of_setup or _has_entries(journal, path)):
+            is_new = not (path in journal.folders or path in self._of_setup or self._is_known(path))
+            if is_new and not _has_entries(journal, path):
                 journal.add(database_of(path), "found")
 
 

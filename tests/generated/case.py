@@ -123,6 +123,8 @@ def jobs_of(program: Program, case: Path, port: int) -> list[Job]:
     limits = (5, 3600) if program["fault"] == "deadline" else (None, None)
     jobs = [Job(_commands(program, case, port, directory, has_id=has_next_job), limits[0])]
     if has_next_job:
+        if program["files"] == "cache" and not _has_wrapper(program):
+            jobs = [Job([(env, [*words, "first"]) for env, words in jobs[0].commands], limits[0])]
         directory = directory or str(case / SET_ASIDE_LINK)
         commands = _commands(program, case, port + 1, directory, has_id=True)
         if program["fault"] == "deadline":  # which may have passed before the first job reached its fault

@@ -81,13 +81,14 @@ AXES: dict[str, dict[str, float]] = {
     "validation": _weights(snippets.VALIDATIONS),
     "stopping": _weights(snippets.STOPPING),
     "format": _weights(snippets.FORMATS),
+    "files": _weights(snippets.FILES),
     "second_fault": {name: weight for name, (weight, _) in SECOND_FAULTS.items()},
     "own_fault": {"none": 40, "raises": 5, "raises_always": 1.5, "stalls": 1.5, "stalls_always": 0},
     "phase": dict.fromkeys(RESUME_PHASES, 1) | dict.fromkeys(REFUSAL_PHASES, 0.5),
 }
 """The choices of each axis, with their weights. The axis ``outputs`` has several choices at once."""
 PLAIN = {
-    **dict.fromkeys(("library", "stopping", "second_fault", "own_fault"), "none"),
+    **dict.fromkeys(("library", "stopping", "files", "second_fault", "own_fault"), "none"),
     **{"model": "plain", "optimizers": "one", "validation": "tensor", "format": "torch"},
 }
 """The choices that add nothing to a program, for tests of the other axes."""
@@ -163,7 +164,8 @@ class Program:
         if self["interval"] == "auto":  # a snapshot should have more than the first epoch
             step = max(step, chance.randrange(2 * STEPS + 5, EPOCHS * STEPS - 2))
         for action in self._planned:
-            point = self["point"]
+            is_in_save = self["files"] == "interrupted_save" and action in ("kill", "lose_host")
+            point = "save" if is_in_save else self["point"]
             if action in ENDINGS or len(self.actions) > 1:  # the loop must go on after these
                 point = point.replace("end", "step")
                 step = min(step, (EPOCHS - 1) * STEPS)
@@ -224,6 +226,8 @@ def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
         choices["second_fault"] = re.sub("^(preemption|lost_host)", "kill", choices["second_fault"])
     if choices["form"] != "unchanged":
         choices |= {"library": "none", "stopping": "none"}  # the program would have to register them
+    if choices["files"] == "interrupted_save":
+        choices["ranks"] = "1"  # only rank 0 saves
     if choices["library"] == "unreadable":
         choices["checkpoint"] = "none"  # the run would continue from it, and no checkpoint can have that object
     if Program(seed, choices).loses_host:

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import itertools
 import json
+import math
 import os
 import random
 import socket
@@ -28,6 +29,7 @@ from tests.e2e.kit.forked import AGENT, ForkedProcess, start_python
 from tests.e2e.kit.own_faults import OwnFaults
 from tests.e2e.kit.relay import Relay
 from tests.generated import oracle
+from tests.generated.bystander import bystander
 from tests.generated.case import (
     CHECKPOINTS,
     DEADLINE,
@@ -166,15 +168,23 @@ class Runner:
         if set(codes) != {0}:
             return "invalid", [f"the clean run has the exit codes {codes}: {clean.log[-1000:]}"]
 
-        for number, job in enumerate(jobs_of(program, case, port + 1)):
-            if number:
-                saved = _saved_state(case)
-                if saved is None:
-                    return "different", ["the first job has ended without a complete state in files"]
-                (case / SET_ASIDE_LINK).symlink_to(saved[1])
-            codes = shell.run(job, "work")
-            if None in codes:
-                return "different", [f"job {number + 1} has not ended within {JOB_TIMEOUT_S} s"]
+        shared = [case / "work", *[case / "work" / "out"] * (program["folder"] == "exist_ok")]
+        with bystander(shared, program.seed) as violations:
+            for number, job in enumerate(jobs_of(program, case, port + 1)):
+                if number:
+                    saved = _saved_state(case)
+                    if saved is None:
+                        return "different", ["the first job has ended without a complete state in files"]
+                    (case / SET_ASIDE_LINK).symlink_to(saved[1])
+                codes = shell.run(job, "work")
+                if None in codes:
+                    return "different", [f"job {number + 1} has not ended within {JOB_TIMEOUT_S} s"]
+        violations += [f"{path} is left behind" for path in case.rglob(".lmres-*")]
+        starts = [event for event in shell.events() if event["event"] == "generation_started"]
+        if any(not event["resume_step"] for event in starts if event["time"] > _first_fault_s(case)):
+            violations.append("the training has begun again at step 0")
+        if violations:
+            return "different", violations
 
         run = shell.observe("work")
         markers = sorted(case.glob("fired/?"))
@@ -198,6 +208,11 @@ class Runner:
         if program.expected_stop:
             return "stopped", [f"expected, because {program.expected_stop}", ending]
         return "unexpected", [ending]
+
+
+def _first_fault_s(case: Path) -> float:
+    marker = case / FIRST_FAULT
+    return marker.stat().st_mtime if marker.exists() else math.inf
 
 
 def _saved_state(case: Path) -> tuple[int, Path] | None:

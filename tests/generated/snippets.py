@@ -684,6 +684,49 @@ OUTPUTS = {
 }
 """What rank 0 writes. A program has several of these."""
 
+FILES = {
+    "none": Snippet(weight=5),
+    "cache": Snippet(
+        definitions="""
+        VERSION = "".join(sys.argv[1:]) or "final"
+
+
+        def preprocess():
+            for number in range(3):
+                path = Path("cache", f"{number}.txt")
+                if not path.exists():
+                    path.write_text(VERSION)
+                if path.read_text() != VERSION:
+                    report(f"the cache has a stale entry {number}")
+        """,
+        setup="""
+        if not Path("cache/version").exists() or Path("cache/version").read_text() != VERSION:
+            shutil.rmtree("cache", ignore_errors=True)
+            os.mkdir("cache")
+            Path("cache/version").write_text(VERSION)
+        """,
+        epoch="preprocess()",
+        end="preprocess()",
+    ),
+    "read_back": Snippet(
+        epoch="""
+        with open(f"{$out}/labels.txt", "a") as file:
+            file.write(f"{epoch} {score:.6f}\\n")
+        report(f"epoch {epoch} has {len(Path($out, 'labels.txt').read_text().splitlines())} labels")
+        """
+    ),
+    "interrupted_save": Snippet(
+        epoch="""
+        with open(f"{$out}/last.bin", "wb", buffering=0) as file:
+            file.write(f"{epoch} ".encode())
+            faults.point("save", $step)
+            file.write(f"{score:.6f}".encode())
+        """
+    ),
+}
+"""Further files of rank 0, which the program reads back or in which a fault strikes. The first of two jobs has another
+argument, so that its cache is stale."""
+
 LOOPS = {
     "epochs": Snippet(
         weight=4,

@@ -110,6 +110,7 @@ class _Writer:
         self.stopping = snippets.STOPPING[program["stopping"]]
         self.format = snippets.FORMATS[program["format"]]
         self.outputs = [self.choose(snippets.OUTPUTS, name) for name in program.outputs]
+        self.outputs.append(snippets.FILES[program["files"]])
         self.checkpoint = program["checkpoint"]
         self.is_complete = self.checkpoint in ("complete", "numbered")
         self.is_ddp = program["ranks"] != "1"
@@ -394,7 +395,7 @@ class _Writer:
 
         helpers = {"on_any_rank": _ANY_RANK, "mean_of_ranks": _MEAN_OF_RANKS}
         parts = [
-            *(snippet.definitions for snippet in (self.library, self.data, self.state, self.stopping)),
+            *(snippet.definitions for snippet in (self.library, self.data, self.state, self.stopping, *self.outputs)),
             *(code for name, code in helpers.items() if any(name in part for part in body)),
             *body,
         ]

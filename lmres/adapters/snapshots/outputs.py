@@ -206,8 +206,7 @@ class OutputKeeper(StepListener):
             if isinstance(setup, guard.SetupGuard):
                 kept_beside = self._put_back(setup, rules)
                 earlier = filter(self.journal.folders.get, self.journal.folders)
-                created = filter(setup.folders.get, setup.folders)
-                self.replaced_folders = new_paths.pair_folders(earlier, created, setup.folders)
+                self.replaced_folders = new_paths.pair_folders(earlier, setup.new_folders(), setup.folders)
             setup.finish()
             self._appends.end_setup(lambda path: self.journal.entries.get(path, Entry("setup")).is_read)
             self._begin_loop(setup)

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
+
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.forked import start_python
 from tests.e2e.kit.frameworks import BEFORE_IMPORTS
@@ -100,6 +102,16 @@ class Shell:
 
     def kill_worker(self):
         os.kill(self.ask("status")["nodes"][-1]["worker_pids"][-1], signal.SIGKILL)
+
+    def kill_job(self, job):
+        """Kill a command and all that it has started, as the loss of its host does."""
+        processes = [psutil.Process(job.pid), *psutil.Process(job.pid).children(recursive=True)]
+        for worker in map(psutil.Process, self.ask("status")["nodes"][-1]["worker_pids"]):
+            processes += [worker.parent(), *worker.parent().children(recursive=True)]
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        job.wait(WAIT_S)
 
     def results(self):
         return {path.name: path.read_text() for path in self.folder.glob("final-*")}

@@ -16,10 +16,7 @@ from tests.e2e.kit.running import PROGRAMS
 PROGRAM = PROGRAMS / "fresh_outputs.py"
 IN_PYTHON = "shutil.rmtree('out', ignore_errors=True)"
 IN_SHELL = "os.system('rm -rf out')"
-IN_PLACE = """
-os.system('rm -f out/best.pt out/*.pt out/*/*.json')
-if os.path.exists('out'): sqlite3.connect('out/metrics.db').execute('drop table epochs')
-"""
+ONE_BY_ONE = "os.system('rm -f out/*.pt out/*/*.json out/*.db out/*.log')"
 WRAPPER = f'#!/bin/sh\nrm -rf out\nexec python {PROGRAM} "$@"\n'
 
 
@@ -64,7 +61,7 @@ def prefixed(shell: Shell, command: str, policy: str = "", options: str = "") ->
     ("command", "policy", "env"),
     [
         pytest.param(f"{PROGRAM} {shlex.quote(IN_PYTHON)}", "", {"FAILS_IN": "2"}, id="python and a failed attempt"),
-        pytest.param(f"{PROGRAM} {shlex.quote(IN_PLACE)}", "", {}, id="in place"),
+        pytest.param(f"{PROGRAM} {shlex.quote(ONE_BY_ONE)}", "", {}, id="one by one"),
         pytest.param("--no-python ./wrapper.sh pass", "", {"JOURNAL": "wal"}, id="wrapper"),
         pytest.param(
             f"{PROGRAM} {shlex.quote(IN_PYTHON)}", "workers: {resume: declared}", {"DECLARED": "1"}, id="declared"
@@ -109,7 +106,7 @@ def test_a_run_that_ends_in_its_setup_leaves_the_outputs_of_the_loop(tmp_path, c
 
 def test_a_retried_setup_does_not_reset_the_link_to_the_best_model(tmp_path, clean):
     """The second attempt fails on the folder. The third does not see it, and creates the link again."""
-    setup = "os.mkdir('out'); os.system('rm -f out/metrics.db')"
+    setup = "os.mkdir('out'); os.system('rm -f out/metrics.db out/shell.log')"
     with Shell(tmp_path / "run", is_forked=True) as shell:
         assert shell.run(prefixed(shell, f"{PROGRAM} {shlex.quote(setup)}"), KILLS="25 45") == [0]
         assert [each["generation"] for each in shell.events("recovery_completed")] == [3, 4]
