@@ -8,12 +8,13 @@ import os
 import shutil
 from collections.abc import Callable, Iterable
 
-from lmres.outputs.appends import Appends
+from lmres.outputs.appends import Appends, stamp_of
 from lmres.outputs.events import WriteMode
 from lmres.outputs.journal import DATABASE_SIDECARS, Entry, Journal, is_within, parents_of
 from lmres.outputs.recorder import SetupRecorder
-from lmres.outputs.stash import NAME_PREFIX, Stash, walk
+from lmres.outputs.stash import NAME_PREFIX, Part, Stash, walk
 
+MAX_COPY_BYTES = 64 << 20
 FindEntry = Callable[[str], Entry | None]
 _link = functools.partial(os.link, follow_symlinks=False)
 
@@ -26,7 +27,7 @@ class SetupGuard(SetupRecorder):
         appends: Knows the newest files as they were at the snapshot.
         stash: Receives the files.
         find_entry: Returns the entry of a path in the journal of any rank.
-        before_command: Called before each command that the program starts.
+        before_command: Called before each command that the program starts, with the paths that it may name.
 
     Attributes:
         has_deleted: Whether an output was deleted, and not only overwritten.
@@ -41,7 +42,7 @@ class SetupGuard(SetupRecorder):
         appends: Appends,
         stash: Stash,
         find_entry: FindEntry,
-        before_command: Callable[[], None],
+        before_command: Callable[[list[str]], None],
     ) -> None:
         super().__init__(journal, appends)
         self.has_deleted = False
@@ -105,7 +106,7 @@ class SetupGuard(SetupRecorder):
 
     def on_command(self, paths: list[str]) -> None:
         super().on_command(paths)
-        self._before_command()
+        self._before_command(paths)
 
     def _must_keep(self, path: str, *, is_cleared: bool = False) -> bool:
         """Return whether a path has an earlier output. One that was not observed counts only with its whole folder."""
@@ -120,6 +121,14 @@ class SetupGuard(SetupRecorder):
             self._stash.add(path, "moved", os.rename)
             for sidecar in filter(os.path.isfile, (path + suffix for suffix in DATABASE_SIDECARS)):
                 self._stash.add(sidecar, "moved", _link_or_copy)
+
+
+def copy_in_advance(stash: Stash, paths: Iterable[str], part: Part) -> list[str]:
+    """Protect the small ones among some files from a write in place, which a link would share. Return them."""
+    small = [path for path in paths if os.path.isfile(path) and os.path.getsize(path) <= MAX_COPY_BYTES]
+    for path in small:
+        stash.add(path, part, functools.partial(shutil.copy2, follow_symlinks=False))
+    return small
 
 
 def link_in_advance(
@@ -152,7 +161,7 @@ def after_command(stash: Stash, find_entry: FindEntry, written: Iterable[str] = 
     """Keep the links whose files a command has destroyed, and drop the others. Return whether any is kept.
 
     Another program may have changed a file meanwhile. So a command counts as the cause only if the name of an observed
-    output has become free, or was ``written`` by the setup since.
+    output has become free, or is among those that the setup or the command has ``written``.
     """
     gone = [(kept, path) for kept, path in stash.contents("linked") if not _is_same_file(kept, path)]
     freed = (path for _, path in gone if not os.path.lexists(path) or path in written)
@@ -166,7 +175,7 @@ def after_command(stash: Stash, find_entry: FindEntry, written: Iterable[str] = 
 
 def _is_same_file(kept: str, path: str) -> bool:
     try:
-        return os.path.samestat(os.lstat(kept), os.lstat(path))
+        return os.path.samestat(os.lstat(kept), os.lstat(path)) or stamp_of(kept) == stamp_of(path)
     except OSError:
         return False
 

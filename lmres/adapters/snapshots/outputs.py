@@ -78,7 +78,11 @@ class OutputKeeper(StepListener):
         self._write_steps: dict[str, int] = {}
         """The last step in which each series of names was written."""
         self._command_threads: set[int] = set()
+        self._named: set[str] = set()
+        """The outputs that a running command names, and so may truncate."""
         self._has_left_setup = False
+        self._has_problems = False
+        """Whether the stash has files that could not be put back."""
         self._rules = Rules()
 
     def install(self) -> None:
@@ -145,10 +149,11 @@ class OutputKeeper(StepListener):
         """Return whether the training has written a file, or the run has created a folder."""
         return self.is_output(path) or resolve_path(path) in self.journal.folders
 
-    def _before_command(self) -> None:
+    def _before_command(self, named: list[str]) -> None:
         callers = program_stack(sys._getframe())
         if callers and is_user_file(callers[-1].f_code.co_filename):  # libraries only query the machine
             self._command_threads.add(threading.get_ident())
+            self._named.update(guard.copy_in_advance(self._stash, filter(self.is_output, named), "linked"))
             journals = [self.journal, *self._peer_journals()]
             guard.link_in_advance(self._stash, journals, self._mark_progress, may_move=not self._settings.is_of_replica)
 
@@ -166,7 +171,8 @@ class OutputKeeper(StepListener):
     def _after_command(self) -> None:
         if isinstance(setup := self._setup, guard.SetupGuard) and self._stash:
             with self._events.unobserved():
-                setup.has_deleted |= guard.after_command(self._stash, self.find_entry, setup.written)
+                setup.has_deleted |= guard.after_command(self._stash, self.find_entry, {*setup.written, *self._named})
+                self._named = set()
 
     def leave_setup(self) -> None:
         """Tell the other ranks that this setup is over. ``end_setup`` does so too, but may follow a wait for them."""
@@ -242,12 +248,15 @@ class OutputKeeper(StepListener):
             for line in outcome.describe():
                 write_log_line(f"lmres: {line}")
             kept_beside = outcome.kept_beside
+            self._has_problems = bool(outcome.problems)
 
         if has_peers and setup.has_deleted:
             ranks.count("outputs put back")
         if has_peers and held and (expected := ranks.count("outputs to put back", 0)):
             ranks.await_count("outputs put back", expected, 2 * OTHER_SETUPS_TIMEOUT_S, self._mark_progress)
-            with open_files.at_end_after([fd for fd in held if _open_flags(fd) & os.O_ACCMODE == os.O_WRONLY]):
+            with open_files.at_end_after(
+                [fd for fd in self._held_outputs() if _open_flags(fd) & os.O_ACCMODE == os.O_WRONLY]
+            ):
                 pass
         return kept_beside
 
@@ -269,6 +278,18 @@ class OutputKeeper(StepListener):
         for line in replace(outcome, restored=[]).describe():
             write_log_line(f"lmres: {line}")
         return len(outcome.restored)
+
+    def guard_mapped_files(self) -> None:
+        """Keep copies of the outputs that are mapped into memory, in case the process dies in a warm-up iteration."""
+        if held := [path for path in open_files.open_for_writing("self") if path in self.journal.entries]:
+            mapped = Path("/proc/self/maps").read_text(errors="replace")
+            with self._events.unobserved():
+                guard.copy_in_advance(self._stash, (path for path in held if f" {path}\n" in mapped), "moved")
+
+    def release_mapped_files(self) -> None:
+        if not self._has_problems:
+            with self._events.unobserved():
+                self._stash.clear()
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 
@@ -329,7 +350,9 @@ def _is_open_test() -> Callable[[str], bool]:
 
 
 def _open_flags(descriptor: int) -> int:
-    return fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    with contextlib.suppress(OSError):  # another thread has closed it
+        return fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    return os.O_RDONLY
 
 
 def _files_of_entry_script() -> list[str]:

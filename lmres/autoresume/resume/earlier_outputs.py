@@ -29,9 +29,10 @@ def copy_to_new_paths(
         )
 
 
-def prepare_training(attempt: ResumeAttempt) -> None:
+def prepare_training(attempt: ResumeAttempt, outputs: OutputKeeper) -> None:
     """Let the restored program work with a disk that has not returned to the snapshot's step with it."""
     engine = attempt.engine
+    outputs.release_mapped_files()
     places.record_loop_start(engine)
     repeated_file_ops.install(engine, is_on_new_host=bool(attempt.verifier.findings.host_change))
     if attempt.resize_rules is not None:

@@ -585,6 +585,7 @@ class Resumer(ResumeListener):
             controller = warmup.WarmupController(
                 attempt, self._seeker, state.writer, self._fail_on_error, restore_point.user_checkpoint_step
             )
+            self._outputs.guard_mapped_files()
             if controller.agree_on_warmup(setup_walk):
                 state.warmup_controller = controller
 
@@ -684,7 +685,7 @@ class Resumer(ResumeListener):
         """
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
-        earlier_outputs.prepare_training(self._attempt)
+        earlier_outputs.prepare_training(self._attempt, self._outputs)
         self._choice.remember(self._engine.notes)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()

@@ -54,6 +54,10 @@ def preempted(shell: Shell, line: str, **env: str) -> None:
     assert job.wait(WAIT_S) == 143
 
 
+def names(folder: Path) -> set[str]:
+    return {path.name for path in folder.iterdir()}
+
+
 def results(shell: Shell) -> list[str]:
     return re.findall(r"RESULT .* (\S+)", shell.log)
 
@@ -88,7 +92,7 @@ def test_what_the_user_and_another_job_do_during_a_restart_stays(shell, runs):
         with contextlib.closing(sqlite3.connect(out / "all.db")) as database, database:
             database.execute("delete from results")
             database.execute("insert into results values ('theirs')")
-    assert set(os.listdir(out)) == MODELS - {"model-1.pt", "model-2.pt"} | {
+    assert names(out) == MODELS - {"model-1.pt", "model-2.pt"} | {
         "all.db",
         "kept.pt",
         "notes.txt",
@@ -114,7 +118,7 @@ def test_a_job_with_other_settings_may_clear_a_cache_but_keeps_the_results(shell
     preempted(shell, f"{line} old", **env)
     assert shell.run(f"{line} new", **env) == [0]
     assert re.findall(r"READ (\w+)", shell.log) == ["old"] * 3 + ["new"] * 2
-    assert set(os.listdir(shell.folder / "out")) >= MODELS
+    assert names(shell.folder / "out") >= MODELS
 
 
 def test_a_torn_download_and_its_marker_stay_deleted(shell):
@@ -132,7 +136,7 @@ if epoch >= 3 and not os.path.exists('out/data'):
 def test_data_that_the_setup_stages_takes_no_room_twice(shell, clears):
     with in_repeated_setup(shell, SETUP=f"{clears}; Path('out/data').write_bytes(bytes(2 << 20))", EPOCH=SAVES) as out:
         assert [path for path in shell.folder.rglob("data") if path.is_file()] == [out / "data"]
-    assert set(os.listdir(out)) == MODELS | {"data"}
+    assert names(out) == MODELS | {"data"}
 
 
 @pytest.mark.parametrize("is_killed_at_once", [False, True], ids=["in the next step", "before a snapshot"])
@@ -158,7 +162,7 @@ if os.environ.get('LMRES_GENERATION') == '2': raise RuntimeError('the setup fail
 if epoch == 5 and is_first_time('raised'): raise RuntimeError('the last epoch fails once')
 torch.save([epoch], f'{out}/model-{epoch}.pt')"""
     assert shell.run(command(shell), SETUP=setup, EPOCH=epoch) == [0]
-    assert set(os.listdir(max((shell.folder / "runs").iterdir()))) == MODELS
+    assert names(max((shell.folder / "runs").iterdir())) == MODELS
 
 
 @pytest.mark.parametrize("declared", ["", "1"], ids=["unchanged", "two calls"])
@@ -199,17 +203,17 @@ def test_the_job_after_one_that_was_killed_in_its_restart_has_all_files(shell, c
     preempted(shell, line, **env)
     job = shell.start(line, HOLDS="1", **env)
     shell.wait_for("in the repeated setup")
-    assert os.listdir(shell.folder / "out") == []
+    assert not names(shell.folder / "out")
     shell.kill_job(job)
     assert shell.run(line, **env) == [0]
-    assert set(os.listdir(shell.folder / "out")) == MODELS
+    assert names(shell.folder / "out") == MODELS
 
 
 def test_a_rank_that_clears_a_folder_loses_no_file_of_another_rank(shell):
     setup = f"if rank == 0: {CLEARS_IN_SHELL}"
     epoch = "Path(f'out/{rank}-{epoch}').write_text('result')"
     assert shell.run(command(shell, ranks=2), SETUP=setup, EPOCH=epoch, KILLS="35") == [0]
-    assert set(os.listdir(shell.folder / "out")) == {f"{rank}-{epoch}" for rank in (0, 1) for epoch in range(1, 6)}
+    assert names(shell.folder / "out") == {f"{rank}-{epoch}" for rank in (0, 1) for epoch in range(1, 6)}
 
 
 @contextlib.contextmanager
@@ -238,7 +242,7 @@ def test_a_cleared_folder_comes_back_on_a_shared_file_system(shell, mount, clear
     with mounted(shell.folder / "server", shell.folder / "shared", *MOUNTS[mount]):
         env = {"SETUP": f"os.chdir('shared'); {clears}", "EPOCH": SAVES, "KILLS": "25 45"}
         assert shell.run(command(shell), **env) == [0]
-    assert set(os.listdir(shell.folder / "server/out")) == MODELS
+    assert names(shell.folder / "server/out") == MODELS
 
 
 def test_a_second_job_is_refused_although_locks_hold_only_within_a_host(shell):
@@ -250,5 +254,5 @@ def test_a_second_job_is_refused_although_locks_hold_only_within_a_host(shell):
         (folder / "other").mkdir()
         second = command(shell, "--checkpoints b --id twice")
         assert shell.run(second, XDG_RUNTIME_DIR=str(folder / "other")) == [64]
-        assert shell.run("lmres rollback --checkpoints b --step 1") != [0] and "a job is training" in shell.log
+        assert shell.run("lmres rollback --checkpoints b --to 1") != [0] and "a job is training" in shell.log
         assert first.poll() is None and "taken over" not in shell.log

@@ -16,7 +16,7 @@ from tests.e2e.kit.running import PROGRAMS
 PROGRAM = PROGRAMS / "fresh_outputs.py"
 IN_PYTHON = "shutil.rmtree('out', ignore_errors=True)"
 IN_SHELL = "os.system('rm -rf out')"
-ONE_BY_ONE = "os.system('rm -f out/*.pt out/*/*.json out/*.db out/*.log')"
+ONE_BY_ONE = "os.system('rm -f out/*.pt out/*/*.json out/*.db')"
 WRAPPER = f'#!/bin/sh\nrm -rf out\nexec python {PROGRAM} "$@"\n'
 
 
@@ -106,7 +106,7 @@ def test_a_run_that_ends_in_its_setup_leaves_the_outputs_of_the_loop(tmp_path, c
 
 def test_a_retried_setup_does_not_reset_the_link_to_the_best_model(tmp_path, clean):
     """The second attempt fails on the folder. The third does not see it, and creates the link again."""
-    setup = "os.mkdir('out'); os.system('rm -f out/metrics.db out/shell.log')"
+    setup = "os.mkdir('out'); os.system('rm -f out/metrics.db')"
     with Shell(tmp_path / "run", is_forked=True) as shell:
         assert shell.run(prefixed(shell, f"{PROGRAM} {shlex.quote(setup)}"), KILLS="25 45") == [0]
         assert [each["generation"] for each in shell.events("recovery_completed")] == [3, 4]

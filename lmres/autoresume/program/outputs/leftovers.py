@@ -106,11 +106,13 @@ class Leftovers(HiddenPaths):
             status = posix.lstat(path)
         except (OSError, ValueError):
             return False
-        if (status.st_ctime < self._run_began_s or status.st_uid != os.geteuid()) and not self._is_of_run(path):
+        is_of_run = self._is_of_run(path)
+        if not is_of_run and (status.st_ctime < self._run_began_s or status.st_uid != os.geteuid()):
             return False
         if stat.S_ISDIR(status.st_mode) and not is_listed:  # it also changes when lmres backs up a file in it
             return True
-        return status.st_ctime < self._attempt_began_s and os.path.realpath(path) not in self._files_in_use
+        changed_s = status.st_mtime if is_of_run else status.st_ctime  # a link in the stash changes the latter
+        return changed_s < self._attempt_began_s and os.path.realpath(path) not in self._files_in_use
 
 
 def _create_again(call: PathCall) -> Any:
