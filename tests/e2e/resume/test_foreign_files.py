@@ -254,5 +254,5 @@ def test_a_second_job_is_refused_although_locks_hold_only_within_a_host(shell):
         (folder / "other").mkdir()
         second = command(shell, "--checkpoints b --id twice")
         assert shell.run(second, XDG_RUNTIME_DIR=str(folder / "other")) == [64]
-        assert shell.run("lmres rollback --checkpoints b --to 1") != [0] and "a job is training" in shell.log
+        assert shell.run("lmres rollback --checkpoints b 1") != [0] and "a job is training" in shell.log
         assert first.poll() is None and "taken over" not in shell.log
