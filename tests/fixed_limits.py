@@ -32,6 +32,7 @@ LIMITS = {
         "adapters.verification.data_files:MAX_S": "longest time that a worker spends on reading them",
         "outputs.journal:MAX_ENTRIES": "entries in the journal of a rank's outputs",
         "outputs.journal:MAX_SERIES_ENTRIES": "numbered files of a folder after which the further ones share an entry",
+        "outputs.guard:MAX_COPY_BYTES": "largest output that is copied while a command names it",
         "outputs.appends:MAX_FILES": "newest outputs of a rank whose lengths a snapshot stores",
     },
     "Detection": {

@@ -73,7 +73,9 @@ class Appends:
         """The files that were opened since the last snapshot."""
         self._held: set[str] = set()
         self._first_appends: dict[str, list[int]] = {}
-        """For each file, the snapshot after which it was last appended to, and its size before that."""
+        """For each file, the snapshot after which it was last appended to, and its size before the first append."""
+        self._cuts: dict[str, int] = {}
+        """For each file, the snapshot after which it was last cut."""
         self._unsettled: set[str] = set()
         """The files that lost steps may have extended, until that range is measured."""
 
@@ -84,12 +86,21 @@ class Appends:
             self._files = {path: _File(*fields) for path, fields in files.items()}
             self._unsettled = set(held) if is_same_job else set()
         if self._note is None or not self._note.exists():  # the lost steps ran on another host
-            self._unsettled |= self._files.keys() if is_same_job else set()
+            for path, file in self._files.items():
+                if is_same_job and not file.lost:
+                    self._unsettled.add(path)
+                file.lost = []  # they may have been cut since
             return
-        for path, (snapshot, size) in json.loads(self._note.read_bytes()).items():
-            if snapshot >= self._snapshots:
-                self._files.setdefault(path, _File(size, is_appended=True))
-                self._unsettled.add(path)
+
+        appends, cuts = json.loads(self._note.read_bytes())
+        self._first_appends = {path: each for path, each in appends.items() if each[0] >= self._snapshots}
+        self._cuts = {path: snapshot for path, snapshot in cuts.items() if snapshot >= self._snapshots}
+        for path, (_, size) in self._first_appends.items():
+            self._files.setdefault(path, _File(size, is_appended=True))
+            self._unsettled.add(path)
+        for file in filter(None, map(self._files.get, self._cuts)):
+            file.size -= sum(end - start for start, end in file.lost)
+            file.lost = []
 
     def hold(self, paths: set[str]) -> None:
         """Name the files that stay open for appending."""
@@ -109,16 +120,19 @@ class Appends:
         file.is_appended = mode == "append"
         if not file.is_appended:
             file.lost = []
+            self._first_appends.pop(path, None)
         elif path not in self._written:
             size = (stamp_of(path) or Stamp(0, 0)).size
             file.is_shared |= is_known and size != file.size and path not in self._held
-            self._first_appends[path] = [self._snapshots, size]
+            _, first_size = self._first_appends.get(path, (0, size))
+            self._first_appends[path] = [self._snapshots, first_size]
             self._write_note()
         self._written.add(path)
 
     def forget(self, path: str) -> None:
         self._files.pop(path, None)
         self._first_appends.pop(path, None)
+        self._cuts.pop(path, None)
         self._written.discard(path)
 
     def move(self, old: str, new: str) -> None:
@@ -135,7 +149,7 @@ class Appends:
     def _write_note(self) -> None:
         if self._note is not None:
             with contextlib.suppress(OSError):  # the state directory is full or gone, and nothing will be cut
-                write_atomically(self._note, json.dumps(self._first_appends).encode())
+                write_atomically(self._note, json.dumps([self._first_appends, self._cuts]).encode())
 
     def encode(self, is_open: Callable[[str], bool]) -> str:
         """Measure the files for a snapshot, and return what it must store."""
@@ -191,4 +205,6 @@ class Appends:
             shutil.copyfileobj(rest, output)
             output.truncate()
         self._measure(path)
+        self._cuts[path] = self._snapshots
+        self._write_note()
         write_log_line(f"lmres: the program reads {path}, so what lost steps have appended was moved to {kept_path}")

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
 
+from lmres.system.log_output import log_once
+
 WriteMode = Literal["replace", "append", "update"]
 _NO_OUTPUT = re.compile(r"^/(proc|sys)/|^/dev/(?!shm/.*/)|/(__pycache__|\.triton)/|/torchinductor_")
 _WORD = re.compile(r"""[^\s'"=;,&|<>()\0]+""")
@@ -50,7 +52,7 @@ class FileListener:
 
 
 class FileEvents:
-    """The audit hook.
+    """The audit hook. Only an OSError of a listener reaches the program: without it, an output would be wrong or lost.
 
     Args:
         current_listener: Returns who gets an operation that happens now, if anybody.
@@ -113,9 +115,13 @@ class FileEvents:
         if listener is None or (event == "open" and not _is_wanted_open(listener, *arguments)):
             return
         with self._lock:
-            if not self._is_busy:
-                with self.unobserved():
+            if self._is_busy:
+                return
+            with self.unobserved():
+                try:
                     self._handlers[event](listener, *arguments)
+                except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+                    log_once(f"failed to follow a file operation of the program ({event}): {error!r}")
 
     def _open(self, listener: FileListener, path: Any, _: object, flags: int) -> None:
         with contextlib.suppress(OSError, ValueError):  # opening follows a link

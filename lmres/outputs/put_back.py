@@ -7,7 +7,7 @@ and they are kept beside it as ``NAME.before-restart-N``. For a log of another p
 These stay deleted:
 
 - under other settings, what the loop has read back, which is a cache, and what it is not known to have written;
-- in a new job, a flag: a tiny file that is all that the setup has deleted.
+- after a job that has stopped itself, a flag: a tiny file that is all that the setup has deleted.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Rules:
     """What is known about the restart.
 
     Attributes:
-        may_delete_flag: Whether the setup has deleted something in a new job.
+        has_stopped_itself: Whether a file may have made the earlier job leave its loop.
         written: The paths that this process's setup has written.
         is_newer_elsewhere: Returns whether another rank may have put an older version of a path back already.
         has_remote_writers: Whether a rank on another host may have one of the new files open.
@@ -42,7 +42,7 @@ class Rules:
     """
 
     has_new_settings: bool = False
-    may_delete_flag: bool = False
+    has_stopped_itself: bool = False
     written: Collection[str] = ()
     is_newer_elsewhere: Callable[[str], bool] = lambda path: False
     has_remote_writers: bool = False
@@ -83,7 +83,7 @@ def put_back(stash: Stash, find_entry: FindEntry, rules: Rules, on_progress: Cal
     """Put the moved files back, and remove the stash unless one of them has to stay in it."""
     restorer = Restorer(rules)
     contents = list(stash.contents("moved"))
-    is_flag = rules.may_delete_flag and len(contents) == 1 and _is_flag(*contents[0])
+    is_flag = rules.has_stopped_itself and len(contents) == 1 and _is_flag(*contents[0])
     for kept, path in () if is_flag else contents:
         on_progress()
         entry = find_entry(path) or Entry("loop")

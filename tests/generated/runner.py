@@ -179,7 +179,7 @@ class Runner:
                 codes = shell.run(job, "work")
                 if None in codes:
                     return "different", [f"job {number + 1} has not ended within {JOB_TIMEOUT_S} s"]
-        violations += [f"{path} is left behind" for path in case.rglob(".lmres-*")]
+        violations += [f"{path} is left behind" for path in (*case.glob(".lmres-*"), *case.glob("*/.lmres-stash*"))]
         starts = [event for event in shell.events() if event["event"] == "generation_started"]
         if any(not event["resume_step"] for event in starts if event["time"] > _first_fault_s(case)):
             violations.append("the training has begun again at step 0")

@@ -1,5 +1,6 @@
 """The worker's part in keeping the program's outputs across a restart. ``lmres.outputs`` has the overview."""
 
+import atexit
 import contextlib
 import fcntl
 import functools
@@ -68,7 +69,7 @@ class OutputKeeper(StepListener):
         self._rank = int(os.environ.get("RANK", "0"))
         self._start_folder = os.path.realpath("/proc/self/cwd")
         self._stash = Stash(settings.run_id, self._rank, self._start_folder)
-        note = self._node_file(f"{self._rank}.appends") if self._state_dir else None
+        note = Path(self._state_dir, f"appends-{self._rank}") if self._state_dir else None
         self._appends = Appends(note, lambda path: self._peer_entry(path) is not None)
         self._setup: SetupRecorder | None = SetupRecorder(self.journal, self._appends)
         """None after the setup."""
@@ -89,6 +90,7 @@ class OutputKeeper(StepListener):
         """Begin to observe the program."""
         patches.skip_compilation(self._events.on_event.__code__, recursive=True)
         os.register_at_fork(after_in_child=self._events.stop)
+        atexit.register(self._events.stop)
         self._events.start()
 
     def _node_file(self, name: str) -> Path:
@@ -223,14 +225,14 @@ class OutputKeeper(StepListener):
         settings = self._settings
         has_peers = self._has_peers
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
-        has_other_command = settings.is_new_job and self.journal.command_digest != command_digest()
-        rules = self._rules = Rules(
-            has_new_settings=settings.is_update or (has_other_command if rules is None else rules.has_new_settings),
-            may_delete_flag=settings.is_new_job and setup.has_deleted,
+        if rules is None:
+            rules = Rules(has_new_settings=settings.is_new_job and self.journal.command_digest != command_digest())
+        rules = self._rules = replace(
+            rules,
+            has_new_settings=rules.has_new_settings or settings.is_update,
             written=setup.written,
             is_newer_elsewhere=lambda path: world_size > 1 and path not in setup.backdated,
             has_remote_writers=world_size > int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
-            starts_anew=(rules or Rules()).starts_anew,
         )
         held = self._held_outputs()
         if has_peers and (setup.has_deleted or (held and ranks.count("outputs to put back", 0))):
@@ -260,8 +262,15 @@ class OutputKeeper(StepListener):
                 pass
         return kept_beside
 
-    def move_outputs(self, old: str, new: str, *, may_link: bool) -> int:
-        """Copy this rank's outputs to the path that the setup has chosen instead, and return their number."""
+    def move_outputs(self, old: str, new: str, *, may_link: bool, is_named: bool) -> int:
+        """Copy this rank's outputs to the path that the setup has chosen instead, and return their number.
+
+        Args:
+            old: The earlier file or folder.
+            new: What takes its place.
+            may_link: Whether the new path continues the same output, as opposed to one that the user has branched off.
+            is_named: Whether the program names the path. Of a library's own folder, only observed files are copied.
+        """
         old, new = os.path.realpath(old), os.path.realpath(new)
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
         inherited = [journal for rank, journal in self._peers.items() if rank >= world_size and not self._rank]
@@ -269,7 +278,8 @@ class OutputKeeper(StepListener):
             path: entry
             for journal in (*inherited, self.journal)
             for path in journal.paths()
-            if (entry := journal.entries[journal.key_of(path)]).is_observed or self._peer_entry(path) is None
+            if (entry := journal.entries[journal.key_of(path)]).is_observed
+            or (is_named and self._peer_entry(path) is None)
         }
         with self._events.unobserved():
             outcome = new_paths.fill(files, old, new, self._rules, self._mark_progress, may_link=may_link)

@@ -312,7 +312,7 @@ class JoiningReplica(ResumeListener):
         local = self._local_snapshot
         engine.start_seeking()
         self._baseline = contents.take_baseline(frame)
-        stateful_files.end_setup(self._attachment.outputs, has_new_settings=False)
+        stateful_files.end_setup(self._attachment.outputs)
         record = None if self._variables is None else self._variables.store.read_record()
 
         self._join()

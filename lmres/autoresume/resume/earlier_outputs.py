@@ -17,6 +17,15 @@ def protect_from_setup(attempt: ResumeAttempt, outputs: OutputKeeper) -> None:
         stateful_files.back_up_before_setup(attempt.captured.metadata.set_up.files, outputs.is_output)
 
 
+def put_back(attempt: ResumeAttempt, outputs: OutputKeeper, changes: SetupChanges) -> None:
+    """Undo what the setup has done to the outputs."""
+    has_left_loop = attempt.settings.is_new_job and bool(attempt.captured.call_path.exit)
+    has_stopped_itself = has_left_loop and attempt.stop.cause != "clock"  # no file was the cause then
+    stateful_files.end_setup(
+        outputs, has_new_settings=changes.new_inputs is not None, has_stopped_itself=has_stopped_itself
+    )
+
+
 def copy_to_new_paths(
     attempt: ResumeAttempt, outputs: OutputKeeper, writer: VariableWriter, changes: SetupChanges
 ) -> None:

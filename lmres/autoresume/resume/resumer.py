@@ -49,7 +49,6 @@ from lmres.autoresume.resume import (
     newer_checkpoint,
     restore,
     setup_data,
-    stateful_files,
     warmup,
 )
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
@@ -545,7 +544,7 @@ class Resumer(ResumeListener):
             attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
         changes = self._setup_changes()
-        stateful_files.end_setup(self._outputs, has_new_settings=changes.new_inputs is not None)
+        earlier_outputs.put_back(attempt, self._outputs, changes)
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)

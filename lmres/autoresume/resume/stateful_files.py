@@ -93,9 +93,13 @@ def back_up_before_setup(paths: Iterable[str], is_loop_output: Callable[[str], b
             move_to_backup(path)
 
 
-def end_setup(outputs: OutputKeeper, *, has_new_settings: bool) -> None:
+def end_setup(outputs: OutputKeeper, *, has_new_settings: bool = False, has_stopped_itself: bool = False) -> None:
     """Undo what the setup has done to the outputs. A stateful one that it has opened ends up beside the new file."""
-    rules = Rules(has_new_settings=has_new_settings, starts_anew=lambda *paths: any(map(has_stateful_format, paths)))
+    rules = Rules(
+        has_new_settings=has_new_settings,
+        has_stopped_itself=has_stopped_itself,
+        starts_anew=lambda *paths: any(map(has_stateful_format, paths)),
+    )
     backups.update(outputs.end_setup(rules))
 
 

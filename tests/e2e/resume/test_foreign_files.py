@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.e2e.kit.frameworks import PYTHON
 from tests.e2e.kit.prefixed import WAIT_S, Shell
 from tests.e2e.kit.running import PROGRAMS
 
@@ -173,15 +174,17 @@ def test_the_best_model_of_the_loop_survives_a_large_initial_one(shell, declared
     assert torch.load(shell.folder / "best.pt").all()
 
 
-def test_a_folder_that_a_library_names_after_the_time_gets_the_earlier_events(shell):
-    pytest.importorskip("tensorboard")
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
+@pytest.mark.skipif(not PYTHON.exists(), reason="needs the layer frameworks, which has TensorBoard")
+def test_a_folder_that_a_library_names_after_the_time_gets_the_earlier_events(tmp_path):
     setup = "writer = __import__('torch.utils.tensorboard', fromlist=['']).SummaryWriter()"
-    env = {"SETUP": setup, "EPOCH": "writer.add_scalar('x', 1, epoch); writer.flush()", "END": "writer.close()"}
-    assert shell.run(command(shell), KILLS="35", **env) == [0]
-    first, last = sorted((shell.folder / "runs").iterdir())
-    assert [event.step for event in EventAccumulator(str(last)).Reload().Scalars("x")] == [1, 2, 3, 4, 5], first
+    end = """
+writer.close()
+events = __import__('tensorboard.backend.event_processing.event_accumulator', fromlist=['']).EventAccumulator
+print('STEPS', [event.step for event in events(writer.log_dir).Reload().Scalars('x')])"""
+    with Shell(tmp_path / "run", PYTHON) as shell:
+        env = {"SETUP": setup, "EPOCH": "writer.add_scalar('x', 1, epoch); writer.flush()", "END": end}
+        assert shell.run(command(shell), KILLS="35", **env) == [0]
+        assert len(names(shell.folder / "runs")) == 2 and "STEPS [1, 2, 3, 4, 5]" in shell.log
 
 
 def test_a_setup_that_deletes_nothing_touches_no_output(shell):

@@ -234,12 +234,12 @@ def copy_previous_outputs(
         new_open_files: The result of ``written_files`` after the new setup.
         may_link: Whether the new paths continue the same output, as opposed to one that the user has branched off.
     """
-    pairs = {Path(old): Path(new) for old, new in outputs.replaced_folders.items()}
-    pairs.update(_path_pairs(moves, old_open_files, new_open_files))
+    named = dict(_path_pairs(moves, old_open_files, new_open_files))
+    pairs = {Path(old): Path(new) for old, new in outputs.replaced_folders.items()} | named
 
     num_copied = 0
     for old, new in sorted(pairs.items()):
-        num_copied += outputs.move_outputs(str(old), str(new), may_link=may_link)
+        num_copied += outputs.move_outputs(str(old), str(new), may_link=may_link, is_named=old in named)
         if may_link and old.is_dir():
             linked_files.record_folders(engine, old, new)
 
