@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
 
-from lmres.system.log_output import log_once
+from lmres.system.log_output import write_log_line
 
 WriteMode = Literal["replace", "append", "update"]
 _NO_OUTPUT = re.compile(r"^/(proc|sys)/|^/dev/(?!shm/.*/)|/(__pycache__|\.triton)/|/torchinductor_")
 _WORD = re.compile(r"""[^\s'"=;,&|<>()\0]+""")
 MAX_COMMAND_WORDS = 32
+_log_once = functools.lru_cache(64)(write_log_line)
 
 
 class FileListener:
@@ -121,7 +122,7 @@ class FileEvents:
                 try:
                     self._handlers[event](listener, *arguments)
                 except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
-                    log_once(f"failed to follow a file operation of the program ({event}): {error!r}")
+                    _log_once(f"lmres: failed to follow a file operation of the program ({event}): {error!r}")
 
     def _open(self, listener: FileListener, path: Any, _: object, flags: int) -> None:
         with contextlib.suppress(OSError, ValueError):  # opening follows a link
