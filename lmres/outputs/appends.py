@@ -189,6 +189,7 @@ class Appends:
         ranges, file.lost = file.lost, []
         if not ranges or self._note is None or file.is_shared or self._is_written_by_others(path):
             return
+        self._note.parent.mkdir(mode=0o700, exist_ok=True)
         with open(path, "r+b") as output, tempfile.TemporaryFile(dir=self._note.parent) as rest:
             if ranges[-1][1] > os.fstat(output.fileno()).st_size:  # something else has shortened it
                 return

@@ -49,9 +49,7 @@ def fill(
     held = open_files.open_for_writing("self")
     for source, entry in _sources(files, old, rules):
         target = new + source[len(old) :]
-        is_taken = os.path.lexists(target) and (
-            entry.origin == "setup" or not (target in rules.written or target in held)
-        )
+        is_taken = os.path.lexists(target) and not (target in rules.written or target in held)
         if is_taken or target.endswith("lock"):
             continue
         draft = os.path.join(os.path.dirname(target), OWN_PREFIX + os.urandom(8).hex())
@@ -63,12 +61,12 @@ def fill(
         except OSError as error:
             restorer.outcome.problems.append(f"cannot copy the earlier {source} to {target}: {error}")
         finally:
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 os.rmdir(draft) if os.path.isdir(draft) and not os.path.islink(draft) else os.unlink(draft)
     for folder in {
         os.path.dirname(path) for path in restorer.outcome.restored if is_within(os.path.dirname(path), new)
     }:
-        with contextlib.suppress(PermissionError):  # programs sort checkpoints by these times
+        with contextlib.suppress(OSError):  # programs sort checkpoints by these times
             shutil.copystat(old + folder[len(new) :], folder)
     return restorer.outcome
 
@@ -76,7 +74,7 @@ def fill(
 def _sources(files: Mapping[str, Entry], old: str, rules: Rules) -> Iterator[tuple[str, Entry]]:
     for top, entry in files.items():
         is_cache = rules.has_new_settings and entry.is_read
-        if is_within(top, old) and not is_cache:
+        if is_within(top, old) and entry.origin != "setup" and not is_cache:
             yield from ((path, entry) for path in walk(top))
 
 

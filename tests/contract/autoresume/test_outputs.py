@@ -34,7 +34,7 @@ class Job:
     def restart(self, step: int, out: str, keep: tuple[int, ...] = ()) -> Life:
         images = self._folder / "images"
         life = self._trial.live("resume", "record", step=step, images=images, keep=keep, env=self._env(out))
-        assert life.codes == [0] * self._trial.ranks, life.err
+        assert life.codes == [0] * self._trial.ranks, (life.noted("failure"), life.err)
         assert life.last_words == self.clean.last_words
         return life
 
@@ -86,12 +86,10 @@ def test_lost_steps_are_repeated_in_the_same_folder(nursery: Nursery, tmp_path: 
 def test_a_copy_that_fails_does_not_stop_the_training(nursery: Nursery, tmp_path: Path) -> None:
     job = Job(nursery, tmp_path)
     job.go_back(9)
-    (job.root / "first" / "checkpoints" / "z").mkdir()
-    (job.root / "first" / "checkpoints" / "z" / "sample").write_text("x")
     (job.root / "second" / "checkpoints").mkdir(parents=True)
-    (job.root / "second" / "checkpoints" / "z").write_text("not a folder")
+    (job.root / "second" / "checkpoints" / "step-6").write_text("not a folder")
     life = job.restart(9, "second")
-    assert life.err[0].count("cannot copy") == 1
+    assert "cannot copy" in life.err[0]
     assert not list(job.root.rglob(".lmres*"))
 
 

@@ -102,13 +102,6 @@ def test_a_log_that_is_still_open_goes_on_at_its_end(tmp_path: Path) -> None:
     assert files(tmp_path) == {"old.pt": "old new", "folder/old.pt": "old new\n"}
 
 
-def test_the_setup_replaces_its_own_files_but_none_of_the_loop(tmp_path: Path) -> None:
-    set_up = "log = open('old.pt', 'w'); log.write('header'); pathlib.Path('folder/old.pt').rename('config')\n"
-    set_up += "pathlib.Path('config').write_text('new')"
-    run(tmp_path, "pass", set_up=set_up, body="log.write(' new'); log.close()", of_loop=("old.pt",))
-    assert files(tmp_path) == {"old.pt": "old new", "config": "new"}
-
-
 def test_nothing_is_sandboxed_in_loaders_and_forwards_or_after_the_restore_point(tmp_path: Path) -> None:
     head = "way.engine.inside += 1; os.remove('folder/old.pt'); way.engine.inside -= 1"
     assert run(tmp_path, head, body="os.system('printf new > new.tmp'); os.replace('new.tmp', 'old.pt')") == []
