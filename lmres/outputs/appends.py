@@ -139,6 +139,9 @@ class Appends:
         """Follow the files below ``old`` to their copies below ``new``."""
         for path in [path for path in self._files if is_within(path, old)]:
             self._files[new + path[len(old) :]] = self._files.pop(path)
+            if path in self._unsettled:
+                self._unsettled.remove(path)
+                self._unsettled.add(new + path[len(old) :])
 
     def _file(self, path: str) -> _File:
         self._files[path] = file = self._files.pop(path, None) or _File()

@@ -51,6 +51,7 @@ class Journal:
     Attributes:
         folders: The newest folders that the run has created, and whether its setup did so.
         command_digest: Identifies the command line of the process that has last added to the journal.
+        earlier_start_folder: Where that process was started, if this one was started elsewhere.
         revision: Rises with each change.
     """
 
@@ -58,6 +59,7 @@ class Journal:
         self.entries: dict[str, Entry] = {}
         self.folders: dict[str, bool] = {}
         self.command_digest = 0
+        self.earlier_start_folder = ""
         self.revision = 0
         self._series_sizes: Counter[str] = Counter()
 
@@ -92,10 +94,11 @@ class Journal:
         if self.folders.pop(path, None) is not None:
             self.revision += 1
 
-    def move_folder(self, source: str, target: str) -> None:
+    def move_folder(self, source: str, target: str, *, keeps_source: bool = False) -> None:
         for path in [path for path in self.entries if is_within(path, source)]:
             entry = self.entries[path]
-            self.remove(path)
+            if not keeps_source:
+                self.remove(path)
             self._set(target + path[len(source) :], entry)
         for path in [path for path in self.folders if is_within(path, source)]:
             self.folders[target + path[len(source) :]] = self.folders.pop(path)
@@ -130,7 +133,7 @@ class Journal:
 
     @classmethod
     def decode(cls, text: str, start_folder: str) -> Journal:
-        """Parse the output of ``encode``. If its start folder is gone, its paths follow to the given one."""
+        """Parse the output of ``encode``. Paths below another start folder count below the given one too."""
         journal = cls()
         if text:
             old_folder, journal.command_digest, entries, journal.folders = json.loads(
@@ -138,8 +141,9 @@ class Journal:
             )
             for key, fields in entries.items():
                 journal._set(key, Entry(*fields))
-            if old_folder != start_folder and not os.path.isdir(old_folder):
-                journal.move_folder(old_folder, start_folder)
+            if old_folder != start_folder:  # the program may name them by relative or by absolute paths
+                journal.earlier_start_folder = old_folder
+                journal.move_folder(old_folder, start_folder, keeps_source=os.path.isdir(old_folder))
         return journal
 
 

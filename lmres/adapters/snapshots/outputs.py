@@ -115,6 +115,8 @@ class OutputKeeper(StepListener):
             self.journal = self._peers.pop(self._rank, self.journal)
         else:
             self._appends.restore(notes.output_sizes, is_same_job=not self._settings.is_new_job)
+            if self.journal.earlier_start_folder:
+                self._appends.move(self.journal.earlier_start_folder, self._start_folder)
         self._stash.find(self.journal.entries)
         self._setup = guard.SetupGuard(self.journal, self._appends, self._stash, self.find_entry, self._before_command)
         self._loop = LoopRecorder(self.journal, self._appends, self._on_output)

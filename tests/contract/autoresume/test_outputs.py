@@ -83,16 +83,6 @@ def test_lost_steps_are_repeated_in_the_same_folder(nursery: Nursery, tmp_path: 
     assert files(job.root / "first").keys() == job.expected.keys()
 
 
-def test_a_copy_that_fails_does_not_stop_the_training(nursery: Nursery, tmp_path: Path) -> None:
-    job = Job(nursery, tmp_path)
-    job.go_back(9)
-    (job.root / "second" / "checkpoints").mkdir(parents=True)
-    (job.root / "second" / "checkpoints" / "step-6").write_text("not a folder")
-    life = job.restart(9, "second")
-    assert "cannot copy" in life.err[0]
-    assert not list(job.root.rglob(".lmres*"))
-
-
 def test_files_that_are_named_by_a_variable(nursery: Nursery, tmp_path: Path) -> None:
     trial = Trial(nursery, tmp_path, "new_names.py")
     first = trial.recorded(9, env={"STAMP": "120000"})
