@@ -62,13 +62,16 @@ class Appends:
     Args:
         note: A file on this host that tells the next process which files were appended to after the last snapshot.
         is_written_by_others: Returns whether another rank writes a path too.
+
+    Attributes:
+        snapshots: The number of snapshots that this rank has prepared in the run.
     """
 
     def __init__(self, note: Path | None, is_written_by_others: Callable[[str], bool]) -> None:
         self._note = note
         self._is_written_by_others = is_written_by_others
         self._files: dict[str, _File] = {}
-        self._snapshots = 0
+        self.snapshots = 0
         self._written: set[str] = set()
         """The files that were opened since the last snapshot."""
         self._held: set[str] = set()
@@ -82,7 +85,7 @@ class Appends:
     def restore(self, text: str, *, is_same_job: bool) -> None:
         """Continue from the result of ``encode`` in the restored snapshot."""
         if text:
-            self._snapshots, held, files = json.loads(text)
+            self.snapshots, held, files = json.loads(text)
             self._files = {path: _File(*fields) for path, fields in files.items()}
             self._unsettled = set(held) if is_same_job else set()
         if self._note is None or not self._note.exists():  # the lost steps ran on another host
@@ -93,8 +96,8 @@ class Appends:
             return
 
         appends, cuts = json.loads(self._note.read_bytes())
-        self._first_appends = {path: each for path, each in appends.items() if each[0] >= self._snapshots}
-        self._cuts = {path: snapshot for path, snapshot in cuts.items() if snapshot >= self._snapshots}
+        self._first_appends = {path: each for path, each in appends.items() if each[0] >= self.snapshots}
+        self._cuts = {path: snapshot for path, snapshot in cuts.items() if snapshot >= self.snapshots}
         for path, (_, size) in self._first_appends.items():
             self._files.setdefault(path, _File(size, is_appended=True))
             self._unsettled.add(path)
@@ -108,6 +111,10 @@ class Appends:
         for path in paths:
             self._file(path).is_appended = True
         self._write_note()
+
+    def is_written(self, path: str) -> bool:
+        """Return whether this process has opened a file for writing since the last snapshot."""
+        return path in self._written
 
     def has_changed(self, path: str) -> bool:
         """Return whether a file is known to differ from what the snapshot has seen."""
@@ -125,7 +132,7 @@ class Appends:
             size = (stamp_of(path) or Stamp(0, 0)).size
             file.is_shared |= is_known and size != file.size and path not in self._held
             _, first_size = self._first_appends.get(path, (0, size))
-            self._first_appends[path] = [self._snapshots, first_size]
+            self._first_appends[path] = [self.snapshots, first_size]
             self._write_note()
         self._written.add(path)
 
@@ -161,9 +168,9 @@ class Appends:
         for path in written:
             self._measure(path)
         self._written = set()
-        self._snapshots += 1
+        self.snapshots += 1
         files = {path: astuple(file) for path, file in self._files.items()}
-        return json.dumps([self._snapshots, sorted(self._held), files])
+        return json.dumps([self.snapshots, sorted(self._held), files])
 
     def _measure(self, path: str) -> None:
         file = self._files[path]
@@ -209,6 +216,6 @@ class Appends:
             shutil.copyfileobj(rest, output)
             output.truncate()
         self._measure(path)
-        self._cuts[path] = self._snapshots
+        self._cuts[path] = self.snapshots
         self._write_note()
         write_log_line(f"lmres: the program reads {path}, so what lost steps have appended was moved to {kept_path}")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import shutil
 from collections.abc import Callable, Iterable
 
+from lmres.outputs import open_files
 from lmres.outputs.appends import Appends, stamp_of
 from lmres.outputs.events import WriteMode
 from lmres.outputs.journal import DATABASE_SIDECARS, Entry, Journal, is_within, parents_of
@@ -125,10 +125,14 @@ class SetupGuard(SetupRecorder):
 
 def copy_in_advance(stash: Stash, paths: Iterable[str], part: Part) -> list[str]:
     """Protect the small ones among some files from a write in place, which a link would share. Return them."""
-    small = [path for path in paths if os.path.isfile(path) and os.path.getsize(path) <= MAX_COPY_BYTES]
+    small = [path for path in paths if _is_small_file(path)]
     for path in small:
-        stash.add(path, part, functools.partial(shutil.copy2, follow_symlinks=False))
+        stash.add(path, part, open_files.copy)
     return small
+
+
+def _is_small_file(path: str) -> bool:
+    return os.path.isfile(path) and not os.path.islink(path) and os.path.getsize(path) <= MAX_COPY_BYTES
 
 
 def link_in_advance(
@@ -184,4 +188,4 @@ def _link_or_copy(source: str, target: str) -> None:
     try:
         _link(source, target)
     except OSError:
-        shutil.copy2(source, target, follow_symlinks=False)
+        open_files.copy(source, target)

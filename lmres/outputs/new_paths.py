@@ -81,7 +81,7 @@ def _sources(files: Mapping[str, Entry], old: str, rules: Rules) -> Iterator[tup
 def _copy(source: str, target: str, on_progress: Callable[[], None], *, may_link: bool) -> None:
     on_progress()
     if os.path.islink(source):
-        shutil.copy2(source, target, follow_symlinks=False)
+        open_files.copy(source, target)
     elif os.path.isdir(source):
         os.mkdir(target)
     elif open_files.is_database(source):

@@ -40,7 +40,7 @@ def is_text(path: str | os.PathLike[str]) -> bool:
 
 
 def is_database(path: str) -> bool:
-    with contextlib.suppress(PermissionError, IsADirectoryError), open(path, "rb") as file:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
         return file.read(len(_DATABASE_SIGNATURE)) == _DATABASE_SIGNATURE
     return False
 
@@ -65,6 +65,14 @@ def at_end_after(descriptors: Sequence[int]) -> Iterator[None]:
         file.seek(0, os.SEEK_END)
     for descriptor in descriptors:
         os.lseek(descriptor, 0, os.SEEK_END)
+
+
+def copy(source: str, target: str) -> None:
+    """Copy a file with its times, or a link. ``shutil`` cannot copy a link while ``os.stat`` is patched."""
+    if os.path.islink(source):
+        os.symlink(os.readlink(source), target)
+    else:
+        shutil.copy2(source, target)
 
 
 def overwrite(source: str, path: str, *, keeps_contents: bool) -> None:

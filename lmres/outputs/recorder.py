@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from lmres.outputs.appends import Appends, Stamp, stamp_of
 from lmres.outputs.events import FileListener, WriteMode
 from lmres.outputs.journal import DATABASE_SIDECARS, Journal, database_of, parents_of
+from lmres.outputs.renames import Renames
 from lmres.system.atomic_files import OWN_PREFIX
 
 MAX_SETUP_PATHS = 256
@@ -98,12 +99,14 @@ class LoopRecorder(FileListener):
     Args:
         journal: Receives the entries.
         appends: Follows the lengths of the files.
+        renames: Follows the files that move.
         on_output: Called with the path of each write.
     """
 
-    def __init__(self, journal: Journal, appends: Appends, on_output: Callable[[str], None]) -> None:
+    def __init__(self, journal: Journal, appends: Appends, renames: Renames, on_output: Callable[[str], None]) -> None:
         self._journal = journal
         self._appends = appends
+        self._renames = renames
         self._on_output = on_output
         self._unchanged: dict[str, list[Stamp | None]] = {}
         """The files that the training may write unobserved, and has not written so far."""
@@ -162,6 +165,8 @@ class LoopRecorder(FileListener):
             watch_folder(self._journal, target, is_of_setup=False)
             self._on_output(target)
         else:
+            if source in self._journal.entries and not self._appends.is_written(source):
+                self._renames.on_rename(source, target, self._appends.snapshots)
             self.on_delete(source)
             self.on_write(target, "replace")
 

@@ -25,9 +25,10 @@ from lmres.link.settings import ResumeSettings
 from lmres.outputs import guard, new_paths, open_files
 from lmres.outputs.appends import Appends, stamp_of
 from lmres.outputs.events import FileEvents, FileListener, resolve_path
-from lmres.outputs.journal import Entry, Journal, find_entry, node_file, read_journals, series_of
+from lmres.outputs.journal import Entry, Journal, database_of, find_entry, node_file, read_journals, series_of
 from lmres.outputs.put_back import Rules, put_back
 from lmres.outputs.recorder import LoopRecorder, SetupRecorder
+from lmres.outputs.renames import Renames
 from lmres.outputs.stash import Stash, walk
 from lmres.system.atomic_files import write_atomically
 from lmres.system.log_output import write_log_line
@@ -71,9 +72,10 @@ class OutputKeeper(StepListener):
         self._stash = Stash(settings.run_id, self._rank, self._start_folder)
         note = Path(self._state_dir, f"appends-{self._rank}") if self._state_dir else None
         self._appends = Appends(note, lambda path: self._peer_entry(path) is not None)
+        self._renames = Renames(note and note.with_name(f"renames-{self._rank}"))
         self._setup: SetupRecorder | None = SetupRecorder(self.journal, self._appends)
         """None after the setup."""
-        self._loop = LoopRecorder(self.journal, self._appends, self._on_output)
+        self._loop = LoopRecorder(self.journal, self._appends, self._renames, self._on_output)
         self._events = FileEvents(self._current_listener, self._state_dir)
         self._stored_revision = -1
         self._write_steps: dict[str, int] = {}
@@ -115,11 +117,12 @@ class OutputKeeper(StepListener):
             self.journal = self._peers.pop(self._rank, self.journal)
         else:
             self._appends.restore(notes.output_sizes, is_same_job=not self._settings.is_new_job)
+            self._renames.restore(self._appends.snapshots)
             if self.journal.earlier_start_folder:
                 self._appends.move(self.journal.earlier_start_folder, self._start_folder)
         self._stash.find(self.journal.entries)
         self._setup = guard.SetupGuard(self.journal, self._appends, self._stash, self.find_entry, self._before_command)
-        self._loop = LoopRecorder(self.journal, self._appends, self._on_output)
+        self._loop = LoopRecorder(self.journal, self._appends, self._renames, self._on_output)
         if os.environ.get("WORLD_SIZE", "1") == "1":  # else the entry script of another rank may still be running
             self._after_command()
         for owner, name in ((os, "system"), (subprocess.Popen, "wait")):
@@ -325,7 +328,7 @@ class OutputKeeper(StepListener):
         flags = {path: _open_flags(fds[0]) for path, fds in held.items() if path not in consoles}
         for path, flag in flags.items():  # the time of a mapped file does not show every write
             is_large = (stamp := stamp_of(path)) is not None and stamp.size >= _MIN_MAPPED_BYTES
-            if flag & os.O_ACCMODE == os.O_RDWR and is_large and not open_files.is_database(path):
+            if flag & os.O_ACCMODE == os.O_RDWR and is_large and not open_files.is_database(database_of(path)):
                 journal.add(path, "loop")
         self._appends.hold({path for path, flag in flags.items() if flag & os.O_APPEND})
         self._loop.begin([*flags, *setup.databases])

@@ -237,6 +237,13 @@ def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, cur
     return any(node.label in missing_labels and not can_be_built(node, libraries) for node in captured)
 
 
+def holds_new_generator_expression(captured: nodes.Graph) -> bool:
+    """Return whether a variable holds a generator expression that the loop has made, which only the loop can make."""
+    parts = (part for node in captured if node.kind is nodes.Kind.SCOPE for part in node.values)
+    held = (captured[part[0]] for part in parts if nodes.is_node(part))
+    return any(node.first is None and node.label.endswith("<genexpr>") for node in held)
+
+
 def _describe(component: torch.nn.Module | torch.optim.Optimizer) -> str:
     """Return the signature of a module's or an optimizer's structure. Its spelling is part of the stored format."""
     features = _hook_features(component)

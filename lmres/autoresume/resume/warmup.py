@@ -160,6 +160,7 @@ class WarmupController:
         # to rerun.
         changes = self._captured.metadata.changes or ()
         needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, setup_walk.graph)
+        needs_objects |= structure.holds_new_generator_expression(self._captured.graph)
         writer = self._final_writer
         would_overshoot = (is_at_step and writer.warmup_consumes_source) or writer.warmup_passes_position
 

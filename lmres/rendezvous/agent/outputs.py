@@ -34,7 +34,7 @@ JOURNAL_PREFIX = ".outputs-"
 """Followed by a rank, this names a file beside a run's checkpoints."""
 MAX_EXCHANGING_RANKS = 256
 """In a larger run, only the host of rank 0 gets all journals. Any other gets that of rank 0, and its own."""
-PUBLISH_INTERVAL_S = 1.0
+PUBLISH_INTERVAL_S = 0.1
 LAUNCH_TIMEOUT_S = 120.0
 CLOSE_TIMEOUT_S = 8.0
 _STORE_TIMEOUT_MS = 2_000
@@ -56,7 +56,8 @@ class OutputGuard:
         self._in_files: dict[int, str] = {}
         self._has_launched = False
         self._ranks_in_setup: set[int] = set()
-        self._is_publishing = False
+        self._has_new_snapshot = False
+        self._publisher: threading.Thread | None = None
         self._work_lock = threading.Lock()
 
     def begin_generation(self) -> None:
@@ -92,14 +93,16 @@ class OutputGuard:
 
     def on_snapshot(self) -> None:
         def publish() -> None:
-            time.sleep(PUBLISH_INTERVAL_S)
-            self._is_publishing = False
-            with self._work_lock:
-                self._publish()
+            while self._has_new_snapshot:
+                self._has_new_snapshot = False
+                with self._work_lock:
+                    self._publish()
+                time.sleep(PUBLISH_INTERVAL_S)
 
-        if not self._is_publishing:
-            self._is_publishing = True
-            start_thread("lmres-outputs", publish, functools.partial(_log_failure, "record the program's outputs"))
+        self._has_new_snapshot = True
+        if self._publisher is None or not self._publisher.is_alive():
+            on_error = functools.partial(_log_failure, "record the program's outputs")
+            self._publisher = start_thread("lmres-outputs", publish, on_error)
 
     def close(self) -> None:
         """Put back what a failed setup has destroyed, and leave the journals. Call it once the workers are gone."""
