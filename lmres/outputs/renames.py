@@ -41,7 +41,7 @@ class Renames:
         """Find the renames that have followed the restored snapshot."""
         if self._note is not None and self._note.exists():
             renames = map(_Rename._make, json.loads(self._note.read_bytes()))
-            self._lost = [each for each in renames if each.snapshot == snapshot]
+            self._lost = [each for each in renames if each.snapshot >= snapshot]
 
     def on_rename(self, source: str, target: str, snapshot: int) -> None:
         """Handle the rename of an output that has not been written since the snapshot with this number."""
