@@ -328,7 +328,8 @@ class ResumeVerifier:
         self._last_sample = (step, sample)
         self._comparison.begin(step, resolve_hash(sample))
         self._hashes.hash_steps_after(step)
-        if not self.findings.faults:
+        may_have_other_data = self.findings.host_change and self.findings.data.changed  # only the vote can tell
+        if not (self.findings.faults or may_have_other_data):
             self._require_accepted([*self.findings.differences, *self.findings.equivalences])
         if not self._may_end_elsewhere(is_declared="declared" in actions):
             self.required_steps.begin(step, self._settings.required_step, had_forward=self._had_next_batch)
