@@ -442,6 +442,8 @@ class Sandbox:
         source = paths[0]
         target = paths[-1]
         is_move = len(paths) > 1
+        if not isinstance(source, int) and not os.path.lexists(source):  # the first execution may have removed it
+            self.record_skip()
         if any(map(self._is_preserved, paths)):
             if is_move and not self._is_preserved(source) and Path(source).is_file():  # the source would be left over
                 self._new_files.append(os.fsdecode(source))
