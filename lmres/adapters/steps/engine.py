@@ -30,7 +30,6 @@ The engine owns the phase and the step count. Each other job has a collaborator 
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 import weakref
@@ -56,6 +55,7 @@ from lmres.adapters.steps.registry import ProgramObjects, RootModuleRegistry, We
 from lmres.adapters.steps.resume_listener import ResumeListener
 from lmres.adapters.steps.skips import SkippedSteps
 from lmres.adapters.steps.state import EngineStepState
+from lmres.system.file_clock import times_of
 
 _NO_OPTIMIZER = -1
 
@@ -167,7 +167,7 @@ class StepEngine(InternalCode):
     def is_lost(self, path: str) -> bool:
         """Return whether a file or directory was last modified in steps that a restart has rolled back."""
         try:
-            modified_s = os.stat(path).st_mtime  # noqa: PTH116
+            modified_s = times_of(path, follow_symlinks=True).modified_s
         except OSError:
             return False
         return any(snapshot_s < modified_s < restart_s for snapshot_s, restart_s in self.lost_times)

@@ -18,6 +18,7 @@ from lmres.autoresume.program.outputs.setup_paths import SetupRecord, SetupRecor
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.strategy import Choice, continues_run
 from lmres.link.settings import ResumeSettings
+from lmres.system.file_clock import times_of
 from lmres.system.log_output import write_log_line
 
 MAX_UNTRAINED_S = 600
@@ -90,7 +91,7 @@ class _SuspectFolders(path_calls.PathListener):
     def answer(self, call: path_calls.PathCall) -> object:
         with contextlib.suppress(OSError, ValueError):  # the path is missing
             status = posix.stat(call.path)
-            is_changed_folder = stat.S_ISDIR(status.st_mode) and status.st_mtime >= self._run_began_s
+            is_changed_folder = stat.S_ISDIR(status.st_mode) and times_of(call.path).modified_s >= self._run_began_s
             is_above_program = f"{os.getcwd()}/".startswith(f"{call.path.rstrip('/')}/")  # noqa: PTH109
             if is_changed_folder and not is_above_program and path_calls.is_program_call():
                 self._report(call.path)

@@ -39,6 +39,7 @@ from lmres.errors import StateMismatch
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import changed_names, value_digests
 from lmres.system.advice import option_names
+from lmres.system.file_clock import times_of
 from lmres.system.log_output import write_log_line
 
 MAX_MANUAL_SEED = 1_000_000
@@ -243,7 +244,7 @@ class IdentityCheck:
     def _is_input(self, path: str) -> bool:
         """Return whether a file is older than this job, and was not written by an earlier job's training loop."""
         try:
-            is_older = Path(path).stat().st_mtime < self._attempt.settings.job_began_s
+            is_older = times_of(path, follow_symlinks=True).modified_s < self._attempt.settings.job_began_s
         except OSError:
             return False
         return is_older and not places.is_loop_output(self._attempt.engine, path)

@@ -45,6 +45,7 @@ from lmres.autoresume.resume.scratch import ScratchFiles
 from lmres.autoresume.variables import frames
 from lmres.autoresume.variables.names import is_walked
 from lmres.link.code import CODE_DIR
+from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier
 
 _CACHE_PATH = re.compile(
@@ -305,7 +306,7 @@ class Sandbox:
         if _is_cache(name):
             return False
         try:
-            if os.lstat(name).st_mtime < self._closed_at_s:
+            if times_of(name).modified_s < self._closed_at_s:
                 return True
             return Path(name).is_dir() and any(map(self._is_preserved, Path(name).iterdir()))
         except OSError:

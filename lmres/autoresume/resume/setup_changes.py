@@ -39,6 +39,7 @@ from lmres.autoresume.variables.difference import Description, VariableDifferenc
 from lmres.autoresume.variables.nodes import Kind, reachable_nodes
 from lmres.autoresume.variables.walk import WalkResult
 from lmres.autoresume.variables.withheld import is_withheld
+from lmres.system.file_clock import times_of
 
 ChangeCategory = Literal["process", "name", "loaded", "setting"]
 _TIMESTAMP_OR_ID = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
@@ -254,7 +255,8 @@ class SetupChanges:
             if diff.container:
                 return self.classify(diff) == "setting"
             with contextlib.suppress(OSError, ValueError):
-                return self.classify(diff) == "name" and os.stat(diff.live).st_mtime < job_began_s  # noqa: PTH116
+                is_name = self.classify(diff) == "name"
+                return is_name and times_of(diff.live, follow_symlinks=True).modified_s < job_began_s
             return False
 
         return [diff for diff in differences if diff.is_from_setup and is_other_data(diff)]

@@ -37,6 +37,7 @@ from lmres.autoresume.variables.baseline import Baseline
 from lmres.autoresume.variables.opaque import has_opaque_source
 from lmres.autoresume.variables.serialization import graph_of, restore_objects, serialize_objects
 from lmres.autoresume.variables.walk import walk
+from lmres.system.file_clock import times_of
 from lmres.system.torch_support import explain_error
 
 STATE_TIME_BUDGET = 0.01
@@ -310,7 +311,7 @@ def _fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> o
     """
 
     def is_newer(path: Path) -> bool:
-        return os.path.lexists(path) and path.lstat().st_mtime > cutoff_s
+        return os.path.lexists(path) and times_of(path).modified_s > cutoff_s
 
     hide(LoopCheckpoints(is_newer))
     try:

@@ -26,6 +26,7 @@ from lmres.autoresume.program.outputs.hider import HiddenPaths
 from lmres.autoresume.program.outputs.path_calls import PROCEED, Access, PathCall
 from lmres.autoresume.program.outputs.setup_paths import SetupRecord, digest
 from lmres.outputs.open_files import is_shared_memory, open_for_writing
+from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier
 
 _ZEROS = bytes(1 << 20)
@@ -103,15 +104,15 @@ class Leftovers(HiddenPaths):
 
     def _is_leftover(self, path: str, *, is_listed: bool = False) -> bool:
         try:
-            status = posix.lstat(path)
+            status, times = posix.lstat(path), times_of(path)
         except (OSError, ValueError):
             return False
         is_of_run = self._is_of_run(path)
-        if not is_of_run and (status.st_ctime < self._run_began_s or status.st_uid != os.geteuid()):
+        if not is_of_run and (times.changed_s < self._run_began_s or status.st_uid != os.geteuid()):
             return False
         if stat.S_ISDIR(status.st_mode) and not is_listed:  # it also changes when lmres backs up a file in it
             return True
-        changed_s = status.st_mtime if is_of_run else status.st_ctime  # a link in the stash changes the latter
+        changed_s = times.modified_s if is_of_run else times.changed_s  # a link in the stash changes the latter
         return changed_s < self._attempt_began_s and os.path.realpath(path) not in self._files_in_use
 
 

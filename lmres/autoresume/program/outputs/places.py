@@ -29,6 +29,7 @@ from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program import process
 from lmres.autoresume.program.outputs import linked_files, tensorboard
 from lmres.autoresume.variables.nodes import Graph
+from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
@@ -104,7 +105,7 @@ def record_created_dirs(engine: Memory, pending: list[str]) -> None:
 def is_loop_output(engine: Memory, path: str | Path) -> bool:
     """Return whether a file was last modified while a previous process was training."""
     try:
-        modified_s = os.lstat(path).st_mtime
+        modified_s = times_of(path).modified_s
     except (OSError, ValueError):
         return False
     if engine.notes.loop_start_s is None or modified_s < engine.notes.loop_start_s:

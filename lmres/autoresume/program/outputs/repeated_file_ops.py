@@ -27,6 +27,7 @@ from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import linked_files, path_calls
 from lmres.autoresume.program.outputs.handled_errors import expects_missing_file
 from lmres.outputs.events import resolve_path
+from lmres.system.file_clock import times_of
 from lmres.system.log_output import write_log_line
 
 MAX_LOGGED_PATHS = 16
@@ -131,7 +132,7 @@ class _Tolerance:
         """Return whether the nearest existing folder above a path has changed since a restored snapshot."""
         for folder in path.parents:
             with contextlib.suppress(OSError):
-                modified_s = folder.stat().st_mtime
+                modified_s = times_of(folder, follow_symlinks=True).modified_s
                 return any(modified_s > snapshot_s for snapshot_s, _ in self._engine.lost_times)
         return False
 
@@ -145,7 +146,7 @@ class _Tolerance:
     def _was_renamed_in_lost_step(self, target: Path) -> bool:
         # The time of the rename itself is gone, because the link in the stash has changed it.
         return os.path.lexists(target) and any(
-            target.lstat().st_ctime > time_s for time_s, _ in self._engine.lost_times
+            times_of(target).changed_s > time_s for time_s, _ in self._engine.lost_times
         )
 
     def _record_skip(self, path: Path, verb: str) -> None:

@@ -21,6 +21,7 @@ from lmres.adapters.schema.notes import LoweredCounter
 from lmres.adapters.spi.engine import Memory
 from lmres.autoresume.program.outputs import path_calls
 from lmres.outputs.put_back import backup_names
+from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line
 
@@ -70,7 +71,7 @@ def _keep_earlier(engine: Memory, target: object) -> None:
         return
     resized_s, lowest, highest = notes.lowered_counter
     try:
-        modified_s = os.lstat(target).st_mtime
+        modified_s = times_of(target).modified_s
     except (OSError, ValueError):
         return
     path = Path(os.fsdecode(target))
