@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from lmres.outputs import open_files
 from lmres.outputs.journal import Entry, is_within
@@ -45,7 +46,7 @@ def fill(
     files: Mapping[str, Entry], old: str, new: str, rules: Rules, on_progress: Callable[[], None], *, may_link: bool
 ) -> Outcome:
     """Copy those of the files that lie at or below ``old`` to the same place below ``new``."""
-    restorer = Restorer(rules)
+    restorer = Restorer(replace(rules, is_newer_elsewhere=lambda path: False))
     held = open_files.open_for_writing("self")
     for source, entry in _sources(files, old, rules):
         target = new + source[len(old) :]
