@@ -15,12 +15,14 @@ _leads_s: dict[int, float] = {}
 
 
 class FileTimes(NamedTuple):
+    """The mtime and the ctime of a file."""
+
     modified_s: float
     changed_s: float
 
 
 def times_of(path: str | os.PathLike[str], *, follow_symlinks: bool = False) -> FileTimes:
-    """Return the mtime and the ctime of a path.
+    """Return the times of a path.
 
     Raises:
         OSError: If the path is missing.
