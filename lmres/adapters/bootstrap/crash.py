@@ -170,7 +170,11 @@ def _as_resume_failure(session: WorkerSession, error: BaseException) -> Exceptio
     is_internal = type(error).__module__.startswith("lmres.autoresume.resume.")
     if not engine.resume_step or not (is_internal or _is_program_error(error)):
         return None
-    return find_resume_error(error, engine.resume_step, is_seeking=engine.phase == "seek")
+    failure = find_resume_error(error, engine.resume_step, is_seeking=engine.phase == "seek")
+    is_retry = bool(session.attachment.context.settings.failures)
+    if failure is not None and is_retry and session.attachment.hashes.retry_hints.is_in_warmup:
+        failure.hint = "internal"  # its strategy gets another attempt, without the warm-up
+    return failure
 
 
 def _is_program_error(error: BaseException) -> bool:

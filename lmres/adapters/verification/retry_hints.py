@@ -52,6 +52,11 @@ class RetryHints:
         self.previous = AttemptRecord(**json.loads(bytes(memory).rstrip(b"\0") or b"{}"))
         self._current = self.previous
 
+    @property
+    def is_in_warmup(self) -> bool:
+        """Whether a warm-up iteration is running."""
+        return self._current.in_warmup and not self.previous.in_warmup
+
     def record(self, **fields: Any) -> None:
         """Change fields of the record for the next attempt."""
         self._current = replace(self._current, **fields)
