@@ -151,7 +151,8 @@ class Appends:
                 self._unsettled.add(new + path[len(old) :])
 
     def _file(self, path: str) -> _File:
-        self._files[path] = file = self._files.pop(path, None) or _File()
+        file = self._files.pop(path, None) or _File()
+        self._files[path] = file
         if len(self._files) > MAX_FILES:  # a series of new files must not displace a log
             self.forget(min(self._files, key=lambda each: self._files[each].is_appended or each == path))
         return file

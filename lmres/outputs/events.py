@@ -80,7 +80,8 @@ class FileEvents:
             "os.system": lambda to, command: self._command(to, [command], None),
             "subprocess.Popen": lambda to, _, words, folder, env: self._command(to, words, folder),
         }
-        handlers, dispatch = self._handlers, self._dispatch
+        handlers = self._handlers
+        dispatch = self._dispatch
 
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
             if event in handlers:

@@ -45,7 +45,16 @@ def pair_folders(earlier: Iterable[str], created: Iterable[str], used: Iterable[
 def fill(
     files: Mapping[str, Entry], old: str, new: str, rules: Rules, on_progress: Callable[[], None], *, may_link: bool
 ) -> Outcome:
-    """Copy those of the files that lie at or below ``old`` to the same place below ``new``."""
+    """Copy those of the files that lie at or below ``old`` to the same place below ``new``.
+
+    Args:
+        files: The entries of the journal, by path.
+        old: The earlier file or folder.
+        new: What takes its place.
+        rules: What is known about the restart.
+        on_progress: Called regularly.
+        may_link: Whether a checkpoint may become a hard link.
+    """
     restorer = Restorer(replace(rules, is_newer_elsewhere=lambda path: False))
     held = open_files.open_for_writing("self")
     for source, entry in _sources(files, old, rules):

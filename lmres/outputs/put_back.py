@@ -80,7 +80,14 @@ class Outcome:
 
 
 def put_back(stash: Stash, find_entry: FindEntry, rules: Rules, on_progress: Callable[[], None]) -> Outcome:
-    """Put the moved files back, and remove the stash unless one of them has to stay in it."""
+    """Put the moved files back, and remove the stash unless one of them has to stay in it.
+
+    Args:
+        stash: Has the files.
+        find_entry: Returns the entry of a path in the journal of any rank.
+        rules: What is known about the restart.
+        on_progress: Called for each file.
+    """
     restorer = Restorer(rules)
     contents = list(stash.contents("moved"))
     is_flag = rules.has_stopped_itself and len(contents) == 1 and _is_flag(*contents[0])

@@ -232,7 +232,7 @@ class OutputKeeper(StepListener):
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
         if rules is None:
             rules = Rules(has_new_settings=settings.is_new_job and self.journal.command_digest != command_digest())
-        rules = self._rules = replace(
+        self._rules = replace(
             rules,
             has_new_settings=rules.has_new_settings or settings.is_update,
             written=setup.written,
@@ -248,7 +248,7 @@ class OutputKeeper(StepListener):
             for path in (path for folder in setup.renamed_folders for path in walk(folder)):
                 with contextlib.suppress(OSError):  # it has other files
                     os.removedirs(path)
-            outcome = put_back(self._stash, self.find_entry, rules, self._mark_progress)
+            outcome = put_back(self._stash, self.find_entry, self._rules, self._mark_progress)
             for folder, modified_ns in setup.folder_times.items():  # programs sort checkpoints by these times
                 with contextlib.suppress(OSError):  # its files stay deleted
                     os.utime(folder, ns=(modified_ns, modified_ns))
@@ -276,7 +276,7 @@ class OutputKeeper(StepListener):
             may_link: Whether the new path continues the same output, as opposed to one that the user has branched off.
             is_named: Whether the program names the path. Of a library's own folder, only observed files are copied.
         """
-        old, new = os.path.realpath(old), os.path.realpath(new)
+        old, new = map(os.path.realpath, (old, new))
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
         inherited = [journal for rank, journal in self._peers.items() if rank >= world_size and not self._rank]
         files = {

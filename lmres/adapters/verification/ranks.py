@@ -180,7 +180,14 @@ def count(topic: str, amount: int = 1) -> int:
 
 
 def await_count(topic: str, expected: int, timeout_s: float, mark_progress: Callable[[], None]) -> None:
-    """Wait until a counter has reached a value, or the timeout has passed."""
+    """Wait until a counter has reached a value, or the timeout has passed.
+
+    Args:
+        topic: Names the counter.
+        expected: The value.
+        timeout_s: The longest wait.
+        mark_progress: Keeps the wait from being taken for a hang.
+    """
     start_s = time.monotonic()
     while count(topic, 0) < expected and (waited_s := time.monotonic() - start_s) < timeout_s:
         mark_progress()

@@ -29,7 +29,14 @@ def put_back(attempt: ResumeAttempt, outputs: OutputKeeper, changes: SetupChange
 def copy_to_new_paths(
     attempt: ResumeAttempt, outputs: OutputKeeper, writer: VariableWriter, changes: SetupChanges
 ) -> None:
-    """Bring the earlier outputs to the paths that the new setup has chosen."""
+    """Bring the earlier outputs to the paths that the new setup has chosen.
+
+    Args:
+        attempt: Knows the files that each setup has left open.
+        outputs: Has the journal.
+        writer: Knows the strings that have changed.
+        changes: Says whether the user has asked for another path.
+    """
     old_files = attempt.captured.metadata.set_up.files
     new_files = attempt.contents.setup_metadata.files
     with attempt.sandbox.seek_to_end_after():

@@ -104,7 +104,8 @@ class Leftovers(HiddenPaths):
 
     def _is_leftover(self, path: str, *, is_listed: bool = False) -> bool:
         try:
-            status, times = posix.lstat(path), times_of(path)
+            status = posix.lstat(path)
+            times = times_of(path)
         except (OSError, ValueError):
             return False
         is_of_run = self._is_of_run(path)
