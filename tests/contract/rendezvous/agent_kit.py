@@ -14,9 +14,10 @@ import msgspec
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.rendezvous.workers.guardian import Guardian
 from tests.support.memory_store import MemoryStore
-from tests.support.samples import KEYS, member_of
+from tests.support.samples import member_of
 
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(120)"]
 ME = member_of("n", incarnation="i", address="127.0.0.1", host="h", boot_id="b")
@@ -29,7 +30,7 @@ def context(**parts: Any) -> AgentContext:
         "run_id": "r",
         "policy": Policy(),
         "attaches_to_workers": True,
-        "agent": SimpleNamespace(me=ME, keys=KEYS, view=SimpleNamespace(open_trial=lambda: None)),
+        "agent": SimpleNamespace(me=ME, keys=RunKeys(run="r"), view=SimpleNamespace(open_trial=lambda: None)),
         "events": None,
         "guardian": None,
         "state_dir": None,
