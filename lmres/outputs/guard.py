@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 from collections.abc import Callable, Iterable
 
@@ -33,7 +34,7 @@ class SetupGuard(SetupRecorder):
         has_deleted: Whether an output was deleted, and not only overwritten.
         backdated: The paths to which the setup has given another time.
         folder_times: The modification times of the folders from which outputs have left.
-        renamed_folders: Where the setup has moved folders of the run.
+        renamed_folders: Where the setup has moved folders of the run, by their earlier paths.
     """
 
     def __init__(
@@ -48,7 +49,7 @@ class SetupGuard(SetupRecorder):
         self.has_deleted = False
         self.backdated: set[str] = set()
         self.folder_times: dict[str, int] = {}
-        self.renamed_folders: list[str] = []
+        self.renamed_folders: dict[str, str] = {}
         self._stash = stash
         self._find_entry = find_entry
         self._before_command = before_command
@@ -95,14 +96,18 @@ class SetupGuard(SetupRecorder):
         super().on_rename(source, target)
 
     def _empty_folder(self, source: str, target: str) -> None:
-        """Take the run's files out of a folder that is being moved away."""
-        if not any(is_within(key, source) for key in self._journal.entries):
+        """Take the run's files out of a folder that is being moved away, and all if the run has created it."""
+        is_whole = source in self._journal.folders
+        if not (is_whole or any(is_within(key, source) for key in self._journal.entries)):
             return
         self.has_deleted = True
-        self.renamed_folders.append(target)
-        for path in list(walk(source)):
-            if not os.path.isdir(path) and self._must_keep(path, is_cleared=True):
+        self.renamed_folders[source] = target
+        for path in [path for path in walk(source) if path != source and path not in self.written]:
+            if is_whole or self._must_keep(path, is_cleared=True):
                 self._move_aside(path)
+                with contextlib.suppress(OSError):  # it has other files
+                    for folder in itertools.takewhile(source.__ne__, parents_of(path)):
+                        os.rmdir(folder)
 
     def on_command(self, paths: list[str]) -> None:
         super().on_command(paths)

@@ -16,12 +16,12 @@ import contextlib
 import functools
 import itertools
 import os
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from lmres.outputs import open_files, split_logs
 from lmres.outputs.guard import FindEntry
-from lmres.outputs.journal import DATABASE_SIDECARS, Entry, database_of
+from lmres.outputs.journal import DATABASE_SIDECARS, Entry, database_of, is_within
 from lmres.outputs.stash import Stash
 
 MAX_FLAG_BYTES = 64
@@ -35,6 +35,7 @@ class Rules:
     Attributes:
         has_stopped_itself: Whether a file may have made the earlier job leave its loop.
         written: The paths that this process's setup has written.
+        renamed_folders: Where it has moved folders. What would stay deleted from one goes there instead.
         is_newer_elsewhere: Returns whether another rank may have put an older version of a path back already.
         has_remote_writers: Whether a rank on another host may have one of the new files open.
         starts_anew: Returns whether the writer that has opened a path cannot continue after the contents of the second
@@ -44,6 +45,7 @@ class Rules:
     has_new_settings: bool = False
     has_stopped_itself: bool = False
     written: Collection[str] = ()
+    renamed_folders: Mapping[str, str] = field(default_factory=dict)
     is_newer_elsewhere: Callable[[str], bool] = lambda path: False
     has_remote_writers: bool = False
     starts_anew: Callable[[str, str], bool] = lambda path, old: (
@@ -93,12 +95,15 @@ def put_back(stash: Stash, find_entry: FindEntry, rules: Rules, on_progress: Cal
     is_flag = rules.has_stopped_itself and len(contents) == 1 and _is_flag(*contents[0])
     for kept, path in () if is_flag else contents:
         on_progress()
-        entry = find_entry(path) or Entry("loop")
+        entry = find_entry(path) or Entry("setup")
         is_sidecar = database_of(kept) != kept and (database_of(kept), database_of(path)) in contents
-        if is_sidecar or (rules.has_new_settings and (entry.is_read or not entry.is_observed)):
-            continue
+        target = path
+        if rules.has_new_settings and (entry.is_read or not entry.is_observed):
+            moves = rules.renamed_folders.items()
+            target = next((new + path[len(old) :] for old, new in moves if is_within(path, old)), "")
         try:
-            restorer.restore(kept, path, entry)
+            if target and not is_sidecar:
+                restorer.restore(kept, target, entry)
         except OSError as error:
             restorer.outcome.problems.append(f"cannot put back the earlier {path}: {error}. It is now {kept}")
     if not restorer.outcome.problems:

@@ -29,7 +29,7 @@ from lmres.outputs.journal import Entry, Journal, database_of, find_entry, node_
 from lmres.outputs.put_back import Rules, put_back
 from lmres.outputs.recorder import LoopRecorder, SetupRecorder
 from lmres.outputs.renames import Renames
-from lmres.outputs.stash import Stash, walk
+from lmres.outputs.stash import Stash
 from lmres.system.atomic_files import write_atomically
 from lmres.system.log_output import write_log_line
 
@@ -236,6 +236,7 @@ class OutputKeeper(StepListener):
             rules,
             has_new_settings=rules.has_new_settings or settings.is_update,
             written=setup.written,
+            renamed_folders=setup.renamed_folders,
             is_newer_elsewhere=lambda path: world_size > 1 and path not in setup.backdated,
             has_remote_writers=world_size > int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
         )
@@ -245,9 +246,9 @@ class OutputKeeper(StepListener):
 
         kept_beside = {}
         if self._stash:
-            for path in (path for folder in setup.renamed_folders for path in walk(folder)):
+            for folder in setup.renamed_folders.values():
                 with contextlib.suppress(OSError):  # it has other files
-                    os.removedirs(path)
+                    os.rmdir(folder)  # noqa: PTH106
             outcome = put_back(self._stash, self.find_entry, self._rules, self._mark_progress)
             for folder, modified_ns in setup.folder_times.items():  # programs sort checkpoints by these times
                 with contextlib.suppress(OSError):  # its files stay deleted
