@@ -132,6 +132,8 @@ class Restorer:
             _move(kept, path)
         elif entry.origin == "setup" or self._has_older_version(kept, path):
             return
+        elif os.path.samestat(os.lstat(kept), os.lstat(path)):  # another rank has put its link back
+            return
         elif os.path.islink(kept) or os.path.islink(path):
             os.replace(kept, path)
         elif open_files.is_database(kept):
