@@ -34,7 +34,8 @@ JOURNAL_PREFIX = ".outputs-"
 """Followed by a rank, this names a file beside a run's checkpoints."""
 MAX_EXCHANGING_RANKS = 256
 """In a larger run, only the host of rank 0 gets all journals. Any other gets that of rank 0, and its own."""
-PUBLISH_INTERVAL_S = 0.1
+PUBLISH_INTERVAL_S = 0.05
+"""Shorter than any restart, so that the next setups on other hosts get the journals of the last snapshot."""
 LAUNCH_TIMEOUT_S = 120.0
 CLOSE_TIMEOUT_S = 8.0
 _STORE_TIMEOUT_MS = 2_000
@@ -57,6 +58,7 @@ class OutputGuard:
         self._has_launched = False
         self._ranks_in_setup: set[int] = set()
         self._has_new_snapshot = False
+        self._is_closed = False
         self._publisher: threading.Thread | None = None
         self._work_lock = threading.Lock()
 
@@ -92,11 +94,14 @@ class OutputGuard:
         self._ranks_in_setup.discard(rank)
 
     def on_snapshot(self) -> None:
+        """Pass the journals on, now and whenever they change. Workers do not report every snapshot."""
+
         def publish() -> None:
-            while self._has_new_snapshot:
-                self._has_new_snapshot = False
+            while not self._is_closed:
                 with self._work_lock:
-                    self._publish()
+                    is_due, self._has_new_snapshot = self._has_new_snapshot, False
+                    if not self._is_closed and (self._read_own() or is_due):
+                        self._publish()
                 time.sleep(PUBLISH_INTERVAL_S)
 
         self._has_new_snapshot = True
@@ -113,6 +118,7 @@ class OutputGuard:
             self._write_files()
             split_logs.join(_consoles(self._journals()))
 
+        self._is_closed = True
         self._work("put back the program's outputs", end, CLOSE_TIMEOUT_S)
         self._store.close()
 
@@ -136,16 +142,18 @@ class OutputGuard:
     def _node_file(self, name: str) -> Path:
         return node_file(self._context.state_dir, self._context.start_time_s, name)
 
-    def _read_own(self) -> None:
+    def _read_own(self) -> bool:
+        """Read the journals of this node's ranks, and return whether one has changed."""
+        earlier = [self._texts.get(rank) for rank in self._ranks]
         for rank in self._ranks:
             with contextlib.suppress(FileNotFoundError):  # it has taken no snapshot
                 self._texts[rank] = self._node_file(f"{rank}.journal").read_text()
+        return earlier != [self._texts.get(rank) for rank in self._ranks]
 
     def _unwritten(self, written: Mapping[int, str]) -> dict[int, str]:
         return {rank: text for rank in self._ranks if (text := self._texts.get(rank)) not in (None, written.get(rank))}
 
     def _publish(self) -> None:
-        self._read_own()
         self._write_files()
         changed = list(self._unwritten(self._in_store).items())[:MAX_TXN_OPS]
         if changed:
