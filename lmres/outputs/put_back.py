@@ -130,9 +130,7 @@ class Restorer:
         if not os.path.lexists(path):
             os.makedirs(os.path.dirname(path), exist_ok=True)
             _move(kept, path)
-        elif entry.origin == "setup" or self._has_older_version(kept, path):
-            return
-        elif os.path.samestat(os.lstat(kept), os.lstat(path)):  # another rank has put its link back
+        elif entry.origin == "setup" or self._is_restored(kept, path):
             return
         elif os.path.islink(kept) or os.path.islink(path):
             os.replace(kept, path)
@@ -144,9 +142,11 @@ class Restorer:
             return
         self.outcome.restored.append(path)
 
-    def _has_older_version(self, kept: str, path: str) -> bool:
-        """Return whether the kept file is only what another rank's setup wrote, after it had moved the loop's."""
-        return self._rules.is_newer_elsewhere(path) and os.lstat(path).st_mtime_ns < os.lstat(kept).st_mtime_ns
+    def _is_restored(self, kept: str, path: str) -> bool:
+        """Return whether another rank has put the loop's file back. The kept one is a link to it, or from a setup."""
+        present, own = os.lstat(path), os.lstat(kept)
+        is_older = self._rules.is_newer_elsewhere(path) and present.st_mtime_ns < own.st_mtime_ns
+        return is_older or os.path.samestat(present, own)
 
     def _replace_file(self, kept: str, path: str, entry: Entry) -> bool:
         """Give a path that exists its earlier contents, and return False if they are kept beside it instead."""
