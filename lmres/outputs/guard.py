@@ -80,7 +80,7 @@ class SetupGuard(SetupRecorder):
             self.has_deleted = True
             if os.path.islink(path) or not os.path.isdir(path):
                 self._move_aside(path)
-                os.close(os.open(path, os.O_CREAT | os.O_WRONLY))  # for the deletion to succeed
+                self._stash.leave_placeholder(path)
         elif is_cleared and self._journal.folders.get(path) is False:
             self._stash.add(path, "moved", lambda _, kept: os.mkdir(kept))
         super().on_delete(path)

@@ -15,7 +15,7 @@ import errno
 import functools
 import os
 import shutil
-import tempfile
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Literal
@@ -24,9 +24,11 @@ import xxhash
 
 from lmres.outputs.journal import is_within, parents_of
 from lmres.system.atomic_files import OWN_PREFIX
+from lmres.system.file_owners import is_own_folder
 
 NAME_PREFIX = f"{OWN_PREFIX}stash-"
 MAX_SEARCHED_PLACES = 64
+_PLACEHOLDER = b"lmres has moved this file aside\n"
 Part = Literal["moved", "linked"]
 
 
@@ -52,7 +54,7 @@ class Stash:
         """Take over what an earlier process has left, if it may hold some of these paths."""
         above = {place for folder in set(map(os.path.dirname, paths)) for place in self._above(folder)}
         for place in sorted(above, key=lambda place: (place.count("/"), place))[:MAX_SEARCHED_PLACES]:
-            if _is_private(Path(place, self._name)):
+            if is_own_folder(Path(place, self._name)):
                 self._places.add(place)
 
     def _above(self, folder: str) -> list[str]:
@@ -93,11 +95,23 @@ class Stash:
                 candidates.pop(0)  # another mount, or another quota
         raise PermissionError(errno.EACCES, "no folder above it is writable", path)
 
+    def leave_placeholder(self, path: str) -> None:
+        """Put a file where one has been moved away, so that its deletion succeeds.
+
+        Another rank that clears the same folder may take it for the output. So it appears with contents that mark it.
+        """
+        place = self._candidates(os.path.dirname(path))[0]
+        self._create(place)
+        draft = Path(place, self._name, f"placeholder-{threading.get_ident()}")
+        with contextlib.suppress(OSError):  # on a full disk, an empty file has to do
+            draft.write_bytes(_PLACEHOLDER)
+        draft.replace(path)
+
     def _create(self, place: str) -> None:
         if place not in self._places:
             folder = Path(place, self._name)
             folder.mkdir(mode=0o700, exist_ok=True)
-            if not _is_private(folder):
+            if not is_own_folder(folder):
                 raise PermissionError(errno.EACCES, "it belongs to another user", str(folder))
             self._places.add(place)
             (folder / ".gitignore").write_text("*\n")  # a setup may insist on a clean work tree
@@ -110,7 +124,7 @@ class Stash:
         for place in sorted(self._places):
             root = str(Path(place, self._name, part))
             for kept in walk(root):
-                if kept != root:
+                if kept != root and not (part == "moved" and _is_placeholder(kept)):
                     yield kept, os.path.join(place, os.path.relpath(kept, root))
 
     def promote(self, kept: str) -> None:
@@ -142,12 +156,9 @@ def walk(path: str) -> Iterator[str]:
         yield path
 
 
-def _is_private(folder: Path) -> bool:
-    """Return whether this user has made a folder. Some file systems give all that a user makes another owner."""
-    try:
-        if folder.is_symlink() or (owner := folder.stat().st_uid) == os.geteuid():
-            return not folder.is_symlink()
-        with tempfile.NamedTemporaryFile(prefix=OWN_PREFIX, dir=folder.parent) as probe:
-            return owner == os.stat(probe.name).st_uid
-    except OSError:
-        return False
+def _is_placeholder(path: str) -> bool:
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path):
+            with open(path, "rb", buffering=0) as file:  # a cached size may be that of the file which it has replaced
+                return file.read(len(_PLACEHOLDER) + 1) == _PLACEHOLDER
+    return False

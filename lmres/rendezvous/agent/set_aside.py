@@ -27,6 +27,7 @@ from lmres.errors import ConfigError
 from lmres.gemini.files import layout, mount
 from lmres.system.advice import option_names
 from lmres.system.atomic_files import replacing
+from lmres.system.file_owners import is_own_folder
 from lmres.system.storage_url import is_url
 
 log = logging.getLogger("lmres")
@@ -207,7 +208,7 @@ def _list_states() -> list[_State]:
             paths = list(root.glob(f"*/{_NOTE_PREFIX}*"))
         for path in paths:
             with contextlib.suppress(OSError, msgspec.DecodeError):  # another host is writing or deleting the folder
-                if path.parent.lstat().st_uid != os.geteuid():
+                if not is_own_folder(path.parent):
                     continue
                 note = msgspec.json.decode(path.read_bytes(), type=_Note)
                 folder = max(_step_folders(path.parent), key=lambda folder: folder.stat().st_mtime, default=None)
