@@ -1,9 +1,11 @@
 """Saves only its weights and its step: after SIGTERM at a multiple of the second argument, and at step SAVE_AT.
 
 The first workers die right after the save at SAVE_AT. With "late", a table changes for the first time just before it.
+With "pickle" or "numpy", it does not use ``torch.save``, and with "arrays" it pickles no tensor.
 """
 
 import os
+import pickle
 import signal
 import sys
 from pathlib import Path
@@ -22,13 +24,25 @@ model = net()
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 table, start = np.ones(100), 0
 if path.exists():
-    saved = torch.load(path, weights_only=False)
-    model.load_state_dict(saved["model"])
+    if "numpy" in sys.argv:
+        saved = np.load(path, allow_pickle=True).item()
+    elif "pickle" in sys.argv:
+        with path.open("rb") as file:
+            saved = pickle.load(file)
+    else:
+        saved = torch.load(path, weights_only=False)
+    model.load_state_dict({name: torch.as_tensor(value) for name, value in saved["model"].items()})
     table, start = saved["table"], saved["step"]
 
 
 def save():
-    torch.save({"model": model.state_dict(), "table": table, "step": step}, path)
+    weights = {name: value.numpy() if "arrays" in sys.argv else value for name, value in model.state_dict().items()}
+    state = {"model": weights, "table": table, "step": step}
+    if "numpy" in sys.argv or "pickle" in sys.argv:
+        with path.open("wb") as file:
+            np.save(file, state) if "numpy" in sys.argv else pickle.dump(state, file)
+    else:
+        torch.save(state, path)
 
 
 for step in range(start + 1, 31):
