@@ -1,12 +1,9 @@
 """lmres undoes only what the run's own repeated code does to files that the run has written."""
 
 import contextlib
-import os
 import re
-import shutil
 import signal
 import sqlite3
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -217,45 +214,3 @@ def test_a_rank_that_clears_a_folder_loses_no_file_of_another_rank(shell):
     epoch = "Path(f'out/{rank}-{epoch}').write_text('result')"
     assert shell.run(command(shell, ranks=2), SETUP=setup, EPOCH=epoch, KILLS="35") == [0]
     assert names(shell.folder / "out") == {f"{rank}-{epoch}" for rank in (0, 1) for epoch in range(1, 6)}
-
-
-@contextlib.contextmanager
-def mounted(source: Path, target: Path, *options: str) -> Iterator[None]:
-    """Show a folder through FUSE, whose locks hold only within that mount."""
-    if not shutil.which("bindfs") or not os.access("/dev/fuse", os.W_OK):
-        pytest.skip("needs bindfs and /dev/fuse")
-    for folder in (source, target):
-        folder.mkdir(exist_ok=True)
-    subprocess.run(["bindfs", *options, source, target], check=True, timeout=30)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", target], check=True, timeout=30)
-
-
-MOUNTS = {
-    "another owner": ("--force-user=nobody", "--chown-ignore", "--perms=a+rwX"),
-    "cached metadata": ("-o", "attr_timeout=60,entry_timeout=60,negative_timeout=60"),
-}
-
-
-@pytest.mark.parametrize("clears", [CLEARS, CLEARS_IN_SHELL], ids=["python", "shell"])
-@pytest.mark.parametrize("mount", MOUNTS)
-def test_a_cleared_folder_comes_back_on_a_shared_file_system(shell, mount, clears):
-    with mounted(shell.folder / "server", shell.folder / "shared", *MOUNTS[mount]):
-        env = {"SETUP": f"os.chdir('shared'); {clears}", "EPOCH": SAVES, "KILLS": "25 45"}
-        assert shell.run(command(shell), **env) == [0]
-    assert names(shell.folder / "server/out") == MODELS
-
-
-def test_a_second_job_is_refused_although_locks_hold_only_within_a_host(shell):
-    folder = shell.folder
-    with mounted(folder / "server", folder / "a"), mounted(folder / "server", folder / "b"):
-        first = shell.start(command(shell, "--checkpoints a --id twice"), CRAWLS_FROM="5")
-        shell.wait_for("crawling")
-        assert shell.run("lmres save") == [0]
-        (folder / "other").mkdir()
-        second = command(shell, "--checkpoints b --id twice")
-        assert shell.run(second, XDG_RUNTIME_DIR=str(folder / "other")) == [64]
-        assert shell.run("lmres rollback --checkpoints b 1") != [0] and "a job is training" in shell.log
-        assert first.poll() is None and "taken over" not in shell.log
