@@ -43,7 +43,8 @@ class Pulse:
         self._stopped.set()
 
     def _run(self) -> None:
-        while not self._stopped.wait(random.uniform(0, 2 * self._interval_s)) and self._is_held():
+        generator = random.Random()  # the global one may be part of a training's state
+        while not self._stopped.wait(generator.uniform(0, 2 * self._interval_s)) and self._is_held():
             with contextlib.suppress(OSError):  # the file system may return, and the program may delete its outputs
                 os.utime(self._path)
 

@@ -11,7 +11,8 @@ The design follows these rules:
    Intervals are powers of two, so ranks have steps in common even if their disks differ in speed.
 5. Unreadable files are never treated as missing. The program fails to start instead.
 6. A slow or unreachable object store does not stall training. The affected checkpoints are skipped.
-7. A URL cannot be locked. The program that started last owns it, and earlier programs stop pruning.
+7. A URL cannot be locked. The program that started last owns it, and earlier programs stop pruning. So does a program
+   that has lost the lock of a folder while it was suspended (``folder_lock``).
 8. A checkpoint from a different world size is resharded (``capture.reshard``), and its lineage continues.
 9. The part that replicas share is written only once (``SharedPartDeduplicator``).
 """
@@ -38,6 +39,7 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.detectors.numbers.inspection import has_nan
 from lmres.adapters.snapshots.destination import Buffer, Capture, Destination, Urgency
+from lmres.autoresume.enabled.folder_lock import FolderLock
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
 from lmres.gemini.files import layout, mount, write
 from lmres.gemini.files.damage import Damage, DamagedFile, describe_damage, describe_skipped_steps
@@ -65,7 +67,7 @@ T = TypeVar("T")
 RUN_ID = "enable"
 LOCK_NAME = ".lock"
 LOCK_TIMEOUT_S = 100.0
-"""How long to wait for the directory lock. A file server may keep the lock of a dead host for 90 s."""
+"""How long to wait for a program that is still using the directory."""
 STORAGE_TIMEOUT_S = 300.0
 """How long the storage may take to respond. The waiting ranks' default collective timeout is at least 600 s."""
 _WARN_AFTER_S = 5.0
@@ -314,6 +316,7 @@ class CheckpointFiles(Destination):
         self._write_future: Future[None] | None = None
         self._last_error = ""
         self._owner_token = ""
+        self._lock: FolderLock | None = None
         self._last_written_step = -1
         self._last_duration_s = math.inf
         self._write_deadline_s = 0.0
@@ -379,17 +382,14 @@ class CheckpointFiles(Destination):
         mount.make_folder(folder)
         try:
             if mount.probe(folder).renames:
-                self._lock = (folder / LOCK_NAME).open("a")
-                self._acquire_lock(functools.partial(try_lock, self._lock, byte=0))
-                self._lock.truncate(0)
-                self._lock.write(token)
-                self._lock.flush()
-                mount.sync(self._lock.fileno())
-                return token
+                self._lock = FolderLock(folder / LOCK_NAME)
+                self._acquire_lock(self._lock.try_acquire)
+                return self._lock.token
         except OSError as error:
             if error.errno not in mount.UNSUPPORTED_ERRNOS:
                 raise
 
+        self._lock = None
         # A file in a mounted bucket is immutable and becomes visible only when it is closed. Lock the folder instead,
         # which only excludes programs on this host.
         folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -743,11 +743,16 @@ class CheckpointFiles(Destination):
             log_once(f"failed to save a checkpoint: {error}; training continues, and saving is retried at a later step")
         self._last_error = str(error)
 
+    def _is_taken_over(self) -> bool:
+        if self._lock is not None:
+            return self._lock.is_taken_over()
+        return isinstance(self._folder, Url) and self._read_owner_token() not in ("", self._owner_token)
+
     def _may_prune(self) -> bool:
-        """Return whether old checkpoints may be removed, which is the case unless another program claimed the URL."""
-        if isinstance(self._folder, Url) and self._owner_token:
+        """Return whether old checkpoints may be removed, which is the case unless another program has taken over."""
+        if self._owner_token:
             with contextlib.suppress(OSError):  # pruning removes nothing from an unreadable store either
-                if self._read_owner_token() not in ("", self._owner_token):
+                if self._is_taken_over():
                     log_once(
                         f"another program is now also saving checkpoints in {self._directory}:"
                         " give each program its own directory"

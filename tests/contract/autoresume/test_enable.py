@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import select
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from lmres.drill.cluster import free_port
 from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.gemini.fuse_bucket import bucket
 from tests.contract.resume_kit import COMMON, Nursery, Trial
+from tests.e2e.kit.mounts import mounted
 from tests.support.messages import mentions
 from tests.support.waiting import until
 
@@ -141,6 +143,40 @@ def test_a_killed_program_ends_like_one_that_was_not(start: Callable[..., Job], 
     left = [path.name for path in run_folder(place, RUN_ID).rglob(".*")]
     assert left == [LOCK_NAME]
     assert len(list(run_folder(place, RUN_ID).iterdir())) <= 4
+
+
+def test_a_second_program_waits_although_locks_hold_only_within_a_host(
+    start: Callable[..., Job], tmp_path: Path
+) -> None:
+    server = tmp_path / "server"
+    with mounted(server, tmp_path / "a"), mounted(server, tmp_path / "b"):
+        first = start(tmp_path / "a")
+        until(lambda: newest(server), "a saved step", BOUND_S)
+        second = start(tmp_path / "b")
+        until(lambda: select.select([second.ranks[0].stdout], [], [], 0)[0], "a message", BOUND_S)
+        first.signal(signal.SIGKILL)
+        assert "another program" not in first.output()[0]
+        before = newest(server)
+        until(lambda: newest(server) > before, "a later step", BOUND_S)
+        second.signal(signal.SIGKILL)
+        assert mentions(second.output()[0], "another program", "waiting", f"step {before}", "restored")
+
+
+def test_a_lock_that_a_lost_host_has_left_is_taken_over(start: Callable[..., Job], tmp_path: Path) -> None:
+    """An NFSv3 server keeps such a lock. Here the host is only suspended, and so can notice the takeover."""
+    server = tmp_path / "server"
+    with mounted(server, tmp_path / "a", "--multithreaded", "--enable-lock-forwarding"):
+        first = start(server)
+        saved = until(lambda: newest(server), "a saved step", BOUND_S)
+        until(lambda: newest(server) > saved, "a later step", BOUND_S)  # a slow first write would space out the next
+        first.signal(signal.SIGSTOP)
+        before = newest(server)
+        second = start(tmp_path / "a", before + 20)
+        assert mentions(second.output()[0], "another program", "waiting", "restored") and newest(server) > before
+        first.signal(signal.SIGCONT)
+        until(lambda: select.select([first.ranks[0].stdout], [], [], 0)[0], "a message", BOUND_S)
+        first.signal(signal.SIGKILL)
+        assert mentions(first.output()[0], "another program is now also saving")
 
 
 def test_a_killed_program_continues_from_a_bucket(
