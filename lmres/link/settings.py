@@ -41,7 +41,7 @@ class ResumeSettings:
     files_steps: int | None = None
     """The number of steps between two checkpoints."""
     run_folder: str = ""
-    """The run's folder in the checkpoint directory, if that is a local path."""
+    """The run's folder in the checkpoint directory, or in the state from which this job continues."""
     run_s: float = 0.0
     """The duration of the run before this worker started."""
     run_failures: int = 0

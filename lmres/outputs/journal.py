@@ -18,6 +18,9 @@ MAX_SERIES_ENTRIES = 256
 """Further files of a folder whose names differ only in their numbers share one entry."""
 DATABASE_SIDECARS = ("-wal", "-journal", "-shm")
 """The suffixes of the files that SQLite keeps beside a database."""
+SAVES = "saves"
+ALL_NOTES = "all"
+"""Names for ``node_file``, beside each rank's number for its journal."""
 _NUMBER = re.compile(r"[0-9a-f]{8,}|\d+")
 _ANY_NUMBER = "\0"
 
@@ -189,4 +192,4 @@ def read_journals(path: Path, start_folder: str) -> dict[int, Journal]:
         texts = json.loads(path.read_bytes())
     except FileNotFoundError:
         return {}
-    return {int(rank): Journal.decode(text, start_folder) for rank, text in texts.items()}
+    return {int(rank): Journal.decode(text, start_folder) for rank, text in texts.items() if rank != SAVES}

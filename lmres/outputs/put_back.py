@@ -33,6 +33,7 @@ class Rules:
     """What is known about the restart.
 
     Attributes:
+        is_undecided: Whether only the next setup can tell if the settings are new. A cache then stays in the stash.
         has_stopped_itself: Whether a file may have made the earlier job leave its loop.
         written: The paths that this process's setup has written.
         renamed_folders: Where it has moved folders. What would stay deleted from one goes there instead.
@@ -43,6 +44,7 @@ class Rules:
     """
 
     has_new_settings: bool = False
+    is_undecided: bool = False
     has_stopped_itself: bool = False
     written: Collection[str] = ()
     renamed_folders: Mapping[str, str] = field(default_factory=dict)
@@ -98,7 +100,11 @@ def put_back(stash: Stash, find_entry: FindEntry, rules: Rules, on_progress: Cal
         entry = find_entry(path) or Entry("setup")
         is_sidecar = database_of(kept) != kept and (database_of(kept), database_of(path)) in contents
         target = path
-        if rules.has_new_settings and (entry.is_read or not entry.is_observed):
+        may_be_cache = entry.is_read or (entry.origin != "setup" and not entry.is_observed)
+        if rules.is_undecided and may_be_cache:
+            restorer.outcome.problems.append(f"{path} may be a stale cache, and stays in {kept} until the next start")
+            continue
+        if rules.has_new_settings and (may_be_cache or not entry.is_observed):
             moves = rules.renamed_folders.items()
             target = next((new + path[len(old) :] for old, new in moves if is_within(path, old)), "")
         try:

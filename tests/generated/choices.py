@@ -226,6 +226,9 @@ def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
         choices["second_fault"] = re.sub("^(preemption|lost_host)", "kill", choices["second_fault"])
     if choices["form"] != "unchanged":
         choices |= {"library": "none", "stopping": "none"}  # the program would have to register them
+    if choices["files"] == "cache":  # a job with other arguments may delete all that the loop has read back
+        choices["outputs"] = choices["outputs"].replace("updated_json", "configuration")
+        choices["outputs"] = "+".join(dict.fromkeys(choices["outputs"].split("+")))
     if choices["files"] == "interrupted_save":
         choices["ranks"] = "1"  # only rank 0 saves
     if choices["library"] == "unreadable":

@@ -40,6 +40,22 @@ def test_a_rare_combination_does_so_too(tmp_path, case):
     ends_like_a_clean_run(draw(RARE[case], PLAIN | {"interval": "7"}), tmp_path)
 
 
+AFTER_TWO_FAULTS = {
+    "a database follows two ranks to numbered folders": 1400033,
+    "a retry without the newer checkpoint raises in its warm-up": 1400073,
+    "a warm-up deletes a checkpoint that is gone": 1400093,
+    "the setup moves away a folder with a file of a lost step": 1500044,
+    "a setup fails after moving its folder away": 1500069,
+    "a job with a tee and its own newer checkpoint continues from a state that was set aside": 1500121,
+    "a job with other arguments is killed after clearing its cache": 1500146,
+}
+
+
+@pytest.mark.parametrize("case", AFTER_TWO_FAULTS)
+def test_a_recovery_that_is_disturbed_does_so_too(tmp_path, case):
+    ends_like_a_clean_run(draw(AFTER_TWO_FAULTS[case]), tmp_path)
+
+
 KILLED = PLAIN | {"folder": "rmtree", "checkpoint": "none", "fault": "kill", "point": "step", "interval": "7"}
 
 

@@ -228,7 +228,7 @@ def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: in
     type_name = f"{error_type.__module__}.{error_type.__qualname__}"
     error_text = redact(_safe_str(error))
     message = _append_outage_cause(_append_device_error(error_text), error)
-    hint = vars(error).get("hint", "") if type_name == "lmres.errors.ResumeError" else ""
+    hint: ErrorHint = vars(error).get("hint", "") if type_name == "lmres.errors.ResumeError" else ""
     try:
         session.send(
             build_crash_report(

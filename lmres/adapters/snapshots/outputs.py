@@ -25,7 +25,16 @@ from lmres.link.settings import ResumeSettings
 from lmres.outputs import guard, new_paths, open_files
 from lmres.outputs.appends import Appends, stamp_of
 from lmres.outputs.events import FileEvents, FileListener, resolve_path
-from lmres.outputs.journal import Entry, Journal, database_of, find_entry, node_file, read_journals, series_of
+from lmres.outputs.journal import (
+    ALL_NOTES,
+    Entry,
+    Journal,
+    database_of,
+    find_entry,
+    node_file,
+    read_journals,
+    series_of,
+)
 from lmres.outputs.put_back import Rules, put_back
 from lmres.outputs.recorder import LoopRecorder, SetupRecorder
 from lmres.outputs.renames import Renames
@@ -131,7 +140,7 @@ class OutputKeeper(StepListener):
     @functools.cached_property
     def _peers(self) -> dict[int, Journal]:
         """The journals that the agent has collected, by rank."""
-        return read_journals(self._node_file("all"), self._start_folder) if self._state_dir else {}
+        return read_journals(self._node_file(ALL_NOTES), self._start_folder) if self._state_dir else {}
 
     def _peer_journals(self) -> list[Journal]:
         return [journal for rank, journal in self._peers.items() if rank != self._rank]
@@ -357,7 +366,7 @@ class OutputKeeper(StepListener):
                 notes.output_journal = self.journal.encode(self._start_folder)
                 if self._state_dir:
                     with contextlib.suppress(OSError):  # the state directory is full or gone; the snapshot has it
-                        write_atomically(self._node_file(f"{self._rank}.journal"), notes.output_journal.encode())
+                        write_atomically(self._node_file(str(self._rank)), notes.output_journal.encode())
 
 
 def _is_open_test() -> Callable[[str], bool]:

@@ -4,13 +4,12 @@ A user checkpoint may lack state that the snapshot has, such as the random gener
 this run has saved it, the snapshot is therefore restored, and the steps in between are repeated. Any other checkpoint
 is used: the program has trained on without lmres, or the user has supplied it.
 
-To tell the two apart in the next job, each save is recorded in a hidden file in the run's checkpoint directory.
+To tell the two apart in the next job, each save is recorded. The agent passes that on to the next job.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Collection
 from pathlib import Path
@@ -19,12 +18,11 @@ import msgspec
 
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.verification import ranks
-from lmres.gemini.files import mount
 from lmres.link.settings import ResumeSettings
+from lmres.outputs.journal import SAVES, node_file
+from lmres.system.atomic_files import write_atomically
+from lmres.system.file_clock import times_of
 
-log = logging.getLogger("lmres")
-
-RECORD_NAME = ".saved-by-program"
 MAX_UNRECORDED_STEPS = 4
 """A checkpoint that is at most this far ahead needs no record. It is typically the program's response to a signal."""
 
@@ -37,22 +35,13 @@ class _Record(msgspec.Struct, frozen=True):
 
 
 def record_save(settings: ResumeSettings, engine: Memory, step: int) -> None:
-    """Record that this run's program has a checkpoint of ``step``, if the run has checkpoints in a local directory."""
-    if not (settings.run_folder and ranks.is_primary()):
-        return
-    path = Path(settings.run_folder, RECORD_NAME)
-    draft = path.with_name(f"{RECORD_NAME}.draft")
-    earlier = _read_record(settings)
-    if earlier.adopted_step == engine.notes.adopted_step:
-        step = max(step, earlier.saved_step)  # a repeated save leaves the checkpoints of later steps on the disk
-    try:
-        draft.unlink(missing_ok=True)
-        mount.create_file(draft, msgspec.json.encode(_Record(engine.notes.adopted_step, step)))
-        draft.replace(path)
-    except FileNotFoundError:  # the run has no checkpoint yet, so the next job has nothing to choose
-        pass
-    except OSError as error:  # the vault reports a directory that cannot be written
-        log.debug("failed to record the program's checkpoint in %s: %s", path, error)
+    """Record that this run's program has a checkpoint of ``step``."""
+    if ranks.is_primary():
+        earlier = _read_record(settings)
+        if earlier.adopted_step == engine.notes.adopted_step:
+            step = max(step, earlier.saved_step)  # a repeated save leaves the checkpoints of later steps on the disk
+        with contextlib.suppress(KeyError, OSError):  # the state directory is full or gone
+            write_atomically(_record_file(settings), msgspec.json.encode(_Record(engine.notes.adopted_step, step)))
 
 
 def is_saved_by_run(settings: ResumeSettings, snapshot_step: int, step: int, loaded_paths: Collection[str]) -> bool:
@@ -73,15 +62,18 @@ def is_saved_by_run(settings: ResumeSettings, snapshot_step: int, step: int, loa
     return step <= record.saved_step or (settings.reached_step > 0 and is_from_this_job)
 
 
+def _record_file(settings: ResumeSettings) -> Path:
+    return node_file(os.environ["LMRES_STATE_DIR"], settings.job_began_s, SAVES)
+
+
 def _read_record(settings: ResumeSettings) -> _Record:
-    if settings.run_folder:
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode(Path(settings.run_folder, RECORD_NAME).read_bytes(), type=_Record)
+    with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
+        return msgspec.json.decode(_record_file(settings).read_bytes(), type=_Record)
     return _Record()
 
 
 def _modified_s(path: str) -> float:
     try:
-        return os.stat(path).st_mtime  # noqa: PTH116
+        return times_of(path, follow_symlinks=True).modified_s
     except OSError:
         return 0.0

@@ -75,6 +75,8 @@ from lmres.gemini.protocol.retention import Retention
 from lmres.migrations.manifests import UNUSED_EXTENSIONS, upgrade_manifest
 
 JOB_LOCK_NAME = ".job"
+JOURNAL_PREFIX = ".outputs-"
+SAVES_NAME = ".saved-by-program"
 HISTORY_NAME = ".history"
 
 MAX_PROBLEMS = 50

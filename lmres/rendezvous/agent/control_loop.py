@@ -293,7 +293,11 @@ class ControlLoop:
             self._vault.begin_generation(self._vault_plan)
             if plan.recovery_step or not fallback.stays_unprotected:
                 env[CHECKPOINT_VARIABLE] = worker_settings(
-                    self.context, plan, self._slowdowns.estimate_for(plan), required_step=self._required_step
+                    self.context,
+                    plan,
+                    self._vault.directory,
+                    self._slowdowns.estimate_for(plan),
+                    required_step=self._required_step,
                 ).encode()
         if self._detectors.is_enabled:
             env[WATCH_VARIABLE] = self._detectors.watch_settings(plan).encode()

@@ -26,7 +26,7 @@ import msgspec
 from lmres.errors import ConfigError
 from lmres.gemini.files import layout, mount
 from lmres.system.advice import option_names
-from lmres.system.atomic_files import replacing
+from lmres.system.atomic_files import replacing, write_atomically
 from lmres.system.file_owners import is_own_folder
 from lmres.system.storage_url import is_url
 
@@ -228,6 +228,10 @@ def _copy_if_newest(state: _State, target: Path) -> bool:
             return False
 
         files = [name / file for name in names for file in os.listdir(state.directory / name) if file[0] != "."]  # noqa: PTH208
+        notes = [*state.directory.glob(f"*/{layout.JOURNAL_PREFIX}*"), *state.directory.glob(f"*/{layout.SAVES_NAME}")]
+        for path in notes:
+            mount.make_folder(target / path.parent.name)
+            write_atomically(target / path.parent.name / path.name, path.read_bytes())
         random.SystemRandom().shuffle(files)  # hosts that share both directories then divide the work
         for file in sorted(files, key=lambda file: file.suffix == ".json"):  # a manifest vouches for its data
             _copy_file(state.directory / file, target / file)

@@ -40,6 +40,7 @@ from lmres.gemini.protocol.slowdown import SlowdownEstimate
 from lmres.link.settings import ResumeSettings
 from lmres.policy.schema import policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.run_notes import leave_beside_state
 from lmres.rendezvous.agent.set_aside import SetAsideStates
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,
@@ -537,6 +538,11 @@ class VaultController:
             )
             self._report_set_aside(failure)
 
+    @property
+    def directory(self) -> str | None:
+        """The checkpoint directory, or else the folder from which this job continues."""
+        return self._states.directory
+
     def _report_set_aside(self, event: vault_events.SetAsideFinished) -> None:
         context = self._context
         key = SnapshotKey(event.step, event.origin)
@@ -561,6 +567,7 @@ class VaultController:
         is_last = self._is_ending or rescue is not None or self._save_command is not None
         message = f"{subject} is set aside in {directory} ({self._states.advice(directory, is_noted=is_last)})"
         if is_last:
+            leave_beside_state(context, event.ranks, step_dir.parent)
             self._states.record_written(directory, has_lost_store=rescue is not None and rescue.is_for_outage)
         if is_last and rescue is None:  # During an outage, the job may be killed before this agent closes.
             self._last_words.append(message)
@@ -761,20 +768,20 @@ class _PlanCommands:
 
 
 def worker_settings(
-    context: AgentContext, plan: Plan, slowdown: SlowdownEstimate | None = None, *, required_step: int = 0
+    context: AgentContext, plan: Plan, directory: str | None, slowdown: SlowdownEstimate | None, *, required_step: int
 ) -> ResumeSettings:
     """Build the snapshot and resume settings that the plan's workers receive through their environment.
 
     Args:
         context: The agent's shared state.
         plan: The plan that starts the workers.
+        directory: Where the vault finds the checkpoints.
         slowdown: The cost of a capture, if earlier workers have measured it.
         required_step: The step that the resumed program must reach, or 0.
     """
     checkpoint = context.policy.checkpoint
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps
-    directory = durable_directory(context.policy)
     folder = run_folder(directory, context.vault_name(plan.group)) if directory else None
     is_state_invalid = failure_traits(plan.failure_class).invalidates_state and not plan.rehearsal
 
@@ -808,7 +815,7 @@ def worker_settings(
         max_interval_s=checkpoint.max_interval_s,
         files_s=durable.interval_s if durable.directory else None,
         files_steps=durable.interval_steps if durable.directory else None,
-        run_folder=str(folder) if isinstance(folder, Path) else "",
+        run_folder=str(folder or ""),
         run_s=plan.run_ms / 1000,
         run_failures=plan.run_failures or 0,
         slowdown_s=slowdown or (),

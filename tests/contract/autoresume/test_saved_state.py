@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from lmres.autoresume.resume.newer_checkpoint import RECORD_NAME, is_saved_by_run, record_save
+from lmres.autoresume.resume.newer_checkpoint import is_saved_by_run, record_save
 from tests.contract.resume_kit import Life, Start, Trial
 
 STATE = ("package", "table", "buffer")
@@ -61,31 +61,32 @@ def test_a_newer_checkpoint_is_hidden_if_the_snapshot_cannot_undo_it(
 
 def test_the_next_job_repeats_many_steps_only_if_the_run_has_made_them(program: Start, tmp_path: Path) -> None:
     def next_job(trial: Trial, name: str) -> Life:
-        life = trial.resumed(2, files=9, settings=NEW_JOB | settings)
+        life = trial.resumed(2, files=9, settings=NEW_JOB, env=env)
         (tmp_path / "resume2").rename(tmp_path / name)
         return life
 
     (tmp_path / "run").mkdir()
-    settings = {"run_folder": str(tmp_path / "run")}
+    env = {"LMRES_STATE_DIR": str(tmp_path / "run")}
     trial = program("saved_state.py", "forgets", "package")
-    clean = trial.recorded(2, 9, settings=settings)
+    clean = trial.recorded(2, 9, env=env)
     assert_exact(next_job(trial, "repeats"), clean)
 
-    (tmp_path / "run" / RECORD_NAME).unlink()  # as if the program had trained on without lmres
+    next((tmp_path / "run").glob("*-saves")).unlink()  # as if the program had trained on without lmres
     for name in ("adopts", "does not go back later"):
         assert next_job(trial, name).noted("returned")[0][1:3] == ["own_checkpoint", 8]
 
 
 def test_the_next_job_knows_a_pickled_checkpoint_of_the_run(program: Start, tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
-    settings = {"run_folder": str(tmp_path / "run")}
+    env = {"LMRES_STATE_DIR": str(tmp_path / "run")}
     trial = program("saved_state.py", "forgets", "package", "pickled")
-    clean = trial.recorded(2, 9, settings=settings)
-    assert_exact(trial.resumed(2, files=9, settings=NEW_JOB | settings), clean)
+    clean = trial.recorded(2, 9, env=env)
+    assert_exact(trial.resumed(2, files=9, settings=NEW_JOB, env=env), clean)
 
 
-def test_a_repeated_save_does_not_disown_a_later_checkpoint(tmp_path: Path) -> None:
-    settings = SimpleNamespace(run_folder=str(tmp_path), is_new_job=True)
+def test_a_repeated_save_does_not_disown_a_later_checkpoint(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("LMRES_STATE_DIR", str(tmp_path))
+    settings = SimpleNamespace(job_began_s=0, is_new_job=True)
     engine = SimpleNamespace(notes=SimpleNamespace(adopted_step=0))
     for step in (30, 40, 30):
         record_save(settings, engine, step)
