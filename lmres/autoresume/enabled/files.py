@@ -409,6 +409,10 @@ class CheckpointFiles(Destination):
         mount.create_file(folder / LOCK_NAME, token.encode())
         return token
 
+    def abandon_lock(self) -> None:
+        if self._lock is not None:
+            self._lock.abandon()
+
     def _acquire_lock(self, attempt: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + LOCK_TIMEOUT_S
         while not attempt():

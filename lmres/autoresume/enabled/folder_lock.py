@@ -7,7 +7,6 @@ of the file decides (``lmres.system.file_pulse``).
 import contextlib
 import os
 import secrets
-import weakref
 from pathlib import Path
 from typing import BinaryIO
 
@@ -18,7 +17,7 @@ from lmres.system.file_pulse import Pulse, PulseWatch, has_pulse
 
 
 class FolderLock:
-    """A lock that lasts as long as this object. The process loses it by opening and closing the file elsewhere.
+    """A lock that lasts until the process ends, unless that opens and closes the file elsewhere.
 
     Attributes:
         token: The contents of the file while this object holds the lock.
@@ -31,6 +30,7 @@ class FolderLock:
         self._path = path
         self._watch = PulseWatch(path)
         self._file: BinaryIO | None = None
+        self._is_abandoned = False
 
     def try_acquire(self) -> bool:
         """Take the lock unless a living program holds it. Repeated calls outwait a dead one. Raises OSError."""
@@ -47,21 +47,20 @@ class FolderLock:
             on_failure.pop_all()
 
         self._file = file
-        weakref.finalize(self, _release, file, Pulse(self._path, holders=1)).atexit = False  # saves follow at the exit
+        Pulse(self._path, holders=1, is_held=lambda: not self._is_abandoned)
         file.truncate(0)
         file.write(self.token.encode())
         mount.sync(file.fileno())
         return True
 
+    def abandon(self) -> None:
+        """Let the pulse end. Unlike ``Pulse.stop``, this is safe in a forked child."""
+        self._is_abandoned = True
+
     def is_taken_over(self) -> bool:
         """Return whether another program has the lock, having found this one suspended. Raises OSError."""
         assert self._file is not None
         return self._path.stat().st_ino != os.fstat(self._file.fileno()).st_ino or _read(self._file) != self.token
-
-
-def _release(file: BinaryIO, pulse: Pulse) -> None:
-    pulse.stop()
-    file.close()
 
 
 def _read(file: BinaryIO) -> str:

@@ -80,7 +80,12 @@ def enable(
     builtin.register()
     parameters = (parameter for module in models for parameter in module.parameters())
     device = next(parameters, torch.empty(0)).device
-    session = EnabledSession(models, optimizers, CheckpointFiles(location, RankCollectives(device), models))
+    files = CheckpointFiles(location, RankCollectives(device), models)
+    try:
+        session = EnabledSession(models, optimizers, files)
+    except BaseException:
+        files.abandon_lock()
+        raise
     Session.enabled = session
     os.register_at_fork(after_in_child=session.detach)
     # Writing needs thread pools, which Python shuts down before ``atexit``. Only this hook runs early enough.
@@ -414,6 +419,7 @@ class EnabledSession(Session):
         self._tracing.stop()
         self._iterations.stop()
         self._termination.uninstall()
+        self._files.abandon_lock()
 
     # -- the last step
 
