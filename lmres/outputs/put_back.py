@@ -63,11 +63,13 @@ class Outcome:
         restored: The files and links that were put back.
         kept_beside: For each file that begins anew, the path of its earlier contents.
         problems: A sentence for each file that could not be put back. The stash then stays.
+        has_dropped_cache: Whether what may be a cache stays deleted.
     """
 
     restored: list[str] = field(default_factory=list)
     kept_beside: dict[str, str] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    has_dropped_cache: bool = False
 
     def describe(self) -> Iterator[str]:
         """Yield the lines for the log."""
@@ -105,6 +107,7 @@ def put_back(stash: Stash, find_entry: FindEntry, rules: Rules, on_progress: Cal
             restorer.outcome.problems.append(f"{path} may be a stale cache, and stays in {kept} until the next start")
             continue
         if rules.has_new_settings and (may_be_cache or not entry.is_observed):
+            restorer.outcome.has_dropped_cache |= may_be_cache
             moves = rules.renamed_folders.items()
             target = next((new + path[len(old) :] for old, new in moves if is_within(path, old)), "")
         try:

@@ -64,6 +64,7 @@ class OutputKeeper(StepListener):
     Attributes:
         on_occasional_write: Called in the step of a write that does not recur in every step.
         replaced_folders: The folders that a repeated setup has created in place of earlier ones, by the latter.
+        has_dropped_cache: Whether files that the loop may have read back stay deleted, because the settings are new.
         is_earlier_output: Stands in for the journal after a snapshot of a format that has none.
     """
 
@@ -71,6 +72,7 @@ class OutputKeeper(StepListener):
         self.on_occasional_write: Callable[[], None] = lambda: None
         self.is_earlier_output: Callable[[str], bool] = lambda path: False
         self.replaced_folders: dict[str, str] = {}
+        self.has_dropped_cache = False
         self.journal = Journal()
         self._engine = engine
         self._settings = settings
@@ -265,6 +267,7 @@ class OutputKeeper(StepListener):
             for line in outcome.describe():
                 write_log_line(f"lmres: {line}")
             kept_beside = outcome.kept_beside
+            self.has_dropped_cache = outcome.has_dropped_cache
             self._has_problems = bool(outcome.problems)
 
         if has_peers and setup.has_deleted:

@@ -675,6 +675,8 @@ class ProgramWriter(VariableWriter):
         if not move_iterators:
             iterator_nodes = (index for index, node in enumerate(graph) if node.kind in _ITERATOR_KINDS)
             rules.skipped_nodes = {*rules.skipped_nodes, *iterator_nodes}
+        elif refetched := self.mover.refetched_tensors():
+            self.skip_nodes([index for index, live in matches.items() if id(walk.objects[live]) in refetched])
         if self._donor_rules is not None:
             rules.skipped_nodes = {*rules.skipped_nodes, *self._donor_rules.rank_local_nodes(matches, walk)}
 

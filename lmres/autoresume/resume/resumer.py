@@ -567,6 +567,7 @@ class Resumer(ResumeListener):
         state = _Seeking(attempt, user_checkpoint, restore_point)
         self._state = state
         if writer is not None:
+            writer.mover.has_stale_data = self._outputs.has_dropped_cache
             earlier_outputs.copy_to_new_paths(attempt, self._outputs, writer, changes)
         if isinstance(writer, ProgramWriter):
             self._prepare_graph(writer, setup_walk)

@@ -119,6 +119,42 @@ def test_a_job_with_other_settings_may_clear_a_cache_but_keeps_the_results(shell
     assert names(shell.folder / "out") >= MODELS
 
 
+CACHED = """
+import os, shutil, sys, time, numpy, torch
+scale = sys.argv[1]
+if not os.path.exists(f"cache/for-{scale}"):
+    shutil.rmtree("cache", ignore_errors=True)
+    os.makedirs(f"cache/for-{scale}")
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 40
+
+    def __getitem__(self, index):
+        if not os.path.exists(f"cache/{index}.npy"):
+            numpy.save(f"cache/{index}.npy", numpy.full(8, float(scale), "float32"))
+        return numpy.load(f"cache/{index}.npy")
+
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.001)
+loader = torch.utils.data.DataLoader(Samples(), 4, shuffle=True)
+for epoch in range(4):
+    for x in loader:
+        model(x).pow(2).mean().backward()
+        optimizer.step()
+        print("JOB", scale, "READ", *set(x[:, 0].tolist()), "crawling" * (epoch == 2), flush=True)
+        time.sleep(0.5 if epoch >= 2 and scale == "1.0" else 0.02)
+"""
+
+
+def test_the_batch_in_the_snapshot_is_fetched_again_if_its_cache_is_cleared(shell):
+    (shell.folder / "cached.py").write_text(CACHED)
+    line = command(shell, "--checkpoints states --id cached").replace(str(PROGRAM), "cached.py")
+    preempted(shell, f"{line} 1.0")
+    assert shell.run(f"{line} 2.0") == [0]
+    assert set(re.findall(r"JOB 2.0 READ ([\d. ]*\d)", shell.log)) == {"2.0"} and "resumes at step 2" in shell.log
+
+
 def test_a_torn_download_and_its_marker_stay_deleted(shell):
     setup = f"""{MAKES}
 if os.path.exists('out/incomplete'): os.remove('out/incomplete'); os.remove('out/data')"""

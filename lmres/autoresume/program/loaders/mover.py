@@ -68,6 +68,7 @@ class LoaderRestorer:
         has_user_checkpoint: Whether the program has loaded a user checkpoint, so that its iterable datasets may not
             start where they originally did.
         is_same_program: Whether the source and the settings are those of the captured process.
+        has_stale_data: Whether the setup has cleared a cache, from which the captured batches may have come.
         differences: The reasons why the data order differs from the captured order.
         faults: Messages about saved states that failed to load.
         warnings: The reasons why reread data may differ.
@@ -80,6 +81,7 @@ class LoaderRestorer:
     force_reread: bool = False
     has_user_checkpoint: bool = False
     is_same_program: bool = True
+    has_stale_data: bool = False
 
     def __post_init__(self) -> None:
         self.has_reread = False
@@ -182,6 +184,14 @@ class LoaderRestorer:
             if problem := find_unrestored(self._graph, [saved], walk.graph, live):
                 self.faults.append(f"{ORDER_DIFFERS}: {problem}")
                 self._passes.report_load_error()
+
+    def refetched_tensors(self) -> set[int]:
+        """Return the ids of the program's tensors that get a batch which is fetched again, not the captured one."""
+        passes = (_require_pass(iterator) for iterator in self._passes if self._refetches(iterator))
+        return {id(tensor) for each in passes for batch in each.batches for tensor in _tensors_in(batch)}
+
+    def _refetches(self, iterator: LoaderIterator) -> bool:
+        return self.has_stale_data and not is_stream(iterator) and _require_pass(iterator).kind is None
 
     @property
     def _trusts_states(self) -> bool:
@@ -340,7 +350,7 @@ class LoaderRestorer:
             _require_pass(iterator).restore_sampler(position, loader)
 
         count = self._scaled_batch_count(position, loader)
-        is_same_position = count == position.delivered and not self.from_other_rank
+        is_same_position = count == position.delivered and not (self.from_other_rank or self._refetches(iterator))
         notes = {}
         if is_same_position:
             stale_batches = []  # the snapshot contains the correct batches
