@@ -153,7 +153,8 @@ class Restorer:
 
     def _is_restored(self, kept: str, path: str) -> bool:
         """Return whether another rank has put the loop's file back. The kept one is a link to it, or from a setup."""
-        present, own = os.lstat(path), os.lstat(kept)
+        present = os.lstat(path)
+        own = os.lstat(kept)
         is_older = self._rules.is_newer_elsewhere(path) and present.st_mtime_ns < own.st_mtime_ns
         return is_older or os.path.samestat(present, own)
 
