@@ -17,7 +17,7 @@ from lmres.adapters.detectors.registry import DETECTORS
 from lmres.adapters.detectors.replays import ReplayRunner
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.runtime import agent_link, cuda_graphs
+from lmres.adapters.runtime import agent_link, cuda_graphs, loader_signals
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checked_vault import CheckedVault
 from lmres.adapters.snapshots.checkpointer import Checkpointer
@@ -123,6 +123,7 @@ class Attachment(abc.ABC):
         self._forwards = ForwardPatch(engine)
         patch_steps(engine)
         GraphedSteps(engine).install()
+        loader_signals.install(lambda: engine.is_protected)
 
         session = agent_link.current()
         self.signals = session.signals if session else None

@@ -10,12 +10,14 @@ import torch
 from lmres.adapters.attachment import Attachment, WorkerContext
 from lmres.adapters.declared.calls import DeclaredCalls
 from lmres.adapters.declared.metadata import DeclaredReader
+from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.steps.guard import Activity
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.program.loaders.passes import LoaderTracker
 from lmres.autoresume.program.outputs import places, tensorboard
+from lmres.autoresume.program.outputs.hidden_checkpoints import fetch_hiding_newer_files
 from lmres.autoresume.program.outputs.trackers import ExperimentTrackers
 from lmres.autoresume.resume import hiding, newer_checkpoint
 from lmres.autoresume.resume.resumer import Resumer
@@ -23,7 +25,6 @@ from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.program_source import DataSourceCounting, ProgramSource
 from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
 from lmres.autoresume.snapshots.training_end import TrainingEndHandler
-from lmres.autoresume.variables.scopes import scopes
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
 
@@ -40,7 +41,7 @@ class ProgramAttachment(Attachment):
         engine = context.create_engine(ProgramEngine)
         tensorboard.install(engine)
         ExperimentTrackers(engine)
-        contents = ProgramContents(engine, LoaderTracker(engine))
+        contents = ProgramContents(engine, LoaderTracker(engine, fetch_hiding_newer_files))
         super().__init__(context, engine, contents)
 
         self.outputs.is_earlier_output = functools.partial(places.is_loop_output, engine)
@@ -107,7 +108,7 @@ class ProgramAttachment(Attachment):
             self.checkpointer.flush()
         self.contents.paths.stop()
         self.contents.inputs.stop()
-        self.contents.passes.stop()
+        self.contents.passes.track_only(lambda loader: False)
         engine.listeners.clear()
         self.user_checkpoints.clear_hooks()
         self.user_checkpoints.read_scalars = set

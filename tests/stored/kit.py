@@ -12,7 +12,7 @@ import msgspec
 from lmres.adapters.capture.layout import METADATA_KEY
 from lmres.adapters.schema.header import FORMAT
 from lmres.adapters.schema.metadata import GRAPH, INITIAL_RNG
-from lmres.autoresume.variables import nodes
+from lmres.adapters.variables import nodes
 from tests.e2e.kit.running import clean_end, running
 from tests.stored.make import HERE, PROGRAMS, RANKS, STEP, settings
 

@@ -2,7 +2,6 @@
 
 from lmres.adapters.attachment import Attachment, WorkerContext
 from lmres.adapters.declared.calls import DeclaredCalls
-from lmres.adapters.runtime import loader_signals
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.steps.engine import StepEngine
 from lmres.gemini.client.mapped import RestoredSnapshot
@@ -16,7 +15,6 @@ class DeclaredAttachment(Attachment):
     def __init__(self, context: WorkerContext) -> None:
         engine = context.create_engine(StepEngine)
         super().__init__(context, engine, StateContents(engine))
-        loader_signals.install(lambda: engine.is_protected)
         self.calls = DeclaredCalls(self)
         self.calls.activate()
 

@@ -306,7 +306,6 @@ INHERITED_STEPS = Patch(
 PERSISTENT_WORKERS = Patch(
     "torch.utils.data.dataloader._BaseDataLoaderIter._reset",
     name=ESSENTIAL,
-    mode=AUTO,
     when="once a loader has persistent workers",
     purpose="detect the start of the loader's next pass",
     reason="the loader reuses its iterator",
@@ -315,7 +314,6 @@ FETCHERS = Patch(
     "torch.utils.data._utils.fetch._MapDatasetFetcher.fetch"
     " torch.utils.data._utils.fetch._IterableDatasetFetcher.fetch multiprocessing.sharedctypes.Synchronized.value",
     name=ESSENTIAL,
-    mode=AUTO,
     when="in a loader's worker",
     purpose="send that worker's state, and its changes to shared values, back with a batch",
     reason="`worker_init_fn` runs only once",

@@ -41,7 +41,7 @@ _CATEGORY_PREFIXES = {
         "torchdata.",
         "datasets.",
         "megatron.core.datasets.",
-        "lmres.autoresume.program.loaders.mover",
+        "lmres.adapters.loaders.mover",
     ),
     "compilation": (
         "torch._dynamo.convert_frame:",

@@ -21,14 +21,14 @@ from lmres.adapters.runtime.call_stack import is_user_file, program_stack
 from lmres.adapters.schema.findings import Finding, has_code
 from lmres.adapters.schema.position import CallPath, LoopSite, StatementId
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import NUMBERS
+from lmres.adapters.variables.scopes import scope_of, setup_depth
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
 from lmres.autoresume.program.loop_end import LoopExit, LoopExitWatcher
 from lmres.autoresume.program.setup_loops import SetupLoopDetector
 from lmres.autoresume.program.source import SourceLoop, Statement, function_for_frame
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.nodes import NUMBERS
-from lmres.autoresume.variables.scopes import scope_of, setup_depth
 
 MAX_CACHED_STACKS = 1024
 _ITERATING_FUNCTIONS = ("map", "starmap", "reduce", "accumulate", "filter")

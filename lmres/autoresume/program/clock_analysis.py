@@ -12,9 +12,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 from lmres.adapters.runtime.call_stack import program_stack
+from lmres.adapters.variables.nodes import GraphNode, Kind
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.source import SourceFunction, function_for_code, function_for_frame
-from lmres.autoresume.variables.nodes import GraphNode, Kind
-from lmres.autoresume.variables.walk import WalkResult
 
 _EXTERNAL_FUNCTIONS = frozenset(
     {

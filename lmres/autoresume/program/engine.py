@@ -22,9 +22,9 @@ from lmres.adapters.spi.engine import Running
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
 from lmres.adapters.steps.threads import MULTIPLE_THREADS_REASON
+from lmres.adapters.variables.scopes import scope_of
 from lmres.autoresume.program.call_path import LoopTracker
 from lmres.autoresume.program.loop_end import LoopExit
-from lmres.autoresume.variables.scopes import scope_of
 
 _LOOP_INSPECTION_FAILED = "failed to inspect the training loop"
 

@@ -24,8 +24,8 @@ from lmres.adapters.steps.settings import (
     named_instances,
     read_hyperparameters,
 )
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import same_value
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import same_value
 from lmres.system.warning_filters import ignore_warnings
 
 _RATE_KEYS = ("lr", "base_lrs")

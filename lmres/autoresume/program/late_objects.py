@@ -10,9 +10,9 @@ import sys
 from collections.abc import Collection
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.autoresume.variables import names, views
-from lmres.autoresume.variables.nodes import GraphNode, Kind, PickledNodeData
-from lmres.autoresume.variables.walk import WalkResult
+from lmres.adapters.variables import names, views
+from lmres.adapters.variables.nodes import GraphNode, Kind, PickledNodeData
+from lmres.adapters.variables.walk import WalkResult
 
 _LOG_WRITER_LABELS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")
 """Log writers, whose state is not captured. Without its writer, a program would stop logging or repeat its header."""

@@ -17,6 +17,9 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import ControlFlow, control_flow
+from lmres.adapters.variables.scopes import scope_of
 from lmres.autoresume.interpose.line_watcher import RETURN_LINE, SUSPENDABLE_FLAGS, LineWatcher
 from lmres.autoresume.program.source import (
     RANGE_ITERATOR,
@@ -26,9 +29,6 @@ from lmres.autoresume.program.source import (
     function_for_frame,
     same_frame_blocks,
 )
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import ControlFlow, control_flow
-from lmres.autoresume.variables.scopes import scope_of
 from lmres.system.warning_filters import ignore_warnings
 
 _EXIT_STATEMENTS = (

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.variables.nodes import Graph, Kind, is_node
 from lmres.autoresume.program.clock_analysis import named_children
-from lmres.autoresume.variables.nodes import Graph, Kind, is_node
 
 _EXCLUDED_VARIABLES = re.compile(
     r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|^(PATH|HOME|TMPDIR)$|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"

@@ -26,12 +26,12 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
+from lmres.adapters.variables import frames, scopes
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import ATOMS
+from lmres.adapters.variables.scopes import Calls, calls_of, common_depth, scope_of
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.source import function_for_frame
-from lmres.autoresume.variables import frames, scopes
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.nodes import ATOMS
-from lmres.autoresume.variables.scopes import Calls, calls_of, common_depth, scope_of
 
 _DATABASE_PACKAGES = frozenset({"sqlite3", "sqlalchemy"})
 

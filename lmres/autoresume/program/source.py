@@ -19,7 +19,7 @@ from typing import Any
 from lmres.adapters.code.session import pinned_path
 from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.schema.position import StatementId
-from lmres.autoresume.variables.bytecode import ControlFlow, control_flow
+from lmres.adapters.variables.bytecode import ControlFlow, control_flow
 
 MAX_TEXT_LENGTH = 200
 MIN_SIMILARITY = 0.5

@@ -22,12 +22,12 @@ import torch
 from lmres.adapters.capture.program import class_name, walk_modules
 from lmres.adapters.schema.metadata import CUDA_GRAPH, LATE_OBJECT, ROOT_MODEL, StructureChange
 from lmres.adapters.schema.position import CallPath
+from lmres.adapters.variables import late_hooks, nodes
+from lmres.adapters.variables.names import LOGGING_PACKAGES, clear_class_cache, libraries_of
+from lmres.adapters.variables.views import NAMED
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.late_objects import LateObjectFinder, can_be_built
-from lmres.autoresume.variables import late_hooks, nodes
-from lmres.autoresume.variables.names import LOGGING_PACKAGES, clear_class_cache, libraries_of
-from lmres.autoresume.variables.views import NAMED
-from lmres.autoresume.variables.walk import WalkResult
 
 MAX_WARMUP_RANGES = 8
 

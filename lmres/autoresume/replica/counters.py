@@ -8,14 +8,14 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from types import FrameType
 
+from lmres.adapters.loaders.passes import LoaderPass, LoaderTracker, get_loader_pass
 from lmres.adapters.runtime.call_stack import is_user_module
-from lmres.autoresume.program.loaders.passes import LoaderPass, LoaderTracker, get_loader_pass
+from lmres.adapters.variables import locations
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, PartKey, is_node
+from lmres.adapters.variables.scopes import scopes
 from lmres.autoresume.replica import wraps
 from lmres.autoresume.replica.variable_history import Position
 from lmres.autoresume.replica.variable_scan import CYCLE, VariableScan
-from lmres.autoresume.variables import locations
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, PartKey, is_node
-from lmres.autoresume.variables.scopes import scopes
 
 LOADER_LENGTHS_ID = 0
 """The id under which the ranks compare the lengths of their ``Counters.free_passes``."""

@@ -9,11 +9,11 @@ import itertools
 from types import FrameType
 from typing import Any
 
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
+from lmres.adapters.variables.scopes import scope_of, scopes
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node
-from lmres.autoresume.variables.scopes import scope_of, scopes
 
 _WRAPPERS = ("builtins:enumerate", "builtins:zip", "builtins:map")
 

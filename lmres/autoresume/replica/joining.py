@@ -30,6 +30,7 @@ from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_st
 from lmres.adapters.spi.registry import exactness_findings, managed_modules
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.resume_listener import ResumeListener
+from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification.step_hashes import resolve_hash
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.program.call_path import leaves_position_in_frame
@@ -54,7 +55,6 @@ from lmres.autoresume.resume.update import ProgramUpdate, read_edit
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT
-from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings

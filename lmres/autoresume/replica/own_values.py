@@ -24,6 +24,10 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import rng
+from lmres.adapters.variables import locations
+from lmres.adapters.variables.locations import Location, find_locations, keep_live_values
+from lmres.adapters.variables.nodes import Graph, Kind, is_node
+from lmres.adapters.variables.walk import MAX_SHORT_LENGTH
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.replica.counters import LOADER_LENGTHS_ID, Counters, encode_position, progress_id
 from lmres.autoresume.replica.current_item import take_items
@@ -31,10 +35,6 @@ from lmres.autoresume.replica.variable_history import CounterRecord, Position, R
 from lmres.autoresume.replica.variable_scan import VariableScan, global_generators, is_first_item, serialize
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables import locations
-from lmres.autoresume.variables.locations import Location, find_locations, keep_live_values
-from lmres.autoresume.variables.nodes import Graph, Kind, is_node
-from lmres.autoresume.variables.walk import MAX_SHORT_LENGTH
 from lmres.link.losses import VariableLoss
 
 log = logging.getLogger("lmres")

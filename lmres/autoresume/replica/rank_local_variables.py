@@ -26,6 +26,8 @@ import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.variables import locations
+from lmres.adapters.variables.nodes import NUMBERS
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.replica.counters import LOADER_LENGTHS_ID, CounterReader, Counters, progress_id
 from lmres.autoresume.replica.variable_history import (
@@ -39,8 +41,6 @@ from lmres.autoresume.replica.variable_history import (
 from lmres.autoresume.replica.variable_scan import VariableScan, estimate_bytes, serialize
 from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.replica.variable_watch import PlainValueWatch, SampleWatch
-from lmres.autoresume.variables import locations
-from lmres.autoresume.variables.nodes import NUMBERS
 from lmres.link.losses import VariableLoss
 from lmres.system.credentials import must_not_be_shown
 from lmres.system.torch_support import explain_error

@@ -11,14 +11,14 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from lmres.adapters.capture.nested import nested_items
-from lmres.autoresume.program.loaders.mover import LoaderRestorer
-from lmres.autoresume.program.loaders.passes import LoaderPosition, LoaderTracker, get_loader_pass, is_stream
+from lmres.adapters.loaders.mover import LoaderRestorer
+from lmres.adapters.loaders.passes import LoaderPosition, LoaderTracker, get_loader_pass, is_stream
+from lmres.adapters.variables.nodes import Graph, Kind
+from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.resume.cross_rank import CrossRankRules, may_be_batch
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables.nodes import Graph, Kind
-from lmres.autoresume.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
-from lmres.autoresume.variables.walk import WalkResult
 
 MAX_CATCH_UP_BATCHES = 32
 """Fetching up to this many batches is faster than restarting a data loader's workers."""

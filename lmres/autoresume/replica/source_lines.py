@@ -7,7 +7,7 @@ from pathlib import Path
 from types import FrameType
 
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
-from lmres.autoresume.variables.scopes import Calls, calls_of
+from lmres.adapters.variables.scopes import Calls, calls_of
 
 MAX_CALLERS = 7
 MAX_LIBRARY_LINES = 5

@@ -14,16 +14,16 @@ from torch.utils.data import IterableDataset
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.runtime.call_stack import is_user_module
+from lmres.adapters.variables import compare, locations, views
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.locations import Location, find_locations
+from lmres.adapters.variables.nodes import ATOMS, Graph, Kind, Part, is_node, reachable_nodes, same_value
+from lmres.adapters.variables.scopes import GENERIC_MODULES, Scope, scopes
+from lmres.adapters.variables.serialization import restore_objects, serialize_objects
+from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.resume.cross_rank import may_be_batch
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables import compare, locations, views
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.locations import Location, find_locations
-from lmres.autoresume.variables.nodes import ATOMS, Graph, Kind, Part, is_node, reachable_nodes, same_value
-from lmres.autoresume.variables.scopes import GENERIC_MODULES, Scope, scopes
-from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
-from lmres.autoresume.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
 
 CYCLE = "itertools:cycle"
 _MAX_DEPTH = 4

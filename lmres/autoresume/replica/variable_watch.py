@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture.nested import MISSING
+from lmres.adapters.variables import frames, locations
+from lmres.adapters.variables.baseline import version_of
+from lmres.adapters.variables.nodes import ATOMS, PartKey, same_value
+from lmres.adapters.variables.scopes import Scope, scopes
 from lmres.autoresume.replica.variable_scan import VariableScan
-from lmres.autoresume.variables import frames, locations
-from lmres.autoresume.variables.baseline import version_of
-from lmres.autoresume.variables.nodes import ATOMS, PartKey, same_value
-from lmres.autoresume.variables.scopes import Scope, scopes
 
 MAX_SAMPLES = 16
 MAX_PLAIN_VALUES = 256

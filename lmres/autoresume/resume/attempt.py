@@ -15,16 +15,19 @@ import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
+from lmres.adapters.loaders.mover import LoaderRestorer
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.schema.notes import LoopStop
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.write import TooShort
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.program.loaders.mover import LoaderRestorer
 from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.resizing import ResizeRules
 from lmres.autoresume.resume.sandbox import Sandbox
@@ -33,9 +36,6 @@ from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT, ProgramContents
 from lmres.autoresume.snapshots.stop_cause import recorded_stop
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.walk import WalkResult
-from lmres.autoresume.variables.write import TooShort
 from lmres.errors import ResumeError, VaultError
 from lmres.link.settings import ResumeSettings
 from lmres.system.torch_support import explain_error

@@ -10,6 +10,7 @@ All ranks choose alike, at the end of the setup:
 
 import functools
 
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
 from lmres.autoresume.resume import newer_checkpoint
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
@@ -17,7 +18,6 @@ from lmres.autoresume.resume.loaded_step import infer_loaded_step
 from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.stop_cause import needs_user_checkpoint
-from lmres.autoresume.variables.walk import WalkResult
 from lmres.errors import ResumeError
 from lmres.system.log_output import write_log_line
 

@@ -22,14 +22,14 @@ import torch
 
 from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.capture.nested import MISSING
-from lmres.autoresume.program.loaders.mover import LoaderRestorer
+from lmres.adapters.loaders.mover import LoaderRestorer
+from lmres.adapters.variables import values
+from lmres.adapters.variables.nodes import GraphNode, Kind, is_node
+from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.resume.progress import CapturedLoop
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables import values
-from lmres.autoresume.variables.nodes import GraphNode, Kind, is_node
-from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
-from lmres.autoresume.variables.walk import WalkResult
 
 
 class CrossRankRules:

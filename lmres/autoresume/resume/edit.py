@@ -17,8 +17,8 @@ from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.autoresume.variables.difference import Description, VariableDifference
-from lmres.autoresume.variables.nodes import ATOMS
+from lmres.adapters.variables.difference import Description, VariableDifference
+from lmres.adapters.variables.nodes import ATOMS
 
 Token = float | str
 """The magnitude of a number, or a word in lower case."""

@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from lmres.adapters.variables.difference import VariableDifference
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.inputs import ARGUMENT_PREFIX, hash_files
@@ -34,7 +35,6 @@ from lmres.autoresume.program.outputs import places
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.identity import describe_setup
-from lmres.autoresume.variables.difference import VariableDifference
 from lmres.errors import StateMismatch
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import changed_names, value_digests

@@ -10,9 +10,9 @@ from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.snapshots.user_checkpoints import optimizer_step_count
 from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.variables.difference import VariableDifference
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables.difference import VariableDifference
 from lmres.errors import CaptureError
 
 

@@ -6,13 +6,13 @@ Otherwise the program would train its steps a second time on the restored weight
 from collections.abc import Iterable
 from types import FrameType
 
+from lmres.adapters.loaders.passes import LoaderPosition
 from lmres.adapters.runtime.call_stack import module_of, program_stack
 from lmres.adapters.schema.position import LoopSite
-from lmres.autoresume.program.loaders.passes import LoaderPosition
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import Graph, Kind, Part, is_node, same_value
+from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.autoresume.program.source import function_for_frame
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.nodes import Graph, Kind, Part, is_node, same_value
-from lmres.autoresume.variables.scopes import Scope, scope_of
 
 
 def runs_loop_functions(frame: FrameType, running: Iterable[LoopSite]) -> bool:

@@ -16,14 +16,14 @@ import msgspec
 
 from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.variables import locations
+from lmres.adapters.variables.locations import Location, find_locations, keep_live_values, value_at
+from lmres.adapters.variables.nodes import ATOMS, Atom, Kind, PickledNodeData, is_node
+from lmres.adapters.variables.tensors import TensorNodeData
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
 from lmres.autoresume.resume.progress import is_scaled_length
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import locations
-from lmres.autoresume.variables.locations import Location, find_locations, keep_live_values, value_at
-from lmres.autoresume.variables.nodes import ATOMS, Atom, Kind, PickledNodeData, is_node
-from lmres.autoresume.variables.tensors import TensorNodeData
-from lmres.autoresume.variables.walk import WalkResult
 
 
 class _RankDigests(msgspec.Struct, frozen=True):

@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.variables import compare, views
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, is_node
+from lmres.adapters.variables.scopes import user_object_paths
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import compare, views
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, is_node
-from lmres.autoresume.variables.scopes import user_object_paths
-from lmres.autoresume.variables.walk import WalkResult
 
 MAX_TENSOR_ELEMENTS = 1 << 16
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from types import BuiltinFunctionType, FrameType, MethodDescriptorType
 
 from lmres.adapters.runtime.call_stack import module_of
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import control_flow
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.system.internal_errors import SKIPPED_CALL
 
 _OPERATORS = "add sub mul matmul truediv floordiv mod pow lshift rshift and or xor"

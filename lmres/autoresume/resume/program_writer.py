@@ -24,10 +24,22 @@ from torch.optim import Optimizer
 
 from lmres.adapters.capture.nested import MISSING, nested_items
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.loaders import streams
+from lmres.adapters.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import SourceCount
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.variables import compare, frames, nodes, opaque, package_state, shared_values, views, withheld
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.difference import Description, VariableDifference
+from lmres.adapters.variables.nodes import ATOMS, Graph, GraphNode, Kind
+from lmres.adapters.variables.opaque import has_opaque_source
+from lmres.adapters.variables.scopes import scope_of, scopes
+from lmres.adapters.variables.values import SHARED_VALUE_LABEL
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.write import GraphWriter, WriteRules
+from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import hash_batch, resolve_hash
 from lmres.adapters.verification.verifier import (
@@ -39,12 +51,10 @@ from lmres.adapters.verification.verifier import (
 )
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
-from lmres.autoresume.program.loaders import streams
-from lmres.autoresume.program.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
-from lmres.autoresume.program.loaders.producers import detach_producer_state
-from lmres.autoresume.program.loaders.sources import are_threads_idle
 from lmres.autoresume.program.outputs import bars, places
+from lmres.autoresume.program.producers import detach_producer_state
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
+from lmres.autoresume.program.sources import are_threads_idle
 from lmres.autoresume.resume import archives, loop_position, restore, setup_data
 from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.cross_rank import CrossRankRules
@@ -63,16 +73,6 @@ from lmres.autoresume.snapshots.contents import (
     ProgramContents,
     optimizer_state_tensors,
 )
-from lmres.autoresume.variables import compare, frames, nodes, opaque, package_state, shared_values, views, withheld
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.difference import Description, VariableDifference
-from lmres.autoresume.variables.nodes import ATOMS, Graph, GraphNode, Kind
-from lmres.autoresume.variables.opaque import has_opaque_source
-from lmres.autoresume.variables.scopes import scope_of, scopes
-from lmres.autoresume.variables.values import SHARED_VALUE_LABEL
-from lmres.autoresume.variables.walk import WalkResult
-from lmres.autoresume.variables.write import GraphWriter, WriteRules
-from lmres.autoresume.variables.write_tensors import TensorWriter
 from lmres.link.losses import VariableLoss, is_ignored
 from lmres.system.log_output import write_log_line
 

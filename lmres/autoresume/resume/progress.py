@@ -24,15 +24,16 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, DistributedSampler
 
+from lmres.adapters.loaders.passes import LoaderPosition, get_loader_pass
+from lmres.adapters.loaders.samplers import loader_length
+from lmres.adapters.variables import compare
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
+from lmres.adapters.variables.scopes import user_object_paths
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.hyperparameters import EpochChange, is_step_scheduler
-from lmres.autoresume.program.loaders.passes import LoaderPosition, get_loader_pass, loader_length
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import compare
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node
-from lmres.autoresume.variables.scopes import user_object_paths
-from lmres.autoresume.variables.walk import WalkResult
 
 _COUNTER_NAME = re.compile(r"(?i)^(?!.*best).*(step|iter|update|^it$)")
 _TOTAL_NAME = re.compile(r"(?i)step|iter|update|^total$|total_batches|t_?(max|total)")

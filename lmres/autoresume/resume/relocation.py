@@ -10,16 +10,16 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from lmres.adapters.loaders.passes import LoaderPosition
+from lmres.adapters.loaders.trail import Trail
+from lmres.adapters.loaders.workers import map_saved_state
+from lmres.adapters.variables import compare, serialization, withheld
+from lmres.adapters.variables.baseline import digest_of_array, digest_of_container
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind
+from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
+from lmres.adapters.variables.values import PATH_LABELS
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification.data_files import FileSet, is_text_array, match_file_sets
-from lmres.autoresume.program.loaders.passes import LoaderPosition
-from lmres.autoresume.program.loaders.trail import Trail
-from lmres.autoresume.program.loaders.workers import map_saved_state
-from lmres.autoresume.variables import compare, serialization, withheld
-from lmres.autoresume.variables.baseline import digest_of_array, digest_of_container
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind
-from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
-from lmres.autoresume.variables.values import PATH_LABELS
-from lmres.autoresume.variables.walk import WalkResult
 
 
 class Relocation:

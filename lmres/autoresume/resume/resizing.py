@@ -15,6 +15,11 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import GraphNode, Kind
+from lmres.adapters.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.outputs import reused_names
 from lmres.autoresume.resume.cross_rank import CrossRankRules
@@ -22,11 +27,6 @@ from lmres.autoresume.resume.new_ranks import NewRankValues
 from lmres.autoresume.resume.progress import ProgressRescaler
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables import nodes
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import GraphNode, Kind
-from lmres.autoresume.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
-from lmres.autoresume.variables.walk import WalkResult
 from lmres.system.formatting import join_truncated
 from lmres.system.log_output import write_log_line
 from lmres.system.torch_support import explain_error

@@ -10,12 +10,12 @@ from lmres.adapters.schema.findings import Reason
 from lmres.adapters.snapshots import restoring
 from lmres.adapters.snapshots.restoring import RestoreTargets
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
+from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.autoresume.resume.attempt import VariableWriter
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
-from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
-from lmres.autoresume.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.errors import StateMismatch
 
 

@@ -12,17 +12,18 @@ from types import FrameType
 from typing import Any
 
 from lmres.adapters.capture import rng
+from lmres.adapters.loaders.mover import LoaderRestorer
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.schema.findings import Finding, Reason
 from lmres.adapters.schema.metadata import BASELINE_GRAPH, GRAPH
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state, stepped_optimizer_numbers
 from lmres.adapters.spi.registry import exactness_findings
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.call_path import leaves_position_in_frame
-from lmres.autoresume.program.loaders.mover import LoaderRestorer
 from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume import loop_position, resizing, restore
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
@@ -30,7 +31,6 @@ from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.resume.update import ProgramUpdate
 from lmres.autoresume.snapshots import stop_cause
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
-from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import ReshardRefused, ResumeError
 from lmres.system.log_output import write_log_line
 

@@ -36,6 +36,9 @@ from lmres.adapters.snapshots.restoring import describe_host_change, prepare_res
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.resume_listener import ResumeListener
+from lmres.adapters.variables.nodes import Kind
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.write import TooShort
 from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
@@ -65,9 +68,6 @@ from lmres.autoresume.resume.update import ProgramUpdate, read_edit
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot
 from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state_tensors
-from lmres.autoresume.variables.nodes import Kind
-from lmres.autoresume.variables.walk import WalkResult
-from lmres.autoresume.variables.write import TooShort
 from lmres.errors import CallError, ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings

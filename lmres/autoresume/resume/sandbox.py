@@ -37,13 +37,13 @@ from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
 from lmres.adapters.spi.engine import Position
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.names import is_walked
 from lmres.autoresume.interpose import profile_hook
 from lmres.autoresume.program.outputs import path_calls, places
 from lmres.autoresume.resume import silence, stateful_files
 from lmres.autoresume.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
 from lmres.autoresume.resume.scratch import ScratchFiles
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.names import is_walked
 from lmres.link.code import CODE_DIR
 from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier

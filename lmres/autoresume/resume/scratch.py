@@ -19,8 +19,8 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from lmres.adapters.variables.write_tensors import restarted_files
 from lmres.autoresume.resume import stateful_files
-from lmres.autoresume.variables.write_tensors import restarted_files
 
 
 class _ScratchFile(NamedTuple):

@@ -21,6 +21,7 @@ from typing import Any, Protocol
 from lmres.adapters.interpose import training_thread
 from lmres.adapters.runtime.call_stack import module_of
 from lmres.adapters.schema.position import CallPath, LoopSite, StatementId
+from lmres.adapters.variables import frames
 from lmres.autoresume.interpose.line_watcher import preserve_opcode_events
 from lmres.autoresume.interpose.tracing import TraceFunction, TraceHandler, Tracing
 from lmres.autoresume.program import loop_end
@@ -30,7 +31,6 @@ from lmres.autoresume.resume.deferred_reads import DeferredReads
 from lmres.autoresume.resume.placeholders import skip_instruction
 from lmres.autoresume.resume.sandbox import Sandbox
 from lmres.autoresume.resume.untraced_setup import IMPORT_FUNCTION, UntracedSetup
-from lmres.autoresume.variables import frames
 
 MAX_GUARDED_EVENTS = 5000
 """Maximum number of trace events for the sandbox in a function off the call path. Its callers stay guarded."""

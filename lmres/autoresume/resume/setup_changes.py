@@ -31,14 +31,14 @@ import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.schema.metadata import SetupMetadata
+from lmres.adapters.variables.difference import Description, VariableDifference
+from lmres.adapters.variables.nodes import Kind, reachable_nodes
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.withheld import is_withheld
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.resume.edit import Edit, setting_name
-from lmres.autoresume.variables.difference import Description, VariableDifference
-from lmres.autoresume.variables.nodes import Kind, reachable_nodes
-from lmres.autoresume.variables.walk import WalkResult
-from lmres.autoresume.variables.withheld import is_withheld
 from lmres.system.file_clock import times_of
 
 ChangeCategory = Literal["process", "name", "loaded", "setting"]

@@ -8,18 +8,18 @@ A snapshot holds only digests of such data. ``verification.host_data`` decides w
 from collections.abc import Collection, Iterable
 from types import FrameType
 
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.difference import Description, VariableDifference
+from lmres.adapters.variables.nodes import Graph, Kind
+from lmres.adapters.variables.orders import ListOrders
+from lmres.adapters.variables.tensors import TensorNodeData
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import data_files
 from lmres.adapters.verification.host_data import DataReport
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.relocation import Relocation
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.difference import Description, VariableDifference
-from lmres.autoresume.variables.nodes import Graph, Kind
-from lmres.autoresume.variables.orders import ListOrders
-from lmres.autoresume.variables.tensors import TensorNodeData
-from lmres.autoresume.variables.walk import WalkResult
 
 _SEQUENCES = ("list", "tuple")
 """Dicts are left out, because a copy of the environment differs at each start."""

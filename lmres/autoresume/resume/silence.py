@@ -25,8 +25,8 @@ from typing import Any
 from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.call_stack import module_of, program_stack
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.names import LOGGING_PACKAGES
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.names import LOGGING_PACKAGES
 from lmres.system.thread_frames import current_frames
 
 THREAD_IDLE_TIMEOUT_S = 2.0

@@ -17,11 +17,11 @@ from collections.abc import Sequence
 from types import FrameType
 
 from lmres.adapters.schema.position import StatementId
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.autoresume.interpose.line_watcher import SUSPENDABLE_FLAGS
 from lmres.autoresume.interpose.tracing import PauseToken, Tracing
 from lmres.autoresume.program.source import Statement, function_for_frame
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import control_flow
 
 IMPORT_FUNCTION = "_find_and_load"
 """The function of importlib that runs for each import of a new module."""

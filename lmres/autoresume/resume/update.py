@@ -18,6 +18,10 @@ from typing import NamedTuple
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.code.session import edited_files
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import same_value
+from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification.update_report import MAX_REPORTED_SETTINGS, limit_lines, refuse_state_loss
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
@@ -28,10 +32,6 @@ from lmres.autoresume.resume.edit import Edit
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.resume.trial_evidence import OBSERVED_STEPS, RateEvidence
 from lmres.autoresume.snapshots.identity import describe_setup
-from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import same_value
-from lmres.autoresume.variables.scopes import scopes
 from lmres.errors import UpdateDiffers
 from lmres.link.messages import UpdatedSettings
 

@@ -38,6 +38,11 @@ from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.adapters.variables import frames, nodes
+from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, control_flow, starts_yield_from
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
+from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program import loop_end, structure
 from lmres.autoresume.program.call_path import ActiveLoop
@@ -52,11 +57,6 @@ from lmres.autoresume.resume.program_writer import ProgramWriter
 from lmres.autoresume.resume.sandbox import wrap_call
 from lmres.autoresume.resume.seeker import Seeker, matches_loop
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import frames, nodes
-from lmres.autoresume.variables.bytecode import ITERATOR_SLOTS, control_flow, starts_yield_from
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
-from lmres.autoresume.variables.scopes import scopes
-from lmres.autoresume.variables.walk import WalkResult
 from lmres.errors import ResumeError
 from lmres.system.warning_filters import ignore_warnings
 

@@ -15,10 +15,10 @@ import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES
-from lmres.autoresume.program.loaders.passes import LoaderPosition
-from lmres.autoresume.variables import names, views
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind, is_node
-from lmres.autoresume.variables.tensors import TensorNodeData, ValueSource
+from lmres.adapters.loaders.passes import LoaderPosition
+from lmres.adapters.variables import names, views
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
+from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
 
 MAX_STAND_IN_ELEMENTS = 1 << 16
 _PRESERVED_KINDS = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)

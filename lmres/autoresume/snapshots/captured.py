@@ -20,9 +20,9 @@ from lmres.adapters.schema.metadata import (
 from lmres.adapters.schema.position import CallPath
 from lmres.adapters.snapshots.arrival import ArrivingState
 from lmres.adapters.snapshots.metadata import StateReader
-from lmres.autoresume.variables import nodes, withheld
-from lmres.autoresume.variables.nodes import Graph
-from lmres.autoresume.variables.orders import ListOrders
+from lmres.adapters.variables import nodes, withheld
+from lmres.adapters.variables.nodes import Graph
+from lmres.adapters.variables.orders import ListOrders
 
 
 class SnapshotReader(StateReader):

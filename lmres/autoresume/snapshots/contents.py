@@ -31,6 +31,7 @@ from lmres.adapters.capture.fingerprint import pick_evenly
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.code.session import end_setup, pinned_path
 from lmres.adapters.detectors.replay import machine
+from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.runtime.call_stack import is_user_file
 from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import (
@@ -47,28 +48,27 @@ from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
 from lmres.adapters.steps.registry import REGISTRY_NAMES
 from lmres.adapters.steps.settings import initial_settings
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, encode, reachable_nodes
+from lmres.adapters.variables.orders import ListOrders
+from lmres.adapters.variables.package_state import PackageState, saved_objects
+from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.variables.tensors import ValueSource
+from lmres.adapters.variables.views import has_opaque_type
+from lmres.adapters.variables.walk import WalkResult, sampled_objects, walk
 from lmres.adapters.verification.first_batch import FirstBatch
 from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.autoresume.program import process
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.inputs import SetupInputs
-from lmres.autoresume.program.loaders.passes import LoaderTracker
-from lmres.autoresume.program.loaders.sources import SourceTracker
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.program.outputs.setup_paths import SetupRecorder
 from lmres.autoresume.program.program_text import ProgramText
+from lmres.autoresume.program.sources import SourceTracker
 from lmres.autoresume.program.structure import StructureTracker
 from lmres.autoresume.snapshots.forecast import Forecast
 from lmres.autoresume.snapshots.graph_memory import GraphMemory, find_graphs, overwritten_gradients
 from lmres.autoresume.snapshots.handovers import Handovers
-from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Kind, encode, reachable_nodes
-from lmres.autoresume.variables.orders import ListOrders
-from lmres.autoresume.variables.package_state import PackageState, saved_objects
-from lmres.autoresume.variables.scopes import scopes
-from lmres.autoresume.variables.tensors import ValueSource
-from lmres.autoresume.variables.views import has_opaque_type
-from lmres.autoresume.variables.walk import WalkResult, sampled_objects, walk
 from lmres.link.modules import InstallLocations
 from lmres.outputs.open_files import is_shared_memory
 

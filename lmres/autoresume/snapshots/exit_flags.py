@@ -16,9 +16,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 from lmres.adapters.runtime.call_stack import program_stack
+from lmres.adapters.variables.nodes import Kind, is_node
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.source import function_for_frame
-from lmres.autoresume.variables.nodes import Kind, is_node
-from lmres.autoresume.variables.walk import WalkResult
 
 VariableKey = tuple[str, str]
 """Identifies a variable by the class or function that holds it, and by its name."""

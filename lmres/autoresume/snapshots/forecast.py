@@ -6,13 +6,13 @@ What differs only in the next process, such as a seed from the clock, cannot be 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 
-from lmres.autoresume.program.loaders.mover import READ_BY_OTHER_THREAD
-from lmres.autoresume.program.loaders.passes import get_loader_pass
-from lmres.autoresume.program.loaders.sources import SourceTracker
-from lmres.autoresume.variables import opaque
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, Graph, GraphNode, Kind, is_variable, reachable_nodes
-from lmres.autoresume.variables.views import HOOK_HANDLE
-from lmres.autoresume.variables.walk import WalkResult
+from lmres.adapters.loaders.mover import READ_BY_OTHER_THREAD
+from lmres.adapters.loaders.passes import get_loader_pass
+from lmres.adapters.variables import opaque
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, GraphNode, Kind, is_variable, reachable_nodes
+from lmres.adapters.variables.views import HOOK_HANDLE
+from lmres.adapters.variables.walk import WalkResult
+from lmres.autoresume.program.sources import SourceTracker
 from lmres.link.losses import VariableLoss, is_ignored
 
 MAX_NAMES = 3

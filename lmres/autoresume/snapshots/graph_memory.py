@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 
 from lmres.adapters.runtime import cuda_graphs
-from lmres.autoresume.variables.nodes import Kind
-from lmres.autoresume.variables.tensors import SOURCE_FIELD, ValueSource
-from lmres.autoresume.variables.walk import WalkResult
+from lmres.adapters.variables.nodes import Kind
+from lmres.adapters.variables.tensors import SOURCE_FIELD, ValueSource
+from lmres.adapters.variables.walk import WalkResult
 
 
 class GraphMemory:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 import torch
 
 from lmres.adapters.capture.nested import nested_items
-from lmres.autoresume.variables import views
+from lmres.adapters.variables import views
 
 MAX_REPLIES = 16
 MAX_REPLY_ELEMENTS = 1 << 14

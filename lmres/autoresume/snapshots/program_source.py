@@ -10,6 +10,7 @@ from lmres.adapters.snapshots.destination import Assumption
 from lmres.adapters.snapshots.source import SnapshotSource
 from lmres.adapters.steps.guard import Guard
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments, StepListener
+from lmres.adapters.variables.scopes import scope_of
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.autoresume.program.call_path import leaves_position_in_frame
 from lmres.autoresume.program.engine import ProgramEngine
@@ -19,7 +20,6 @@ from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.autoresume.snapshots.passive_ranks import StepAlignment
 from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
-from lmres.autoresume.variables.scopes import scope_of
 
 
 class ProgramSource(SnapshotSource):

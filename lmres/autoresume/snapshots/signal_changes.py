@@ -14,12 +14,12 @@ from typing import Any
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.signals import SIGNAL_EXPIRY_STEPS, SignalDeferrer
+from lmres.adapters.variables.nodes import GraphNode, Kind, is_node, same_value
+from lmres.adapters.variables.scopes import Scope, scopes
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.exit_flags import ExitFlags
-from lmres.autoresume.variables.nodes import GraphNode, Kind, is_node, same_value
-from lmres.autoresume.variables.scopes import Scope, scopes
-from lmres.autoresume.variables.walk import WalkResult
 from lmres.system.log_output import write_log_line
 
 _ALL_ITEMS = None

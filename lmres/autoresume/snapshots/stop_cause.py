@@ -24,6 +24,11 @@ import torch
 
 from lmres.adapters.schema.notes import LoopStop, Notes
 from lmres.adapters.spi.registry import has_finished
+from lmres.adapters.variables import views
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import NUMBERS, Graph, is_node
+from lmres.adapters.variables.scopes import scope_of, scopes
+from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.call_path import calling_statements
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer, expression_name, named_children
 from lmres.autoresume.program.loop_end import LoopExit
@@ -31,11 +36,6 @@ from lmres.autoresume.program.process import TIMESTAMP_NAME_PATTERN
 from lmres.autoresume.program.source import SourceFunction, Statement, function_for_frame
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.exit_flags import ExitFlags
-from lmres.autoresume.variables import views
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import NUMBERS, Graph, is_node
-from lmres.autoresume.variables.scopes import scope_of, scopes
-from lmres.autoresume.variables.walk import WalkResult
 
 MAX_DEPTH = 4
 ValuesByVariable = dict[tuple[str, str], Any]

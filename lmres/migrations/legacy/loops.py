@@ -28,16 +28,16 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.loaders.mover import LoaderRestorer, overwrite_batch
+from lmres.adapters.loaders.passes import LoaderPosition, get_loader_pass, is_stream
+from lmres.adapters.loaders.streams import is_stateful
 from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, module_of
-from lmres.autoresume.program.loaders.mover import LoaderRestorer, overwrite_batch
-from lmres.autoresume.program.loaders.passes import LoaderPosition, get_loader_pass, is_stream
-from lmres.autoresume.program.loaders.streams import is_stateful
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import same_value
+from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.nodes import same_value
-from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.migrations.legacy.frameworks import Counters
 from lmres.migrations.legacy.notes import LegacyIteratorState, iterator_states
 from lmres.migrations.legacy.paths import function_name, in_library, read_path, running_functions, variable_path

@@ -28,9 +28,9 @@ import torch
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.call_stack import is_user_file, module_of, program_stack
-from lmres.autoresume.variables import frames, views
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.scopes import Scope, scope_of, scopes
+from lmres.adapters.variables import frames, views
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.scopes import Scope, scope_of, scopes
 
 LIBRARY_PREFIX = "~"
 MAX_ITEMS = 256

@@ -25,10 +25,10 @@ from typing import Any, NoReturn
 
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import is_user_file
+from lmres.adapters.variables.nodes import same_value
+from lmres.adapters.variables.scopes import Scope
 from lmres.autoresume.program.source import SourceLoop, assigned_names, function_for_frame
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.variables.nodes import same_value
-from lmres.autoresume.variables.scopes import Scope
 from lmres.errors import StateMismatch
 from lmres.migrations.legacy.loops import count_iterations, evaluate_bound, for_loops, untrace
 from lmres.migrations.legacy.notes import LegacyMetadata

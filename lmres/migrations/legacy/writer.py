@@ -33,25 +33,25 @@ from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.tensors import view_as_bits
+from lmres.adapters.loaders.mover import LoaderRestorer
+from lmres.adapters.loaders.passes import get_loader_pass
 from lmres.adapters.spi.registry import used_frameworks
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.steps.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, same_value
+from lmres.adapters.variables.scopes import Scope
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.write import TooShort
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.program.loaders.mover import LoaderRestorer
-from lmres.autoresume.program.loaders.passes import get_loader_pass
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.resume import restore
 from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.seeker import Seeker
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
-from lmres.autoresume.variables.bytecode import control_flow
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import SYNTHETIC_PREFIX, same_value
-from lmres.autoresume.variables.scopes import Scope
-from lmres.autoresume.variables.walk import WalkResult
-from lmres.autoresume.variables.write import TooShort
 from lmres.errors import StateMismatch
 from lmres.migrations.legacy import conversion, paths
 from lmres.migrations.legacy import loops as old_loops

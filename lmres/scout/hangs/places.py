@@ -21,7 +21,7 @@ MAX_PLACES = 5_000
 """Maximum number of checksums, so that they fit into one message."""
 
 _PYTHON_WAIT = re.compile(r"/python3[.\w]*/(threading|queue)\.py:\d+ ")
-_COUNTING_WRAPPER = "/lmres/autoresume/variables/counted.py:"
+_COUNTING_WRAPPER = "/lmres/adapters/variables/counted.py:"
 """Identifies frames of the lmres wrapper around a queue or iterator from which the training loop reads its data."""
 _LINE = re.compile(r":\d+( \S+)$")
 

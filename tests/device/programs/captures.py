@@ -19,10 +19,10 @@ from lmres.adapters.capture.layout import plan_layout, read
 from lmres.adapters.capture.restore import apply
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, is_finite, view_as_bits
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.walk import walk
+from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.adapters.verification.step_hashes import hash_batch
-from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.walk import walk
-from lmres.autoresume.variables.write_tensors import TensorWriter
 from lmres.errors import CaptureError
 
 CASES = {}

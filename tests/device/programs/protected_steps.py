@@ -21,9 +21,9 @@ from torch import nn
 from train import parallel
 
 from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.tensors import MIN_BUNDLE_TENSORS, TensorNodeData
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables import nodes
-from lmres.autoresume.variables.tensors import MIN_BUNDLE_TENSORS, TensorNodeData
 from lmres.gemini.protocol.coordinator import GroupSchedule
 from lmres.gemini.protocol.messages import CaptureMissed, SnapshotSafe
 from lmres.link.settings import ResumeSettings

@@ -14,7 +14,7 @@ import torch
 
 from lmres.adapters.detectors.watch import call_site_profiler
 from lmres.adapters.detectors.watch.inspector import other_thread_stacks
-from lmres.autoresume.variables import counted
+from lmres.adapters.variables import counted
 from lmres.link.messages import StepCallSites
 from lmres.rendezvous.workers.stacks import parse_faulthandler
 from lmres.scout.hangs.places import classify, is_idle_stack

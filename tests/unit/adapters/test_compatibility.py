@@ -14,8 +14,8 @@ import pytest
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.variables import views
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.variables import views
 from tests.support.messages import mentions
 
 # The methods that the adapters patch, by module and class. Each returns its arguments.

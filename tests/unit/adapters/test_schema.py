@@ -16,8 +16,8 @@ from lmres.adapters.schema.metadata import SetupMetadata, SnapshotMetadata, Stat
 from lmres.adapters.schema.notes import KnownStrategy, LoggedStep, Notes, VerifiedResume
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.settings import initial_settings
+from lmres.adapters.variables.nodes import GraphNode, Kind, path_of
 from lmres.autoresume.program import structure
-from lmres.autoresume.variables.nodes import GraphNode, Kind, path_of
 from lmres.migrations import notes as old_notes
 from lmres.migrations.findings import upgrade_finding
 from tests.support.messages import mentions

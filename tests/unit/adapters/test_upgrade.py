@@ -17,9 +17,9 @@ from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.schema.header import FORMAT
+from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.autoresume.resume.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
-from lmres.autoresume.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from lmres.migrations import snapshots
 from lmres.migrations.legacy import conversion, frameworks

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from lmres.autoresume.variables.bytecode import ControlFlow, control_flow
+from lmres.adapters.variables.bytecode import ControlFlow, control_flow
 
 
 def at_mark(body: str, *, is_module: bool = False) -> tuple[frozenset[str], frozenset[str]]:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.bytecode import control_flow
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
 
 
 class Thing:

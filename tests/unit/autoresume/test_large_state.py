@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.autoresume.variables import full_checks, walk
-from tests.unit.autoresume.variables_kit import Program, carry, carry_new
+from lmres.adapters.variables import full_checks, walk
+from tests.unit.adapters.variables_kit import Program, carry, carry_new
 
 ITEM = 4099
 """An index that no sample contains."""

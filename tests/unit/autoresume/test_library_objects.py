@@ -23,11 +23,11 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.autoresume.variables import compare, full_checks, nodes, pickling, queues
-from lmres.autoresume.variables.nodes import GraphNode, Kind
-from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
-from lmres.autoresume.variables.walk import walk
-from tests.unit.autoresume.variables_kit import Capture, Program, carry, carry_new
+from lmres.adapters.variables import compare, full_checks, nodes, pickling, queues
+from lmres.adapters.variables.nodes import GraphNode, Kind
+from lmres.adapters.variables.serialization import restore_objects, serialize_objects
+from lmres.adapters.variables.walk import walk
+from tests.unit.adapters.variables_kit import Capture, Program, carry, carry_new
 
 
 def library(name):

@@ -13,10 +13,10 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, dataloader
 
 from lmres.adapters.capture.rng import get_rng, pack, preserve_rng, set_rng, unpack
-from lmres.autoresume.program.loaders.mover import LoaderRestorer
-from lmres.autoresume.program.loaders.passes import LoaderTracker
-from lmres.autoresume.variables import views
-from tests.unit.autoresume.variables_kit import Program
+from lmres.adapters.loaders.mover import LoaderRestorer
+from lmres.adapters.loaders.passes import LoaderTracker
+from lmres.adapters.variables import views
+from tests.unit.adapters.variables_kit import Program
 
 READ: list[int] = []
 

@@ -2,8 +2,8 @@
 
 import time
 
+from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.autoresume.program import process
-from lmres.autoresume.variables.nodes import GraphNode, Kind
 
 
 def test_a_moment_follows_the_new_clock_and_a_sum_of_seconds_stays() -> None:

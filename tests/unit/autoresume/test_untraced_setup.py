@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
+from lmres.adapters.variables import frames
 from lmres.autoresume.interpose.tracing import Tracing, gettrace, settrace
 from lmres.autoresume.resume.untraced_setup import UntracedSetup
-from lmres.autoresume.variables import frames
 
 
 @pytest.fixture(autouse=True)

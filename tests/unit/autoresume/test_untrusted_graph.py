@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from lmres.autoresume.variables import nodes
-from lmres.autoresume.variables.nodes import Graph, GraphNode, Kind
-from lmres.autoresume.variables.views import NAMED
-from tests.unit.autoresume.variables_kit import Capture, Program
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind
+from lmres.adapters.variables.views import NAMED
+from tests.unit.adapters.variables_kit import Capture, Program
 
 RAN: list[str] = []
 

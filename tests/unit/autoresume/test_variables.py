@@ -36,11 +36,11 @@ import torch
 from torch import nn
 
 from lmres.adapters.runtime import call_stack
-from lmres.autoresume.variables import frames
-from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
-from lmres.autoresume.variables.write import TooShort
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.serialization import restore_objects, serialize_objects
+from lmres.adapters.variables.write import TooShort
 from tests.support.messages import mentions
-from tests.unit.autoresume.variables_kit import Program, carry, carry_new
+from tests.unit.adapters.variables_kit import Program, carry, carry_new
 
 
 class Counted:

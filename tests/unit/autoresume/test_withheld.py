@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.autoresume.variables import withheld
-from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.serialization import restore_objects, serialize_objects
-from lmres.autoresume.variables.walk import walk
+from lmres.adapters.variables import withheld
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.serialization import restore_objects, serialize_objects
+from lmres.adapters.variables.walk import walk
 from lmres.link.environment import KEY_FILES_VARIABLE
 from lmres.system.auth import make_secret
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from lmres.autoresume.variables import compare, nodes
-from lmres.autoresume.variables.baseline import Baseline
-from lmres.autoresume.variables.difference import VariableDifference
-from lmres.autoresume.variables.nodes import Graph
-from lmres.autoresume.variables.scopes import Scope
-from lmres.autoresume.variables.walk import sampled_objects, walk
-from lmres.autoresume.variables.write import GraphWriter, WriteRules
-from lmres.autoresume.variables.write_tensors import TensorWriter
+from lmres.adapters.variables import compare, nodes
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.nodes import Graph
+from lmres.adapters.variables.scopes import Scope
+from lmres.adapters.variables.walk import sampled_objects, walk
+from lmres.adapters.variables.write import GraphWriter, WriteRules
+from lmres.adapters.variables.write_tensors import TensorWriter
 
 
 class Program:

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from lmres.adapters.capture import rng_seeds
+from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.autoresume.resume.cross_rank import _shift_range
-from lmres.autoresume.variables.nodes import GraphNode, Kind
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,14 @@ Some programs cannot load their own checkpoints, and others refuse to start if c
 listings and existence checks are affected, so a program that knows a file's name can still open it.
 """
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
-from lmres.autoresume.program.outputs.hider import HiddenPaths
+from lmres.adapters.interpose import patches, table
+from lmres.autoresume.program.outputs.hider import HiddenPaths, hide
 from lmres.autoresume.program.outputs.path_calls import PROCEED, Access, PathCall
+from lmres.system.file_clock import times_of
 
 _CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pkl", ".pickle", ".npy")
 _AFFECTED_FUNCTIONS = ("stat", "lstat", "listdir", "scandir", "mkdir", "link", "symlink")
@@ -64,3 +67,19 @@ class LoopCheckpoints(HiddenPaths):
                     return False
                 has_checkpoint |= entry.suffix in _CHECKPOINT_SUFFIXES
         return has_checkpoint
+
+
+def fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> object:
+    """Fetch a loader worker's first batch while hiding the checkpoints that were written after ``cutoff_s``.
+
+    An iterable dataset may load the newest checkpoint by itself, and would then not start where it originally did.
+    """
+
+    def is_newer(path: Path) -> bool:
+        return os.path.lexists(path) and times_of(path).modified_s > cutoff_s
+
+    hide(LoopCheckpoints(is_newer))
+    try:
+        return fetch()
+    finally:
+        patches.remove(table.HIDDEN_OUTPUTS)

@@ -26,9 +26,9 @@ from lmres.adapters.runtime.call_stack import is_user_file, program_stack
 from lmres.adapters.schema.notes import Notes, RunStart
 from lmres.adapters.snapshots.outputs import OutputKeeper, command_digest
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.variables.nodes import Graph
 from lmres.autoresume.program import process
 from lmres.autoresume.program.outputs import linked_files, tensorboard
-from lmres.autoresume.variables.nodes import Graph
 from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier
 from lmres.system.log_output import write_log_line

@@ -21,7 +21,7 @@ PARTS = {
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
     "restore": ("lmres.autoresume.resume.restore_point", "RestorePoint.restore_models"),
     "head": ("lmres.autoresume.resume.program_writer", "ProgramWriter.fast_forward_loop"),
-    "tensors": ("lmres.autoresume.variables.write_tensors", "TensorWriter.model_tensor"),
+    "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.model_tensor"),
     "variables": ("lmres.autoresume.resume.program_writer", "ProgramWriter.write"),
     "comparison": ("lmres.autoresume.resume.program_writer", "ProgramWriter.check"),
     "settings": ("lmres.autoresume.resume.restore_point", "RestorePoint._apply_new_settings"),
