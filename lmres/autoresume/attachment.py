@@ -41,7 +41,8 @@ class ProgramAttachment(Attachment):
         engine = context.create_engine(ProgramEngine)
         tensorboard.install(engine)
         ExperimentTrackers(engine)
-        contents = ProgramContents(engine, LoaderTracker(engine, fetch_hiding_newer_files))
+        self.passes = LoaderTracker(engine, fetch_hiding_newer_files)
+        contents = ProgramContents(engine, self.passes)
         super().__init__(context, engine, contents)
 
         self.outputs.is_earlier_output = functools.partial(places.is_loop_output, engine)
@@ -108,7 +109,7 @@ class ProgramAttachment(Attachment):
             self.checkpointer.flush()
         self.contents.paths.stop()
         self.contents.inputs.stop()
-        self.contents.passes.track_only(lambda loader: False)
+        self.passes.track_only(lambda loader: False)
         engine.listeners.clear()
         self.user_checkpoints.clear_hooks()
         self.user_checkpoints.read_scalars = set

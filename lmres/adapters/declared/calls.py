@@ -118,7 +118,8 @@ class DeclaredCalls(StepListener):
                 with self._engine.ours:
                     end_setup()
                     attachment.outputs.end_setup()
-                    track_loaders(attachment.contents.added_states, attachment.verifier.record_difference)
+                    states = attachment.contents.added_states
+                    track_loaders(states, lambda: attachment.passes, attachment.verifier.record_difference)
                     attachment.guard.run(lambda: self._describe_data(frame, own_step), Activity.SNAPSHOTS)
                     step = self._start(own_step)
             except CallError as error:

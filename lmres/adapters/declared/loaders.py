@@ -1,41 +1,62 @@
-"""Store and restore the position of a registered data loader.
+"""Give a registered data loader a state, and continue its pass after a restore. ``adapters.loaders`` has the position.
 
 The program's first ``iter(loader)`` after a restore continues the pass that was running. It draws no random numbers,
 since the uninterrupted program has not called ``iter`` there. If that pass had delivered all its batches, it continues
-empty, unless the program has set the sampler to another epoch.
+empty, unless the program has set the sampler to another epoch. An iterator that only looks at a batch does not count.
 
 With another number of ranks, a pass of a ``DistributedSampler`` continues at the first batch that has unused samples.
 """
 
-import abc
 import contextlib
-import itertools
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.loaders import samplers, streams
+from lmres.adapters.loaders.mover import OTHER_SAMPLES, LoaderRestorer
+from lmres.adapters.loaders.passes import LoaderPosition, LoaderTracker, get_loader_pass
 
 _NOTES = "lmres"
 """The key for what a loader's own state lacks. Torchdata ignores it. Without it, these values are unknown."""
 _BATCH_COUNTS = ("_sampler_iter_yielded", "_num_yielded", "_snapshot_step")
 _SAMPLE_COUNTS = ("samples_yielded", "yielded")
 _DATASET_STATES = ("dataset_state", "fetcher_state", "_worker_snapshots")
-_tracked: "dict[int, TorchLoaderState]" = {}
-"""The states of the registered loaders of torch, by the id of the loader."""
+_tracked: "dict[int, LoaderState]" = {}
+"""The states of the registered loaders, by the id of the loader."""
+_patched_classes: set[type] = set()
+State = dict[str, Any]
 
 
-def is_torchdata_loader(obj: object) -> bool:
-    return isinstance(obj, DataLoader) and hasattr(obj, "next_iter_state")
+class _HeldPass:
+    """The iterator that the program gets. The loader may keep the real one after the program has dropped its pass."""
+
+    def __init__(self, iterator: Any, on_fetch: Callable[["_HeldPass"], None]) -> None:
+        self._iterator = iterator
+        self._on_fetch = on_fetch
+
+    def __iter__(self) -> "_HeldPass":
+        return self
+
+    def __next__(self) -> object:
+        self._on_fetch(self)
+        return next(self._iterator)
+
+    def __len__(self) -> int:
+        return len(self._iterator)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "_iterator"), name)
 
 
-class LoaderState(abc.ABC):
-    """The position of a loader, with its sampler's epoch and its generators.
+class LoaderState:
+    """The position of torch's ``DataLoader`` or torchdata's ``StatefulDataLoader``, with its sampler and generators.
 
     Attributes:
         source: The loader.
@@ -45,26 +66,29 @@ class LoaderState(abc.ABC):
     def __init__(self, loader: Any) -> None:
         self.source = loader
         self.old_world_size = 0
+        self._is_stateful = streams.is_stateful(loader)
         self._name = ""
+        self._passes: LoaderTracker | None = None
         self._on_difference: Callable[[str], None] = lambda _: None
-        self._pending: dict[str, Any] | None = None
+        self._pending: State | None = None
         """The loaded state, until the program continues its pass."""
+        self._on_trial: tuple[State, object, object] | None = None
+        """That state, the call that has continued it and its iterator, until a step shows that this was the loop."""
+        self._current: Callable[[], _HeldPass | None] = lambda: None
+        self._used: weakref.WeakKeyDictionary[_HeldPass, None] = weakref.WeakKeyDictionary()
+        """The passes that were begun or advanced since the state was last read, in that order."""
 
-    def track(self, name: str, on_difference: Callable[[str], None]) -> None:
+    def track(self, name: str, passes: LoaderTracker, on_difference: Callable[[str], None]) -> None:
+        """Follow the loader's passes from now on. ``on_difference`` is told if one continues at a wrong position."""
         self._name = name
+        self._passes = passes
         self._on_difference = on_difference
-
-    @abc.abstractmethod
-    def _read_pass(self) -> dict[str, Any]:
-        """Return the state of the current pass."""
-
-    @abc.abstractmethod
-    def _batches(self, state: dict[str, Any]) -> int | None:
-        """Return the number of batches that a state's pass has delivered, or None if no pass is running."""
-
-    @abc.abstractmethod
-    def _with_batches(self, state: dict[str, Any], batches: int) -> dict[str, Any]:
-        """Return a state whose pass has delivered this number of batches."""
+        _tracked[id(self.source)] = self
+        passes.track_only(lambda loader: id(loader) in _tracked)
+        owner = next(cls for cls in type(self.source).__mro__ if cls.__module__.startswith(("torch.", "torchdata.")))
+        if owner not in _patched_classes:
+            _patched_classes.add(owner)
+            patches.wrap(table.REGISTERED_LOADERS, owner, "__iter__", _wrap_iter)
 
     @property
     def _sampler(self) -> Any:
@@ -77,9 +101,7 @@ class LoaderState(abc.ABC):
 
     @property
     def _length(self) -> int | None:
-        with contextlib.suppress(TypeError):  # an iterable dataset or a sampler may have no length
-            return len(self.source._index_sampler)
-        return None
+        return samplers.loader_length(self.source) or None
 
     @property
     def _generators(self) -> list[torch.Generator]:
@@ -90,9 +112,20 @@ class LoaderState(abc.ABC):
         for generator, state in zip(self._generators, states, strict=False):
             generator.set_state(state.cpu())
 
-    def state_dict(self) -> dict[str, Any]:
-        if self._pending is not None:
-            return self._pending
+    def _restore_sampler(self, saved: bytes) -> None:
+        loader = self.source
+        samplers.restore_sampler(loader, saved, samplers.save_sampler(loader), samplers.sampler_sizes(loader))
+
+    # -- saving --------------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> State:
+        if self._pending is not None or self._passes is None:
+            return self._pending or {}
+        self._on_trial = None
+        loader = self.source
+        running = self._find_running()
+        iterator = loader._iterator if running is None else running._iterator
+        loader_pass = get_loader_pass(iterator)
         epoch = getattr(self._sampler, "epoch", None)
         notes = {
             "epoch": epoch if type(epoch) is int else None,
@@ -101,33 +134,114 @@ class LoaderState(abc.ABC):
             "replicas": getattr(self._sampler, "num_replicas", None),
             "generators": [generator.get_state() for generator in self._generators],
         }
-        state = self._read_pass()
-        return {**state, _NOTES: notes} if state else {}
+        if loader_pass is not None:
+            notes["position"] = list(loader_pass.position(iterator)._replace(start_time_s=0.0, trail=None))
+        is_over = running is None and not isinstance(loader.dataset, IterableDataset)  # a stream may go on
+        if is_over:
+            notes["sampler"] = samplers.save_sampler(loader)
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if not self._is_stateful:
+            return {"batches": None if is_over or loader_pass is None else loader_pass.delivered, _NOTES: notes}
+        if loader_pass is not None and loader_pass.pending.load is not None:
+            state: Any = loader_pass.pending.state
+        else:
+            state = loader.next_iter_state if iterator is None else without_stale_position(iterator.state_dict())
+        return {**(state or {}), **({"_iterator_finished": True} if state and is_over else {}), _NOTES: notes}
+
+    def _find_running(self) -> _HeldPass | None:
+        """Return the pass that feeds the training: the same as before, unless only others have advanced."""
+        current = self._current()
+        used = [each for each in list(self._used) if not _is_over(each._iterator)]
+        self._used.clear()
+        if used and current not in used:
+            current = used[0]
+            self._current = weakref.ref(current)
+        return None if current is None or _is_over(current._iterator) else current
+
+    # -- restoring -----------------------------------------------------------------------------------------------------
+
+    def load_state_dict(self, state: State) -> None:
         notes = state.get(_NOTES, {})
+        if not self.old_world_size and notes.get("batch_size") == self._batch_size:
+            self._restore_sampler(notes.get("sampler", b""))
         if notes.get("epoch") is not None:
             self._sampler.epoch = notes["epoch"]
         self._set_generators(notes.get("generators", ()))
-        if self.old_world_size and self._is_distributed and self._batches(state):
+        if self.old_world_size and self._is_distributed:
             state = self._convert(state)
         self._pending = state or None
+        if self._is_stateful:  # the program may ask the loader itself for its state
+            self.source.next_iter_state = None
+            self.source.load_state_dict(self._own_state(state) or {})
 
-    def _begin_pass(self) -> dict[str, Any] | None:
-        """Return the loaded state if the pass that the program begins is to continue it."""
+    def _own_state(self, state: State) -> State | None:
+        """Return the part of a state that torchdata has made, if any."""
+        return {key: value for key, value in state.items() if key != _NOTES and self._is_stateful} or None
+
+    def iterate(self, create: Callable[[], Any], call: object) -> _HeldPass:
+        """Implement ``iter(loader)``, whose original is ``create``. ``call`` identifies the place in the program."""
         state, self._pending = self._pending, None
-        batches = self._batches(state) if state else None
-        if state is None or batches is None:
-            return None
+        trial, self._on_trial = self._on_trial, None
+        if trial is not None and trial[1] != call and not (self._used or _is_over(trial[2])):
+            state = trial[0]  # that call has only looked at a batch
+        if state is not None and self._is_stateful:
+            self.source.next_iter_state = None
+            self.source.load_state_dict({})
+
+        if state is not None and self._continues(state):
+            with self._without_draws():
+                iterator = create()
+                self._move(iterator, state)
+            self._on_trial = state, call, iterator
+        else:
+            if state is not None:
+                self._repeat_last_pass(state)
+            iterator = create()
+        held = _HeldPass(iterator, self._used.setdefault)
+        self._used[held] = None
+        return held
+
+    def _continues(self, state: State) -> bool:
+        """Return whether the pass that the program begins is that of the state."""
+        batches = _batches(state)
         epoch = state.get(_NOTES, {}).get("epoch")
-        if epoch is None or epoch == self._sampler.epoch:
-            return state
-        if 0 < batches < (self._length or 0):
+        is_same_epoch = epoch is None or epoch == self._sampler.epoch
+        if not is_same_epoch and 0 < (batches or 0) < (self._length or 0):
             self._on_difference(
                 f"{self._name!r} was in the middle of epoch {epoch}, but the program continues with epoch"
                 f" {self._sampler.epoch}: register the epoch"
             )
-        return None
+        return is_same_epoch and batches is not None
+
+    def _repeat_last_pass(self, state: State) -> None:
+        """Restore what outlives a pass: persistent workers, and torchdata's state of a finished one."""
+        loader = self.source
+        has_workers = loader.persistent_workers and "position" in state.get(_NOTES, {})
+        with self._without_draws():
+            if has_workers:
+                sampler = samplers.save_sampler(loader)
+                loader._iterator = loader._get_iterator()
+                self._move(loader._iterator, state)
+                self._restore_sampler(sampler)
+            elif _batches(state) is None and (own_state := self._own_state(state)):
+                loader.load_state_dict(own_state)
+                loader._iterator = loader._get_iterator()
+
+    def _move(self, iterator: Any, state: State) -> None:
+        assert self._passes is not None
+        notes = state.get(_NOTES, {})
+        if "position" in notes:
+            position = LoaderPosition(*notes["position"])
+        else:  # it was converted, or is older than format 17
+            self._set_generators(state.get("generators", ()))
+            start_rng = as_bytes(state["rng"]) if "rng" in state else rng.pack(rng.get_rng())
+            sizes = self._length or 0, self.source.batch_size or 0
+            position = LoaderPosition(_batches(state) or 0, False, start_rng, b"", b"", *sizes, 0, {}, False)
+        restorer = LoaderRestorer(self._passes, [], from_other_rank=notes.get("is_converted", False))
+        restorer.move(iterator, self.source, position, self._own_state(state))
+        for problem in (*restorer.faults, *restorer.differences):
+            if problem is not OTHER_SAMPLES:  # the user may have changed the data, and the batches are compared
+                self._on_difference(f"{self._name!r}: {problem}")
 
     @contextlib.contextmanager
     def _without_draws(self) -> Iterator[None]:
@@ -142,74 +256,60 @@ class LoaderState(abc.ABC):
     def _is_distributed(self) -> bool:
         return isinstance(self._sampler, DistributedSampler) and self._batch_size is not None
 
-    def can_convert(self, state: dict[str, Any]) -> bool:
+    def can_convert(self, state: State) -> bool:
         """Return whether a state is valid with any number of ranks."""
         has_datasets = any(state.get(key) for key in _DATASET_STATES[:2])
-        return not has_datasets and (self._is_distributed or self._batches(state) is None)
+        return not has_datasets and (self._is_distributed or _batches(state) is None)
 
-    def resize_problem(self, state: dict[str, Any]) -> str:
+    def resize_problem(self, state: State) -> str:
         """Return why a state that was the same on all ranks is not valid with the new number, if so."""
         if self._is_distributed or state.get(_NOTES, {}).get("length", self._length) == self._length:
             return ""
         return f"the length of the data loader {self._name!r} has changed, and it has no DistributedSampler"
 
-    def _convert(self, state: dict[str, Any]) -> dict[str, Any]:
-        notes = state.get(_NOTES, {})
+    def _convert(self, state: State) -> State:
+        notes = {key: value for key, value in state.get(_NOTES, {}).items() if key != "position"}
         length = self._length or 0
         batch_size = self._batch_size or 1
         replicas = self._sampler.num_replicas
-        old_batches = self._batches(state) or 0
+        old_batches = _batches(state) or 0
         samples = old_batches * (notes.get("batch_size") or batch_size) * (notes.get("replicas") or self.old_world_size)
         batches = length if old_batches == notes.get("length") else min(length, samples // (batch_size * replicas))
-        notes = {**notes, "length": length, "batch_size": batch_size, "replicas": replicas}
-        return {**self._with_batches(state, batches), _NOTES: notes}
-
-
-class StatefulLoaderState(LoaderState):
-    """The position of torchdata's ``StatefulDataLoader``."""
-
-    def _read_pass(self) -> dict[str, Any]:
-        loader = self.source
-        if loader._iterator is None:  # ``state_dict`` would start a pass
-            return dict(loader.next_iter_state or {})
-        return dict(without_stale_position(loader.state_dict()))
-
-    def _batches(self, state: dict[str, Any]) -> int | None:
-        if state.get("_iterator_finished", True):
-            return None
-        if "_snapshot" in state:  # of a loader with workers
-            return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
-        return int(state["_num_yielded"])
-
-    def _with_batches(self, state: dict[str, Any], batches: int) -> dict[str, Any]:
-        samples = min(len(self._sampler), batches * (self._batch_size or 1))
-        counts = dict.fromkeys(_BATCH_COUNTS, batches) | dict.fromkeys(_SAMPLE_COUNTS, samples)
-        counts["_steps_since_snapshot"] = 0
+        counts = dict.fromkeys(("batches", *_BATCH_COUNTS), batches) | {"_steps_since_snapshot": 0}
+        counts |= dict.fromkeys(_SAMPLE_COUNTS, min(len(self._sampler), batches * batch_size))
 
         def convert(key: str, value: Any) -> Any:
             if type(value) is dict and key not in _DATASET_STATES:
                 return {inner: convert(inner, child) for inner, child in value.items()}
             return counts.get(key, value)
 
-        return dict(convert("", state))
+        notes |= {"length": length, "batch_size": batch_size, "replicas": replicas, "is_converted": True}
+        return {**(convert("", state) if old_batches else state), _NOTES: notes}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict(state)
-        loader = self.source
-        loader.next_iter_state = None
-        loader.load_state_dict(self._pending or {})
-        if self._pending is not None and "_get_iterator" not in vars(loader):
-            patches.set_attribute(table.REGISTERED_LOADERS, loader, "_get_iterator", self._first_iterator)
 
-    def _first_iterator(self) -> object:
-        loader = self.source
-        del loader._get_iterator
-        has_ended = self._pending is not None and self._batches(self._pending) is None
-        if self._begin_pass() is None and not has_ended:
-            loader.next_iter_state = None
-            return loader._get_iterator()
-        with self._without_draws():  # after a pass that has ended, torchdata begins a new one by itself
-            return loader._get_iterator()
+def _wrap_iter(original: Callable[[Any], Any]) -> Callable[..., object]:
+    def __iter__(loader: Any) -> object:
+        state = _tracked.get(id(loader))
+        caller = sys._getframe(1)
+        if state is None:
+            return original(loader)
+        return state.iterate(lambda: original(loader), (caller.f_code, caller.f_lasti))
+
+    return __iter__
+
+
+def _is_over(iterator: object) -> bool:
+    loader_pass = get_loader_pass(iterator)
+    return loader_pass is None or loader_pass.is_over
+
+
+def _batches(state: State) -> int | None:
+    """Return the number of batches that a state's pass has delivered, or None if no pass is running."""
+    if state.get("_iterator_finished", True):
+        return state.get("batches")
+    if "_snapshot" in state:  # of torchdata's loader with workers
+        return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
+    return int(state["_num_yielded"])
 
 
 def without_stale_position(state: Any) -> Any:
@@ -225,108 +325,3 @@ def without_stale_position(state: Any) -> Any:
     if type(count) is int and count == 0 and type(sampler) is dict and "yielded" in sampler:
         return {**state, "sampler_state": {**sampler, "yielded": 0}}
     return {key: without_stale_position(value) for key, value in state.items()}
-
-
-class _CountedPass:
-    """The iterator that the program gets from a registered ``DataLoader``. ``batches`` is None after its end."""
-
-    def __init__(self, iterator: Iterator[object], batches: int) -> None:
-        self._iterator = iterator
-        self.batches: int | None = batches
-
-    def __iter__(self) -> "_CountedPass":
-        return self
-
-    def __next__(self) -> object:
-        batches, self.batches = self.batches, None
-        batch = next(self._iterator)
-        self.batches = (batches or 0) + 1
-        return batch
-
-    def __len__(self) -> int:
-        return len(self._iterator)  # type: ignore[arg-type]
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(object.__getattribute__(self, "_iterator"), name)
-
-
-class _SkippingSampler:
-    """Omits the first batches of a sampler's next pass, so that the workers do not load them."""
-
-    def __init__(self, sampler: Any, batches: int) -> None:
-        self._sampler = sampler
-        self._batches = batches
-
-    def __iter__(self) -> Iterator[object]:
-        batches, self._batches = self._batches, 0
-        yield from itertools.islice(self._sampler, batches, None)
-
-    def __len__(self) -> int:
-        return len(self._sampler)
-
-
-class TorchLoaderState(LoaderState):
-    """The position of torch's ``DataLoader``: the random states from which its pass began, and a count of batches."""
-
-    def __init__(self, loader: Any) -> None:
-        super().__init__(loader)
-        self._running: Callable[[], _CountedPass | None] = lambda: None
-        self._start: dict[str, Any] = {}
-
-    def track(self, name: str, on_difference: Callable[[str], None]) -> None:
-        super().track(name, on_difference)
-        if not _tracked:
-            patches.wrap(table.REGISTERED_LOADERS, DataLoader, "__iter__", self._wrap_iter)
-        _tracked[id(self.source)] = self
-
-    @staticmethod
-    def _wrap_iter(original: Callable[[Any], Any]) -> Callable[..., object]:
-        def __iter__(loader: Any) -> object:
-            state = _tracked.get(id(loader))
-            return original(loader) if state is None else state._iterate(lambda: original(loader))
-
-        return __iter__
-
-    def _read_pass(self) -> dict[str, Any]:
-        running = self._running()
-        if running is None or running.batches is None:
-            return {"batches": None} if self._name else {}
-        return {"batches": running.batches, **self._start}
-
-    def _batches(self, state: dict[str, Any]) -> int | None:
-        return state.get("batches")
-
-    def _with_batches(self, state: dict[str, Any], batches: int) -> dict[str, Any]:
-        return {**state, "batches": batches}
-
-    def _iterate(self, create_iterator: Callable[[], Any]) -> _CountedPass:
-        state = self._begin_pass()
-        if state is None:
-            global_rng = torch.frombuffer(bytearray(rng.pack(rng.get_rng())), dtype=torch.uint8)
-            self._start = {"rng": global_rng, "generators": [generator.get_state() for generator in self._generators]}
-            running = _CountedPass(create_iterator(), 0)
-        else:
-            self._start = {"rng": state["rng"], "generators": state["generators"]}
-            with self._without_draws():
-                rng.set_rng(rng.unpack(as_bytes(state["rng"])))
-                self._set_generators(state["generators"])
-                running = _CountedPass(self._seek(create_iterator, state["batches"]), state["batches"])
-        self._running = weakref.ref(running)
-        return running
-
-    def _seek(self, create_iterator: Callable[[], Any], batches: int) -> Any:
-        loader = self.source
-        if not loader.num_workers:
-            iterator = create_iterator()
-            for _ in range(min(batches, self._length or batches)):
-                iterator._next_index()
-            return iterator
-
-        attribute = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        sampler = vars(loader)[attribute]
-        vars(loader)[attribute] = _SkippingSampler(sampler, batches)
-        loader._iterator = None  # persistent workers would keep the sampler of their first pass
-        try:
-            return create_iterator()
-        finally:
-            vars(loader)[attribute] = sampler

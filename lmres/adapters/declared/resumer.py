@@ -10,7 +10,6 @@ from lmres.adapters.attachment import Attachment
 from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.declared import setup_data, steps
 from lmres.adapters.declared.audit import describe_unregistered
-from lmres.adapters.declared.loaders import LoaderState
 from lmres.adapters.declared.metadata import DeclaredReader
 from lmres.adapters.declared.states import named_generators, prepare_resize
 from lmres.adapters.runtime import device_waits
@@ -207,9 +206,6 @@ class DeclaredResumer(ResumeListener):
         if not metadata.is_declared:
             findings.unverified.append(Finding("not_declared"))
         findings.unverified += (Finding("stored_at_exit", (name,)) for name in metadata.stored_at_exit)
-        states = self._attachment.contents.added_states.values()
-        if any(isinstance(state, LoaderState) and state.source.num_workers for state in states):
-            findings.has_random_workers = True
 
     def _compare_setups(self) -> list[str]:
         """Record how this process differs from the one that took the snapshot, and return the overridden settings.

@@ -13,7 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lmres.adapters.capture import rng, values
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.declared.loaders import LoaderState, StatefulLoaderState, TorchLoaderState, is_torchdata_loader
+from lmres.adapters.declared.loaders import LoaderState
+from lmres.adapters.loaders import streams
+from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError
@@ -114,7 +116,7 @@ def _adapt(call: str, obj: Any, fields: Sequence[str] | None) -> object:
                 f"{call}: the position in an iterable dataset cannot be restored through a DataLoader. Use torchdata's"
                 " StatefulDataLoader, or register a dataset that has state_dict and load_state_dict"
             )
-        return TorchLoaderState(obj)
+        return LoaderState(obj)
     if is_dataclass(obj) and not hasattr(obj, "__dict__"):
         return _plain_state(call, obj, [field.name for field in dataclass_fields(obj)])
     if isinstance(obj, (dict, list, set, deque)) or (hasattr(obj, "__dict__") and not callable(obj)):
@@ -147,13 +149,15 @@ def named_generators(states: Mapping[str, object]) -> dict[str, object]:
     return {f"added {name}": each.generator for name, each in states.items() if isinstance(each, rng.GeneratorState)}
 
 
-def track_loaders(states: dict[str, Any], on_difference: Callable[[str], None]) -> None:
+def track_loaders(
+    states: dict[str, Any], passes: Callable[[], LoaderTracker], on_difference: Callable[[str], None]
+) -> None:
     """Begin to follow the registered data loaders. ``on_difference`` is told if one continues at a wrong position."""
     for name, state in states.items():
-        if is_torchdata_loader(state):
-            states[name] = StatefulLoaderState(state)
+        if isinstance(state, DataLoader) and streams.is_stateful(state):
+            states[name] = LoaderState(state)
         if isinstance(states[name], LoaderState):
-            states[name].track(name, on_difference)
+            states[name].track(name, passes(), on_difference)
 
 
 def prepare_resize(states: Mapping[str, Any], stored: Mapping[str, Any], resharding: Resharding) -> None:

@@ -414,7 +414,7 @@ REPLAY_WARNINGS = Patch(
 # -- a program that calls ``Session.restore`` --------------------------------------------------------------------------
 
 REGISTERED_LOADERS = Patch(
-    "torch.utils.data.dataloader.DataLoader.__iter__ torchdata.stateful_dataloader.StatefulDataLoader._get_iterator",
+    "torch.utils.data.dataloader.DataLoader.__iter__ torchdata.stateful_dataloader.StatefulDataLoader.__iter__",
     name=ESSENTIAL,
     when="after `session.restore`, if a data loader is registered",
     purpose="continue the pass of a registered data loader, without drawing random numbers",

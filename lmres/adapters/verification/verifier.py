@@ -109,8 +109,6 @@ class ResumeFindings:
     """Whether a dataset has yielded other batches before its position than in the captured process."""
     machine_change: str = ""
     """How the processor or the libraries of the new host differ."""
-    has_random_workers: bool = False
-    """Whether a data loader is known to be at its position, but its workers may draw other random numbers."""
     may_have_stale_batch: bool = False
     """Whether a snapshot from the loop head was restored at a forward, for which the program had fetched a batch."""
     is_edited: bool = False
@@ -126,7 +124,7 @@ class ResumeFindings:
     @property
     def has_random_data(self) -> bool:
         """Whether the data is random or the user has replaced it, which shows in the run's first batch."""
-        return self.has_random_workers or (self.has_same_first_batch is False and not self.user_checkpoint_step)
+        return self.has_same_first_batch is False and not self.user_checkpoint_step
 
 
 class _Vote(NamedTuple):
@@ -475,9 +473,7 @@ class ResumeVerifier:
                 finding.code not in _NON_DATA_CODES for finding in unverified
             )
         else:
-            may_be_bad_copy = bool(findings.host_change) and not (
-                self._settings.is_new_job or findings.has_random_workers
-            )
+            may_be_bad_copy = bool(findings.host_change) and not self._settings.is_new_job
             data_may_differ = outcome.has_different_batch and findings.has_random_data and not may_be_bad_copy
         is_explained = (
             bool(findings.environment_changes)
@@ -496,7 +492,7 @@ class ResumeVerifier:
             deviation = join_findings([outcome.deviation, *causes, *filter(None, [findings.deviation_advice])])
 
         has_other_batch = findings.has_other_last_batches or (outcome.has_different_batch and not can_retry_data)
-        has_other_cause = findings.is_edited or findings.environment_changes or findings.has_random_workers
+        has_other_cause = findings.is_edited or findings.environment_changes
         is_host_cause = has_other_batch and not has_other_cause
         return _Vote(
             differences=differences,
