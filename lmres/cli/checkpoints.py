@@ -246,6 +246,7 @@ def _step_to_dict(step: SavedStep) -> dict[str, Any]:
         "banned": any(copy.is_banned for copy in copies),
         "certified": any(copy.is_certified for copy in copies),
         "finished": any(copy.is_finished for copy in copies),
+        "ended_later": step.has_ended_later and not any(copy.is_finished for copy in copies),
     }
 
 
@@ -266,6 +267,7 @@ def _state_labels(entry: dict[str, Any]) -> list[str]:
         "set aside": entry["set_aside"],
         "banned": entry["banned"],
         "finished": entry["finished"],
+        "last step missing": entry["ended_later"],
         "default": entry["default"],
     }
     return [label for label, applies in labels.items() if applies]
@@ -349,6 +351,12 @@ def _export(
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write; choose another path")
     target = ExportTarget(path, arguments.format, overwrite=arguments.overwrite)
     step, notes = choose_export_step(steps, where=checkpoints.where, has_run_id=arguments.rdzv_id is not None)
+    if arguments.step is None and _step_to_dict(step)["ended_later"]:
+        raise ConfigError(
+            f"the training has ended after step {step.key.step}, and its last step was not saved. To export this older"
+            f" step, pass --step {step.key.step}. To get the last one, call session.restore and session.end_step in the"
+            " program, and start the job again"
+        )
 
     with importing():
         from lmres.export.write import export  # imports torch

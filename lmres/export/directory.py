@@ -163,7 +163,8 @@ def _read_step(storage: Storage[StoragePath], folder: StoragePath, run_id: str) 
     if key is None or not entries:
         return None
     damaged = [replace(damage, step=key.step) for damage in damaged]
-    return SavedStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
+    step = SavedStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
+    return replace(step, has_ended_later=layout.ENDED_LATER in names)
 
 
 def _check_data_file(storage: Storage[StoragePath], path: StoragePath, expected_bytes: int) -> Damage | None:

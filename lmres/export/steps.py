@@ -34,6 +34,7 @@ class SavedStep:
         copies: The descriptions of the ranks' snapshots.
         damaged: The damage that the listing found without reading the snapshots' data.
         folder: The checkpoint's folder, or an empty string for a step in memory.
+        has_ended_later: Whether the training has reached its end at a later step, which was not saved.
     """
 
     run_id: str
@@ -41,6 +42,7 @@ class SavedStep:
     copies: tuple[SnapshotInfo, ...]
     damaged: tuple[Damage, ...] = ()
     folder: str = ""
+    has_ended_later: bool = False
 
     @property
     def world_size(self) -> int:

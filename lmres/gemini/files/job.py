@@ -46,6 +46,7 @@ PERIODIC = WriteMode()
 STANDALONE = WriteMode(prunes_when_full=True)
 STOP = WriteMode(discards_newer=True, prunes_when_full=True)
 FINISH = replace(STOP, markers_after=(layout.FINISHED,))
+FINISH_EARLIER = replace(STOP, markers_before=(layout.ENDED_LATER,))
 
 
 @dataclass(slots=True, eq=False)

@@ -30,6 +30,7 @@ A step's folder may also contain empty marker files:
 - ``set-aside``: the step is never deleted.
 - ``banned``: a job ended with an older step, so this step is restored only if there is no other.
 - ``finished``: the training reached its end at this step.
+- ``ended-later``: the training reached its end at a later step, which was not saved.
 - ``certified``: replay has certified the step.
 - ``rescued``: the vaults wrote the step after losing the run's store.
 - ``before-spike``: the step is set aside because a loss spike followed it (see ``before_spike``).
@@ -83,6 +84,7 @@ MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
 BANNED = "banned"
 FINISHED = "finished"
+ENDED_LATER = "ended-later"
 CERTIFIED = "certified"
 RESCUED = "rescued"
 BEFORE_SPIKE = "before-spike"
@@ -424,7 +426,7 @@ class _Scanner:
                 rank_text, extension = match.groups()
                 rank = int(rank_text)
                 has_manifest[rank] = has_manifest.get(rank, False) or extension == "json"
-            elif path.name not in (*_MARKERS, BEFORE_SPIKE):
+            elif path.name not in (*_MARKERS, BEFORE_SPIKE, ENDED_LATER):
                 self._skip_stray(path)
         return has_manifest
 

@@ -513,7 +513,8 @@ class SaveSnapshots(VaultMessage):
     Attributes:
         sharing: The ranks whose shared part another rank writes.
         shared_by: The ``inventory.writer_hints`` for these ranks.
-        is_finished: Whether to mark the checkpoint as the last step of the training.
+        is_finished: Whether to mark the checkpoint as the last step of the training. False marks it as an earlier
+            step of a training that has ended.
         fallback_directories: Where to set the snapshots aside, in order, if writing the checkpoint fails.
     """
 
@@ -521,7 +522,7 @@ class SaveSnapshots(VaultMessage):
     ranks: tuple[Count, ...]
     sharing: tuple[Count, ...] = ()
     shared_by: tuple[Count, ...] = ()
-    is_finished: bool = False
+    is_finished: bool | None = None
     fallback_directories: tuple[str, ...] = ()
 
 

@@ -664,6 +664,8 @@ def _nothing_to_restore(index: SnapshotIndex, topology: str, rejections: list[st
 
 
 def _describe_topology_mismatch(key: SnapshotKey, saved_topologies: list[str], topology: str) -> str:
+    if not any(map(parse_topology, saved_topologies)):
+        return f"step {key.step} was saved by lmres.enable, which continues from it in a job with any other id"
     saved_by = _join_truncated([describe_topology(saved) for saved in saved_topologies])
     return f"the newest state, step {key.step}, was saved by {saved_by}, but this job has {describe_topology(topology)}"
 

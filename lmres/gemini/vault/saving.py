@@ -25,7 +25,7 @@ from functools import partial
 
 from lmres.gemini import vault_events
 from lmres.gemini.files import layout
-from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteMode
+from lmres.gemini.files.job import FINISH, FINISH_EARLIER, STOP, SnapshotToWrite, WriteJob, WriteMode
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import (
     SnapshotInfo,
@@ -57,7 +57,7 @@ class Saver:
     """Returns all readable snapshots in this vault, including peer copies."""
     snapshot_timeout_s: Callable[[], float]
     """Returns the time allowed for a snapshot to become safe after its capture."""
-    _last_save: tuple[SnapshotKey, frozenset[int], bool] | None = None
+    _last_save: tuple[SnapshotKey, frozenset[int], bool | None] | None = None
     _writes: list[_WriteTask] = field(default_factory=list)
     _rescue_queue: list[SetAside] = field(default_factory=list)  # the head is being written
 
@@ -308,7 +308,7 @@ class _WriteTask:
         """Choose the write mode, including the marker files, for the command and the current directory."""
         command = self.command
         if not isinstance(command, SetAside):
-            return FINISH if command.is_finished else STOP
+            return {True: FINISH, False: FINISH_EARLIER, None: STOP}[command.is_finished]
 
         marks_before: list[str] = []
         marks_after: list[str] = []

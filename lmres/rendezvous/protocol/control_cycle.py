@@ -218,7 +218,7 @@ class SaveStep:
     ranks: tuple[int, ...]
     sharing: tuple[int, ...] = ()
     shared_by: tuple[int, ...] = ()
-    is_finished: bool = False
+    is_finished: bool | None = None
     is_final: bool = False
 
 

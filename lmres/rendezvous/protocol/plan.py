@@ -325,8 +325,8 @@ class Plan:
         is_new_job: Whether the restored state comes from an earlier job and this job has not yet completed a step.
         rehearsal: Whether the workers restart only to test the resume.
         rollback: Whether the workers restart only because the operator requested ``recovery_step``.
-        is_finished: Whether a job finished successfully at ``recovery_step``. The ``writers`` mark the checkpoint
-            accordingly.
+        is_finished: Whether a job finished successfully at ``recovery_step``. False if it finished at a later
+            step. The ``writers`` mark the checkpoint accordingly.
         writers: For ``stop``, maps each rank to the node that persists its snapshot of ``recovery_step`` before
             exiting.
         sharing: The ranks in ``writers`` whose shared part is stored in another rank's files.

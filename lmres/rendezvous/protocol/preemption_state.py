@@ -193,7 +193,7 @@ class PreemptionState:
                 ranks=ranks,
                 sharing=sharing,
                 shared_by=tuple(writer_by_rank[rank] for rank in sharing if rank in writer_by_rank),
-                is_finished=bool(group_plan.is_finished),
+                is_finished=group_plan.is_finished,
                 is_final=True,
             )
 

@@ -45,8 +45,7 @@ def plan_final_checkpoint(rules: PlannerContext, newest: Plan) -> Wait | Plan | 
         if refusal is None:
             reason += ", and the next job resumes it"
         return replace(plan, reason=reason, has_stopped_itself=True, refusal=refusal)
-    has_last_step = plan.recovery_step == steps_made
-    return replace(plan, is_finished=has_last_step or None)
+    return replace(plan, is_finished=plan.recovery_step == steps_made)
 
 
 def success_record(newest: Plan, reason: str, files: Plan | None) -> Finished:
