@@ -27,6 +27,7 @@ from lmres.adapters.snapshots.collection import StateCollection
 from lmres.adapters.snapshots.driver import SnapshotDriver
 from lmres.adapters.snapshots.hashing import StepHashing
 from lmres.adapters.snapshots.outputs import OutputKeeper
+from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.adapters.snapshots.pause import SNAPSHOTS_PER_PAUSE
 from lmres.adapters.snapshots.schedule import SnapshotSchedule, StepTiming
 from lmres.adapters.snapshots.source import SnapshotSource
@@ -59,6 +60,7 @@ class WorkerContext:
 
     Attributes:
         settings: How this worker takes snapshots, and from which step it resumes.
+        own_checkpoints: Knows which user checkpoints the run has saved.
         vault: The connection to this node's vault.
         reporter: Sends status messages to the agent.
         resume_step: The step of the snapshot to restore, or 0.
@@ -68,6 +70,7 @@ class WorkerContext:
     """
 
     settings: ResumeSettings
+    own_checkpoints: WorkerCheckpoints
     vault: WorkerVault
     reporter: Reporter
     resume_step: int
@@ -198,10 +201,25 @@ class Attachment(abc.ABC):
             engine.callbacks.on_training_forward = self.signals.on_forward
 
         self.user_checkpoints.register_training_save_hook(self.checkpointer.on_user_save)
-        self.outputs.on_occasional_write = self.checkpointer.on_occasional_write
+        self.user_checkpoints.register_save_hook(lambda _: self._record_save())
+        self.outputs.on_occasional_write = self._on_occasional_write
         self.user_checkpoints.register_training_save_hook(hashing.on_user_save)
         self.user_checkpoints.register_save_hook(self.numerics.check_before_save)
         self.user_checkpoints.on_saved_contents = self.numerics.record_saved_contents
+
+    def _record_save(self) -> None:
+        if self.engine.phase == "live":
+            self.context.own_checkpoints.record_save(self.engine.steps)
+
+    def _on_occasional_write(self) -> None:
+        self._record_save()  # it may be a checkpoint in any format
+        self.checkpointer.on_occasional_write()
+
+    def adopt_checkpoint(self, step: int, problem: str = "") -> None:
+        """Record that the program continues from a user checkpoint instead of the snapshot. ``problem`` may say why."""
+        self.engine.notes.repeats_no_steps = True
+        self.context.own_checkpoints.record_adoption(step)
+        self.verifier.report_user_checkpoint(step, self.context.resume_step, problem)
 
     def install_adapters(self) -> None:
         """Install the framework adapters and the handlers for the end of the process. Call it after ``resume``."""
@@ -234,6 +252,25 @@ class Attachment(abc.ABC):
         """Record that the program starts its loop at the resume step itself, so that no seeking is needed."""
         if self.resumer is not None:
             self.resumer.on_explicit_start()
+
+    def start_at_checkpoint(self, step: int) -> None:
+        """Drop any snapshot, because ``lmres.enable`` has loaded this later step from its own directory."""
+        engine = self.engine
+        if self.resumer is None:
+            self.context.own_checkpoints.record_adoption(step)
+            self.context.reporter.report_program_start(step, loaded=True)
+        else:
+            self.resumer.hand_over()
+            self.adopt_checkpoint(step)
+        self.resumer = None
+        engine.set_resumer(None)
+        engine.set_resume_step(step)
+        engine.steps = step
+
+    def prepare_repeated_steps(self) -> None:
+        """Let a program that has restored its declared state work with a disk that has not returned to that step."""
+        for old, new in self.outputs.replaced_folders.items():
+            self.outputs.move_outputs(old, new, may_link=False, is_named=True)
 
     def stop_following(self) -> RestoredSnapshot | None:
         """Stop finding the program's steps, because it declares them. Return a snapshot that awaits its restore."""

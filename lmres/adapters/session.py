@@ -36,6 +36,8 @@ class Session:
     def resume_step(self) -> int:
         """The step from which this worker resumed. It is 0 on a fresh start, and in quorum mode.
 
+        After ``restore``, it is also 0 if the program's own checkpoint has been preferred to the snapshot.
+
         A program that calls ``restore`` starts its loop at the step which that method returns. Any other program may
         start at this one, or lmres advances the loop to it.
         """
@@ -107,8 +109,8 @@ class Session:
         In quorum mode, both calls only check their argument, and this one returns ``step``.
 
         Args:
-            step: The step of the program's own checkpoint, if it has loaded one. If that is newer than the snapshot,
-                nothing is restored.
+            step: The step of the program's own checkpoint, if it has loaded one. Nothing is restored if that is newer
+                than the snapshot, and this run has not saved it.
 
         Returns:
             The number of completed steps.

@@ -16,10 +16,10 @@ from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables.scopes import scopes
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.program.outputs import places, tensorboard
+from lmres.autoresume.program.outputs import places, repeated_file_ops, tensorboard
 from lmres.autoresume.program.outputs.hidden_checkpoints import fetch_hiding_newer_files
 from lmres.autoresume.program.outputs.trackers import ExperimentTrackers
-from lmres.autoresume.resume import hiding, newer_checkpoint
+from lmres.autoresume.resume import hiding
 from lmres.autoresume.resume.resumer import Resumer
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.autoresume.snapshots.program_source import DataSourceCounting, ProgramSource
@@ -84,7 +84,9 @@ class ProgramAttachment(Attachment):
             settings or self.context.settings,
             captured.restored,
             self.context.reporter,
+            own_checkpoints=self.context.own_checkpoints,
             on_restored=self.checkpointer.reserve_for,
+            on_adopted=self.adopt_checkpoint,
             fail=self.context.on_failure,
         )
         self.engine.set_resumer(self.resumer)
@@ -98,6 +100,10 @@ class ProgramAttachment(Attachment):
     def start_at_step(self) -> None:
         self.engine.capture_at_forwards()
         super().start_at_step()
+
+    def prepare_repeated_steps(self) -> None:
+        super().prepare_repeated_steps()
+        repeated_file_ops.install(self.engine, is_on_new_host=bool(self.verifier.findings.host_change))
 
     def stop_following(self) -> RestoredSnapshot | None:
         engine = self.engine
@@ -125,10 +131,7 @@ class ProgramAttachment(Attachment):
     def _on_saved_contents(self, contents: Sequence[object]) -> None:
         engine = self.engine
         self.numerics.record_saved_contents(contents)
-        if engine.phase != "live":
-            return
-        newer_checkpoint.record_save(self.context.settings, engine, engine.steps)
-        if engine.is_protected and engine.outside():
+        if engine.phase == "live" and engine.is_protected and engine.outside():
             self.guard.run(lambda: self.contents.on_user_save(contents), Activity.SNAPSHOTS)
 
     def _on_other_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:

@@ -127,7 +127,7 @@ class ResumeSettings:
     follows_rejected_update: bool = False
     """Whether the previous worker ran a code version that has been rolled back."""
     repeats_rejected_steps: bool = False
-    """Whether a user checkpoint from ``resume_step`` on may come from a code version that has been rolled back."""
+    """Whether a user checkpoint from ``resume_step`` on may come from steps or code that were rolled back."""
 
     @property
     def detection_enabled(self) -> bool:

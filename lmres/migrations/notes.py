@@ -26,7 +26,6 @@ _FIELDS = {
     "the program does not repeat itself": "is_nondeterministic",
     "values that vary between starts": "varying_paths",
     "the program has continued from a newer checkpoint of its own": "repeats_no_steps",
-    "the step of the user checkpoint from which the run has continued": "adopted_step",
     "the command line, and when it was first started": "run_start",
     "time at which the loop first began": "loop_start_s",
     "times of the later set-ups": "setup_intervals",
@@ -53,6 +52,7 @@ _DICT_FIELDS = {
 """The fields whose entries were keys of their own, by the prefix of these keys."""
 _UNUSED_KEYS = (
     "where the program writes",
+    "the step of the user checkpoint from which the run has continued",
     "variables of the donor",
     "first states of the added generators",
     "added states that change before the forward pass",

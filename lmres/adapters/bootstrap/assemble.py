@@ -6,6 +6,7 @@ from pkgutil import resolve_name
 
 from lmres.adapters.attachment import Attachment, Failure, WorkerContext
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
@@ -60,8 +61,10 @@ def build(
         if on_protection_stopped is not None and not attachment.engine.gate.is_closed:
             attachment.engine.protection.disable_at_next_forward(on_protection_stopped)
 
+    own_checkpoints = WorkerCheckpoints(settings)
     context = WorkerContext(
-        settings=settings,
+        settings=own_checkpoints.settings,
+        own_checkpoints=own_checkpoints,
         vault=vault,
         reporter=reporter,
         resume_step=settings.resume_step if restored is not None else 0,

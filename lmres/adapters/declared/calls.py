@@ -66,7 +66,6 @@ class DeclaredCalls(StepListener):
         self._engine = attachment.engine
         self._source = DeclaredSource(attachment.engine, attachment.contents, attachment.hashes)
         self._bookmark = Bookmark(attachment.engine.objects, attachment.contents.added_states)
-        self._resumer: DeclaredResumer | None = None
         self._has_restored = False
         self._marked_work: tuple[int, int] | None = None
         """The engine's counts of updates and backward passes at the bookmark. None if no bookmark awaits a snapshot."""
@@ -93,9 +92,8 @@ class DeclaredCalls(StepListener):
         self.activate()
         context = self._attachment.context
         captured = DeclaredReader(restored, context.reporter.mark_progress, context.on_failure)
-        self._resumer = DeclaredResumer(self._attachment, captured)
-        self._attachment.resumer = self._resumer
-        self._engine.set_resumer(self._resumer)
+        self._attachment.resumer = DeclaredResumer(self._attachment, captured)
+        self._engine.set_resumer(self._attachment.resumer)
 
     def _fail(self, error: CallError) -> NoReturn:
         self._attachment.context.on_failure(error)
@@ -137,8 +135,7 @@ class DeclaredCalls(StepListener):
 
     def _start(self, own_step: int) -> int:
         tracked_names = self._source.end_setup()
-        resumer, self._resumer = self._resumer, None
-        if resumer is not None:
+        if isinstance(resumer := self._attachment.resumer, DeclaredResumer):
             return resumer.restore(own_step, tracked_names, self._source.data)
         step = steps.agree_on_own_step(own_step, has_snapshot=False)
         if step:

@@ -1,7 +1,8 @@
-"""Restore a snapshot of any mode in ``Session.restore``, unless the program's own checkpoint is newer."""
+"""Restore a snapshot of any mode in ``Session.restore``, unless a user checkpoint wins (``own_checkpoints``)."""
 
 import contextlib
 import functools
+import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
@@ -21,6 +22,7 @@ from lmres.adapters.verification import ranks
 from lmres.adapters.verification.update_report import limit_lines, refuse_state_loss
 from lmres.adapters.verification.verifier import join_findings
 from lmres.errors import ResumeError, StateError, StateMismatch, VaultError
+from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.messages import UpdatedSettings
 from lmres.system.advice import option_names
 from lmres.system.log_output import write_log_line
@@ -103,18 +105,31 @@ class DeclaredResumer(ResumeListener):
             self._reporter.report_seeking()
             self._captured.await_on_all_ranks()
             step = steps.agree_on_own_step(own_step, has_snapshot=True)
-            if step > self._step and not self._settings.must_use_snapshot:
-                self._engine.notes.repeats_no_steps = True
-                self._attachment.verifier.report_user_checkpoint(step, self._step)
+            if self._is_newer_from_elsewhere(step):
+                self._attachment.adopt_checkpoint(step)
+                os.environ["LMRES_RESUME_STEP"] = "0"  # for ``Session.resume_step``
                 # A failed attempt that ended early may have saved that checkpoint.
                 self._attachment.verifier.required_steps.begin(step, self._settings.required_step, had_forward=False)
                 self._engine.start_training(step)
             else:
-                self._findings.user_checkpoint_step = step
+                self._findings.user_checkpoint_step = min(step, self._step)
                 self._compare_data(data)
                 self._restore(tracked_names)
+                self._attachment.prepare_repeated_steps()
         del self._captured, self._resharding  # release the snapshot's memory
         return self._engine.steps
+
+    def _is_newer_from_elsewhere(self, step: int) -> bool:
+        if step <= self._step or self._settings.must_use_snapshot:
+            return False
+        attachment = self._attachment
+        is_own = attachment.context.own_checkpoints.has_saved(step, attachment.user_checkpoints.loaded_paths)
+        (is_foreign,) = ranks.reduce_any([ranks.is_primary() and not is_own], "newer checkpoint")
+        return is_foreign
+
+    def hand_over(self) -> RestoredSnapshot:
+        self._captured.await_tensors()
+        return self._captured.restored
 
     def _compare_data(self, data: Mapping[str, str]) -> None:
         metadata = self._captured.metadata
@@ -184,7 +199,9 @@ class DeclaredResumer(ResumeListener):
         if self._resharding is not None:
             prepare_resize(contents.added_states, stored, self._resharding)
 
-        targets = restoring.find_targets(captured, objects, search_heap=True, may_unwrap=self._resharding is not None)
+        targets = restoring.find_targets(
+            captured.loaded, objects, search_heap=True, may_unwrap=self._resharding is not None
+        )
         restoring.load_state(
             captured,
             targets,

@@ -173,8 +173,6 @@ class Notes:
     """The locations whose values have differed between two starts with the same inputs."""
     repeats_no_steps: bool = False
     """Whether this process has continued from a newer user checkpoint. A restore clears it."""
-    adopted_step: int = 0
-    """The step of the user checkpoint from which the run has continued. Earlier snapshots do not lead to later ones."""
 
     # -- the program's files -------------------------------------------------------------------------------------------
 

@@ -1,22 +1,23 @@
-"""Decide between the snapshot and a newer user checkpoint that the restarted setup has loaded.
+"""The one rule that decides between a snapshot and a newer user checkpoint, for every form of program.
 
 A user checkpoint may lack state that the snapshot has, such as the random generators or the position in the data. If
-this run has saved it, the snapshot is therefore restored, and the steps in between are repeated. Any other checkpoint
-is used: the program has trained on without lmres, or the user has supplied it.
+this run has saved it, the snapshot is therefore restored, and the steps in between are repeated. A checkpoint of steps
+that the run has abandoned never wins. Any other does: the program has trained on without lmres, or the user has
+supplied it.
 
-To tell the two apart in the next job, each save is recorded. The agent passes that on to the next job.
+To tell them apart, rank 0 records each save. The record outlives the job, beside the run's checkpoints.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from lmres.adapters.spi.engine import Memory
 from lmres.adapters.verification import ranks
 from lmres.link.settings import ResumeSettings
 from lmres.outputs.journal import SAVES, node_file
@@ -28,51 +29,74 @@ MAX_UNRECORDED_STEPS = 4
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """The run has trained from ``adopted_step`` on, and its program has saved up to ``saved_step``."""
+    """The highest steps of a checkpoint that the run has continued from, that it has saved, and that it has abandoned."""
 
     adopted_step: int = 0
     saved_step: int = 0
+    abandoned_step: int = 0
 
 
-def record_save(settings: ResumeSettings, engine: Memory, step: int) -> None:
-    """Record that this run's program has a checkpoint of ``step``."""
-    if ranks.is_primary():
-        earlier = _read_record(settings)
-        if earlier.adopted_step == engine.notes.adopted_step:
-            step = max(step, earlier.saved_step)  # a repeated save leaves the checkpoints of later steps on the disk
-        with contextlib.suppress(KeyError, OSError):  # the state directory is full or gone
-            write_atomically(_record_file(settings), msgspec.json.encode(_Record(engine.notes.adopted_step, step)))
-
-
-def is_saved_by_run(settings: ResumeSettings, snapshot_step: int, step: int, loaded_paths: Collection[str]) -> bool:
-    """Return whether the training that the snapshot holds has led to the loaded user checkpoint.
+class OwnCheckpoints:
+    """The record of the checkpoints that a run's program has saved.
 
     Args:
-        settings: This worker's resume settings.
-        snapshot_step: The step of the snapshot.
-        step: The step of the user checkpoint.
-        loaded_paths: The local paths from which the setup has loaded.
+        stored: The record as it was last written, or nothing.
+        write: Stores it. Only rank 0 calls this.
     """
-    record = _read_record(settings)
-    if record.adopted_step > snapshot_step:
-        return False
-    if settings.is_new_job:
-        return step <= max(record.saved_step, snapshot_step) + MAX_UNRECORDED_STEPS
-    is_from_this_job = not loaded_paths or any(_modified_s(path) >= settings.job_began_s for path in loaded_paths)
-    return step <= record.saved_step or (settings.reached_step > 0 and is_from_this_job)
+
+    def __init__(self, stored: bytes, write: Callable[[bytes], None]) -> None:
+        self._write = write
+        self._record = _Record()
+        with contextlib.suppress(msgspec.DecodeError):
+            self._record = msgspec.json.decode(stored, type=_Record)
+
+    def _update(self, **fields: int) -> None:
+        earlier, self._record = self._record, msgspec.structs.replace(self._record, **fields)
+        if self._record != earlier and ranks.is_primary():
+            with contextlib.suppress(OSError):  # the disk is full or gone, and the program's own save will say so
+                self._write(msgspec.json.encode(self._record))
+
+    def record_save(self, step: int) -> None:
+        self._update(saved_step=max(step, self._record.saved_step))
+
+    def record_adoption(self, step: int) -> None:
+        """Record that the run continues from a checkpoint of elsewhere, which replaces all older snapshots."""
+        self._update(adopted_step=step, saved_step=max(step, self._record.saved_step))
+
+    def is_of_run(self, snapshot_step: int, step: int) -> bool:
+        """Return whether the training that a snapshot holds has led to a newer user checkpoint. Rank 0 knows that."""
+        record = self._record
+        is_reached = step <= max(record.saved_step, snapshot_step) + MAX_UNRECORDED_STEPS
+        return is_reached and record.adopted_step <= snapshot_step
 
 
-def _record_file(settings: ResumeSettings) -> Path:
-    return node_file(os.environ["LMRES_STATE_DIR"], settings.job_began_s, SAVES)
+class WorkerCheckpoints(OwnCheckpoints):
+    """The record in a worker, whose agent passes it on.
+
+    Attributes:
+        settings: The given settings, which demand the snapshot as long as the run repeats abandoned steps.
+    """
+
+    def __init__(self, settings: ResumeSettings) -> None:
+        state_dir = os.environ.get("LMRES_STATE_DIR")
+        path = node_file(state_dir, settings.job_began_s, SAVES) if state_dir else None
+        stored = path.read_bytes() if path is not None and path.exists() else b""
+        super().__init__(stored, lambda data: None if path is None else write_atomically(path, data))
+        is_behind = 0 < settings.resume_step < self._record.abandoned_step
+        self.settings = replace(settings, repeats_rejected_steps=True) if is_behind else settings
+        if settings.distrusts_log and settings.resume_step:
+            self._update(adopted_step=0, abandoned_step=max(self._record.saved_step, self._record.abandoned_step))
+
+    def has_saved(self, step: int, loaded_paths: Collection[str]) -> bool:
+        """Return whether this run has saved the newer user checkpoint that the setup has loaded from these paths."""
+        settings = self.settings
+        if settings.is_new_job or self._record.adopted_step > settings.resume_step:
+            return self.is_of_run(settings.resume_step, step)
+        is_from_this_job = not loaded_paths or any(_modified_s(path) >= settings.job_began_s for path in loaded_paths)
+        return step <= self._record.saved_step or (settings.reached_step > 0 and is_from_this_job)
 
 
-def _read_record(settings: ResumeSettings) -> _Record:
-    with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
-        return msgspec.json.decode(_record_file(settings).read_bytes(), type=_Record)
-    return _Record()
-
-
-def _modified_s(path: str) -> float:
+def _modified_s(path: str | Path) -> float:
     try:
         return times_of(path, follow_symlinks=True).modified_s
     except OSError:

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import restore
+from lmres.adapters.capture.layout import LoadedSnapshot
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.capture.reshard import Resharding
@@ -119,7 +120,7 @@ def describe_host_change(captured: ArrivingState, setup: SetupMetadata, hashes: 
 
 
 def find_targets(
-    captured: StateReader,
+    loaded: LoadedSnapshot,
     objects: ProgramObjects,
     known: RestoreTargets | None = None,
     *,
@@ -130,14 +131,14 @@ def find_targets(
     """Find the live model, optimizer, scheduler or scaler for each captured one.
 
     Args:
-        captured: The snapshot.
+        loaded: The snapshot.
         objects: The registry of the program's training objects.
         known: The targets that the caller has already found. The result fills in the missing ones.
         search_heap: Whether to search all objects of the process for the models that ``known`` lacks.
         may_unwrap: Whether a model may also stand in for its missing wrapper, as when a single rank needs no DDP.
         is_matched: Returns whether a live object is already matched to another captured object.
     """
-    meta = captured.loaded.meta
+    meta = loaded.meta
     targets = known or {kind: [MISSING] * len(meta[kind]) for kind in REGISTRY_NAMES}
 
     for kind in REGISTRY_NAMES[1:]:  # match by order; the restore reports an object of the wrong class

@@ -5,6 +5,7 @@ from types import FrameType
 import torch
 
 from lmres.adapters.steps.listeners import ForwardArguments
+from lmres.gemini.client.mapped import RestoredSnapshot
 
 
 class ResumeListener:
@@ -27,6 +28,10 @@ class ResumeListener:
 
     def on_explicit_start(self) -> None:
         """Handle the program's declaration that it starts its loop at the resume step by itself."""
+
+    def hand_over(self) -> RestoredSnapshot:
+        """End the resume during the setup, because something else takes over. Return the snapshot."""
+        raise NotImplementedError
 
     def stop(self) -> None:
         """Abandon the resume, because the program has failed or this process is a forked child."""

@@ -4,15 +4,15 @@ All ranks choose alike, at the end of the setup:
 
 1. A user checkpoint that is not newer than the snapshot is overwritten by it, unless the snapshot would end the loop.
 2. A newer one that this run has saved is *undone*: the snapshot is restored, and the steps in between are repeated
-   (``newer_checkpoint``). If the snapshot cannot undo the load, the next attempt hides the checkpoint, where possible.
+   (``own_checkpoints``). If the snapshot cannot undo the load, the next attempt hides the checkpoint, where possible.
 3. From any other newer checkpoint, the program continues without the snapshot.
 """
 
 import functools
 
+from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
-from lmres.autoresume.resume import newer_checkpoint
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.loaded_step import infer_loaded_step
 from lmres.autoresume.resume.program_writer import ProgramWriter
@@ -99,7 +99,7 @@ class CheckpointChoice:
             step = infer_step()
         return max(_SOME_STEP, step)
 
-    def agree_on_undoing(self, *, has_call_path: bool) -> None:
+    def agree_on_undoing(self, own: WorkerCheckpoints, *, has_call_path: bool) -> None:
         """Decide with all ranks whether to repeat the steps up to a user checkpoint that is, or may be, newer.
 
         Raises:
@@ -117,12 +117,8 @@ class CheckpointChoice:
         if settings.may_give_up or not (is_newer or self.step == _SOME_STEP):
             return
 
-        is_foreign = ranks.is_primary() and not newer_checkpoint.is_saved_by_run(
-            settings,
-            self._snapshot_step,
-            max(self.step, self._snapshot_step + 1),
-            attempt.user_checkpoints.loaded_paths,
-        )
+        newer_step = max(self.step, self._snapshot_step + 1)
+        is_foreign = ranks.is_primary() and not own.has_saved(newer_step, attempt.user_checkpoints.loaded_paths)
         can_seek = has_call_path and not attempt.captured.call_path.exit
         can_undo = isinstance(self._writer, ProgramWriter) and self._writer.can_undo_load()
         any_needs_checkpoint, any_cannot_undo, any_had_loaded = ranks.reduce_any(

@@ -70,7 +70,7 @@ def find_targets(
         for kind in REGISTRY_NAMES
     }
     return restoring.find_targets(
-        captured, objects, known, search_heap=search_heap, may_unwrap=may_unwrap, is_matched=is_matched
+        captured.loaded, objects, known, search_heap=search_heap, may_unwrap=may_unwrap, is_matched=is_matched
     )
 
 

@@ -32,6 +32,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.schema.findings import ResumeAction
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.adapters.snapshots.outputs import OutputKeeper
+from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.adapters.snapshots.restoring import describe_host_change, prepare_resharding, restore_engine_state
 from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -49,7 +50,6 @@ from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.resume import (
     earlier_outputs,
     hiding,
-    newer_checkpoint,
     restore,
     setup_data,
     warmup,
@@ -125,7 +125,9 @@ class Resumer(ResumeListener):
         settings: This worker's resume settings.
         restored: The snapshot from the vault. It may still be in transfer (see ``arrival``).
         reporter: Reports the progress and the result of the resume.
+        own_checkpoints: Knows which user checkpoints the run has saved.
         on_restored: Called with the snapshot after the restore, unless the snapshot was resharded.
+        on_adopted: Called with the step of a user checkpoint that is used instead, and any problem that is the cause.
         fail: Terminates the process with the given error.
 
     Raises:
@@ -145,7 +147,9 @@ class Resumer(ResumeListener):
         restored: RestoredSnapshot,
         reporter: Reporter,
         *,
+        own_checkpoints: WorkerCheckpoints,
         on_restored: Callable[[RestoredSnapshot], None],
+        on_adopted: Callable[[int, str], None],
         fail: Callable[[Failure], None],
     ) -> None:
         self._engine = engine
@@ -154,6 +158,8 @@ class Resumer(ResumeListener):
         self._outputs = outputs
         self._step = restored.step
         self._on_restored = on_restored
+        self._on_adopted = on_adopted
+        self._own_checkpoints = own_checkpoints
         self._on_failure = fail
         self._move_iterators = True
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
@@ -559,7 +565,7 @@ class Resumer(ResumeListener):
         )
         user_checkpoint.find_step(setup_walk, rank0_step)
         self._record_changes(writer, changes, user_checkpoint.known_step)
-        user_checkpoint.agree_on_undoing(has_call_path=self._seeker.has_call_path)
+        user_checkpoint.agree_on_undoing(self._own_checkpoints, has_call_path=self._seeker.has_call_path)
         update = None
         if self._settings.is_update and writer is not None:
             update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint.known_step)
@@ -638,10 +644,7 @@ class Resumer(ResumeListener):
         if self._settings.is_last_attempt and not self._settings.may_give_up:
             raise ResumeError(f"the program's own checkpoint of step {step} would replace the snapshot")
         self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
-        self._engine.notes.repeats_no_steps = True
-        self._engine.notes.adopted_step = step
-        newer_checkpoint.record_save(self._settings, self._engine, step)
-        self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
+        self._on_adopted(step, problem)
         self._start_training(step, [])
 
     def _restore_snapshot(self, frame: FrameType, arguments: ForwardArguments | None) -> None:

@@ -91,7 +91,7 @@ class RunNotes:
     def collect(self, world_size: int, *, is_new_job: bool) -> None:
         """Get the notes of other hosts and of earlier jobs, and leave them for the workers."""
         gets_all = "0" in self._own or world_size <= MAX_EXCHANGING_RANKS
-        wanted = _names_of(range(world_size)) if gets_all else ["0", *self._own]
+        wanted = _names_of(range(world_size)) if gets_all else ["0", SAVES, *self._own]
         gets = [Get(key=self._prefix + name) for name in wanted][:MAX_TXN_OPS]
         with contextlib.suppress(StoreUnavailable):  # each rank still has its own journal, in its snapshot
             txn = Txn(success=(Range(prefix=self._prefix),) if gets_all else tuple(gets))
@@ -99,13 +99,13 @@ class RunNotes:
             self._in_store = {entry.key.rpartition("/")[2]: entry.value for read in reads for entry in read}
             self.texts |= self._in_store
         if (folder := self._folder) is not None and (is_new_job or not self.texts):
-            for name in wanted if isinstance(folder, Path) else ["0", *self._own]:  # each request takes long
+            for name in wanted if isinstance(folder, Path) else ["0", SAVES, *self._own]:  # each request takes long
                 if name not in self.texts:
                     with contextlib.suppress(FileNotFoundError):
                         self.texts[name] = open_storage(folder).read_small(folder / _file_name(name)).decode()
         self.read_own()
         write_atomically(_node_file(self._context, ALL_NOTES), json.dumps(self.texts).encode())
-        if SAVES in self._own and SAVES in self.texts:
+        if SAVES in self.texts:
             write_atomically(_node_file(self._context, SAVES), self.texts[SAVES].encode())
 
 

@@ -1,12 +1,11 @@
 """What the program saves is in the snapshots too. Its newer checkpoint replaces a snapshot only if it is foreign."""
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from lmres.autoresume.resume.newer_checkpoint import is_saved_by_run, record_save
+from lmres.adapters.snapshots.own_checkpoints import OwnCheckpoints
 from tests.contract.resume_kit import Life, Start, Trial
 
 STATE = ("package", "table", "buffer")
@@ -84,10 +83,9 @@ def test_the_next_job_knows_a_pickled_checkpoint_of_the_run(program: Start, tmp_
     assert_exact(trial.resumed(2, files=9, settings=NEW_JOB, env=env), clean)
 
 
-def test_a_repeated_save_does_not_disown_a_later_checkpoint(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setenv("LMRES_STATE_DIR", str(tmp_path))
-    settings = SimpleNamespace(job_began_s=0, is_new_job=True)
-    engine = SimpleNamespace(notes=SimpleNamespace(adopted_step=0))
+def test_a_repeated_save_does_not_disown_a_later_checkpoint() -> None:
+    written = []
+    record = OwnCheckpoints(b"", written.append)
     for step in (30, 40, 30):
-        record_save(settings, engine, step)
-    assert [is_saved_by_run(settings, 33, step, ()) for step in (40, 50)] == [True, False]
+        record.record_save(step)
+    assert [OwnCheckpoints(written[-1], print).is_of_run(33, step) for step in (40, 50)] == [True, False]

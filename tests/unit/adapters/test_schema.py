@@ -56,7 +56,7 @@ def test_a_whole_number_on_the_command_line_stays_whole():
 @pytest.mark.parametrize(
     ("damage", "named"),
     [
-        ({"notes": {"adopted_step": "7"}}, "$.notes.adopted_step"),
+        ({"notes": {"setup_depth": "7"}}, "$.notes.setup_depth"),
         ({"notes": {"run_start": [1]}}, "$.notes.run_start"),
         ({"unsought": {"code": "new"}}, "$.unsought.code"),
         ({"route": 1}, "$.route"),
